@@ -127,18 +127,18 @@ pub type FingerprintHasher = BuildHasherDefault<FastHasher>;
 ///
 /// If there are more than `limit` states: a search that was cut off has proved nothing.
 pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let start = model.start();
-    let mut seen: HashSet<u64, FingerprintHasher> = HashSet::default();
-    seen.insert(fingerprint(&start));
-    // The predecessor of each state, and the action that led from it.
+    let mut visited: HashSet<u64, FingerprintHasher> = HashSet::default();
+    visited.insert(fingerprint(&start));
+    // For each state, the index of its predecessor and the action that led from there.
     let mut origins: Vec<(u32, Option<M::Action>)> = vec![(0, None)];
     let mut explored = Exploration { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
-    let mut broken = model.check(&start).err().map(|what| (what, 0, None));
+    let mut first_violation = model.check(&start).err().map(|what| (what, 0, None));
     let mut frontier = VecDeque::from([(start, 0_u32, 0_u32)]);
     let mut actions = Vec::new();
-    'search: while let Some((state, number, depth)) = frontier.pop_front() {
-        if broken.is_some() {
+    'search: while let Some((state, state_index, depth)) = frontier.pop_front() {
+        if first_violation.is_some() {
             break;
         }
         explored.depth = depth;
@@ -149,38 +149,39 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
             let next = match model.step(&state, action) {
                 Ok(next) => next,
                 Err(what) => {
-                    broken = Some((what, number, Some(action)));
+                    first_violation = Some((what, state_index, Some(action)));
                     break 'search;
                 }
             };
-            if !seen.insert(fingerprint(&next)) {
+            if !visited.insert(fingerprint(&next)) {
                 continue;
             }
             explored.states += 1;
             assert!(explored.states <= limit, "more than {limit} states");
             let new = origins.len() as u32;
-            origins.push((number, Some(action)));
+            origins.push((state_index, Some(action)));
             if let Err(what) = model.check(&next) {
-                broken = Some((what, new, None));
+                first_violation = Some((what, new, None));
                 break 'search;
             }
             frontier.push_back((next, new, depth + 1));
         }
     }
-    explored.violation = broken.map(|(what, number, last)| {
+    explored.violation = first_violation.map(|(what, state_index, last)| {
         let mut path: Vec<_> = last.into_iter().collect();
-        let mut at = number;
-        while let (before, Some(action)) = origins[at as usize] {
+        let mut index = state_index;
+        while let (before, Some(action)) = origins[index as usize] {
             path.push(action);
-            at = before;
+            index = before;
         }
         path.reverse();
         Violation { what, trace: retrace(model, &path) }
     });
-    explored.took = begun.elapsed();
+    explored.took = started_at.elapsed();
     explored
 }
 
+/// Replays `path` from the initial state, and describes each step.
 fn retrace<M: Model>(model: &M, path: &[M::Action]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut state = model.start();

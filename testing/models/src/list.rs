@@ -38,13 +38,13 @@ impl<T: Copy, const N: usize> List<T, N> {
     }
 
     /// Returns the element at an index.
-    pub fn get(&self, at: usize) -> Option<T> {
-        self.items.get(at).copied().flatten()
+    pub fn get(&self, index: usize) -> Option<T> {
+        self.items.get(index).copied().flatten()
     }
 
     /// Returns the element at an index mutably.
-    pub fn get_mut(&mut self, at: usize) -> Option<&mut T> {
-        self.items.get_mut(at)?.as_mut()
+    pub fn get_mut(&mut self, index: usize) -> Option<&mut T> {
+        self.items.get_mut(index)?.as_mut()
     }
 
     /// Adds an element at the end.
@@ -59,9 +59,9 @@ impl<T: Copy, const N: usize> List<T, N> {
     }
 
     /// Removes the element at an index.
-    pub fn remove(&mut self, at: usize) -> Option<T> {
-        let item = self.get(at)?;
-        self.items.copy_within(at + 1.., at);
+    pub fn remove(&mut self, index: usize) -> Option<T> {
+        let item = self.get(index)?;
+        self.items.copy_within(index + 1.., index);
         self.items[N - 1] = None;
         self.len -= 1;
         Some(item)
@@ -69,9 +69,9 @@ impl<T: Copy, const N: usize> List<T, N> {
 
     /// Keeps the elements for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(T) -> bool) {
-        let kept = *self;
+        let original = *self;
         *self = Self::default();
-        for item in kept.iter().filter(|item| keep(*item)) {
+        for item in original.iter().filter(|item| keep(*item)) {
             self.push(item);
         }
     }

@@ -20,8 +20,8 @@ type Signal = Arc<(Mutex<State>, Condvar)>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     Waiting,
-    Given,
-    Gone,
+    Granted,
+    Cancelled,
 }
 
 struct Model {
@@ -32,7 +32,7 @@ struct Model {
     /// Holders inside the protected section.
     inside: AtomicUsize,
     served: AtomicUsize,
-    drivers: AtomicUsize,
+    acquire_tasks: AtomicUsize,
 }
 
 impl Model {
@@ -44,7 +44,7 @@ impl Model {
             freed: Condvar::new(),
             inside: AtomicUsize::new(0),
             served: AtomicUsize::new(0),
-            drivers: AtomicUsize::new(0),
+            acquire_tasks: AtomicUsize::new(0),
         })
     }
 
@@ -93,7 +93,7 @@ impl Model {
         let mut state = signal.0.lock().unwrap();
         let waits = *state == State::Waiting;
         if waits {
-            *state = State::Given;
+            *state = State::Granted;
             signal.1.notify_one();
         }
         waits
@@ -101,20 +101,20 @@ impl Model {
 
     fn start_task_if_needed(&self, task: TaskAction) {
         if task == TaskAction::Start {
-            self.needs_task();
+            self.run_acquire_task();
         }
     }
 
     /// The acquire task. In the engine it is a task of its own; here it runs on the thread that starts it.
-    fn needs_task(&self) {
-        assert_eq!(self.drivers.fetch_add(1, Ordering::SeqCst), 0, "two drivers at once");
+    fn run_acquire_task(&self) {
+        assert_eq!(self.acquire_tasks.fetch_add(1, Ordering::SeqCst), 0, "two acquire tasks at once");
         loop {
-            // The task ends when the queue says so. Another one may start before this block is left.
+            // Once the queue needs no task, another one may start. So update the count under the queue's mutex.
             let wanted = {
                 let mut queue = self.queue.lock().unwrap();
                 let wanted = queue.needs_task();
                 if !wanted {
-                    self.drivers.fetch_sub(1, Ordering::SeqCst);
+                    self.acquire_tasks.fetch_sub(1, Ordering::SeqCst);
                 }
                 wanted
             };
@@ -124,9 +124,9 @@ impl Model {
             self.wait_and_take();
             let waiter = self.queue.lock().unwrap().grant();
             if !waiter.is_some_and(|signal| self.give(&signal)) {
-                self.drivers.fetch_sub(1, Ordering::SeqCst);
+                self.acquire_tasks.fetch_sub(1, Ordering::SeqCst);
                 self.release_unwanted();
-                self.drivers.fetch_add(1, Ordering::SeqCst);
+                self.acquire_tasks.fetch_add(1, Ordering::SeqCst);
             }
         }
     }
@@ -148,8 +148,8 @@ impl Model {
         }
     }
 
-    /// Tries once and then waits. An impatient caller cancels its wait.
-    fn acquire(&self, patient: bool) {
+    /// Tries once and then waits. Unless `keeps_waiting` is set, cancels the wait at once.
+    fn acquire(&self, keeps_waiting: bool) {
         let reserved = self.queue.lock().unwrap().reserve();
         if reserved.is_some() {
             if self.take() {
@@ -165,12 +165,12 @@ impl Model {
             None => self.queue.lock().unwrap().push(signal.clone()),
         };
         self.start_task_if_needed(task);
-        if !patient {
+        if !keeps_waiting {
             let cancelled = self.queue.lock().unwrap().cancel(ticket).is_some();
             let given = {
                 let mut state = signal.0.lock().unwrap();
-                let given = *state == State::Given;
-                *state = State::Gone;
+                let given = *state == State::Granted;
+                *state = State::Cancelled;
                 given
             };
             assert!(!(cancelled && given), "a waiter that was taken out of the queue was served");
@@ -180,7 +180,7 @@ impl Model {
             return;
         }
         let mut state = signal.0.lock().unwrap();
-        while *state != State::Given {
+        while *state != State::Granted {
             state = signal.1.wait(state).unwrap();
         }
         drop(state);
@@ -192,20 +192,21 @@ impl Model {
         let queue = self.queue.lock().unwrap();
         assert_eq!((queue.len(), queue.out()), (0, 0));
         assert!(!*self.taken.lock().unwrap(), "a hold was left behind");
-        assert_eq!(self.drivers.load(Ordering::SeqCst), 0);
+        assert_eq!(self.acquire_tasks.load(Ordering::SeqCst), 0);
     }
 }
 
-fn explore(patience: &'static [bool], served: usize, preemptions: usize) {
+/// Runs a thread for each of `callers` (`true` waits, `false` cancels). At least `served` of them must get the lock.
+fn explore(callers: &'static [bool], served: usize, preemptions: usize) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(preemptions);
     model.check(move || {
         let model = Model::new();
-        let threads: Vec<_> = patience
+        let threads: Vec<_> = callers
             .iter()
-            .map(|&patient| {
+            .map(|&keeps_waiting| {
                 let model = model.clone();
-                thread::spawn(move || model.acquire(patient))
+                thread::spawn(move || model.acquire(keeps_waiting))
             })
             .collect();
         // The other process releases at some point.

@@ -1,10 +1,12 @@
-//! Checks that the hand-off on one Redis is safe, and that the search catches each mutant.
+//! Checks that the hand-off on one Redis is safe, and that the search catches each mutant (a deliberate defect).
+//!
+//! A *push* notifies a waiter that it was handed the lock. A *ticket* is the number that orders a queue entry.
 
 use pilotman_models::explore::explore;
 use pilotman_models::hand_off::{Act, Action, Faults, HandOff, Mutant, Setup};
 
-const LIMIT: usize = 2_000_000;
-const EACH: Faults =
+const MAX_STATES: usize = 2_000_000;
+const ONE_OF_EACH_FAULT: Faults =
     Faults { disconnect: 1, lose_push: 1, lose_reply: 1, give_up: 1, crash: 1, cancel: 1, step_back: 1 };
 
 /// Two clients with one attempt each, no fault, and unbounded delays.
@@ -21,7 +23,7 @@ const NO_FAULTS: Setup = Setup {
 
 fn assert_safe(name: &str, setup: Setup) {
     let model = HandOff::new(setup);
-    let explored = explore(&model, LIMIT);
+    let explored = explore(&model, MAX_STATES);
     let (served, quiet) = model.slowest();
     println!("{name}: {explored}; all served within {served} ticks, nothing left within {quiet}");
     assert!(explored.violation.is_none(), "{explored}");
@@ -29,14 +31,14 @@ fn assert_safe(name: &str, setup: Setup) {
 
 #[track_caller]
 fn assert_caught(mutant: Mutant, what: &str, setup: Setup) {
-    let explored = explore(&HandOff::new(Setup { mutant: Some(mutant), ..setup }), LIMIT);
+    let explored = explore(&HandOff::new(Setup { mutant: Some(mutant), ..setup }), MAX_STATES);
     println!("{mutant:?}: {explored}");
     let violation = explored.violation.expect("the mutant must be caught");
     assert!(violation.what.contains(what), "caught for another reason: {}", violation.what);
 }
 
 const TWO_HOLDERS: &str = "2 clients hold the lock";
-const TOKENS: &str = "a token is not larger";
+const TOKEN_NOT_LARGER: &str = "a token is not larger";
 const STARVED: &str = "a waiter has not had the lock";
 const LEFT_BEHIND: &str = "something is left on the server";
 
@@ -52,14 +54,14 @@ fn three_clients() {
 
 #[test]
 fn two_clients_and_a_fault() {
-    assert_safe("2 clients, any fault, slow", Setup { faults: EACH, max_total_faults: 1, ..NO_FAULTS });
+    assert_safe("2 clients, any fault, slow", Setup { faults: ONE_OF_EACH_FAULT, max_total_faults: 1, ..NO_FAULTS });
 }
 
 #[test]
 fn two_clients_twice_each_and_a_fault() {
     assert_safe(
         "2 clients, 2 attempts each, any fault",
-        Setup { attempts: [2; 3], faults: EACH, max_total_faults: 1, prompt: true, ..NO_FAULTS },
+        Setup { attempts: [2; 3], faults: ONE_OF_EACH_FAULT, max_total_faults: 1, prompt: true, ..NO_FAULTS },
     );
 }
 
@@ -75,17 +77,17 @@ fn stale_push_is_ignored() {
 }
 
 #[test]
-fn pushed_hold_counts_from_the_last_refusal() {
+fn handed_off_lease_is_measured_from_the_last_failed_acquire() {
     assert_caught(Mutant::FromArrival, TWO_HOLDERS, Setup { attempts: [2; 3], ..NO_FAULTS });
 }
 
 #[test]
-fn a_pushed_hold_lasts_for_the_first_lease() {
+fn hand_off_grants_only_the_initial_lease() {
     assert_caught(Mutant::WholeLease, TWO_HOLDERS, Setup { attempts: [2; 3], ..NO_FAULTS });
 }
 
-/// Clients that act on time.
-const PROMPT: Setup = Setup { clients: 3, faults: EACH, max_total_faults: 1, prompt: true, ..NO_FAULTS };
+/// Three clients and any one fault. Nothing is delayed beyond the current tick.
+const PROMPT: Setup = Setup { clients: 3, faults: ONE_OF_EACH_FAULT, max_total_faults: 1, prompt: true, ..NO_FAULTS };
 
 #[test]
 fn release_checks_the_owner() {
@@ -109,11 +111,11 @@ fn abandoned_attempt_releases_its_grant() {
 
 #[test]
 fn tokens_need_a_counter() {
-    assert_caught(Mutant::TokenByClock, TOKENS, PROMPT);
+    assert_caught(Mutant::TokenByClock, TOKEN_NOT_LARGER, PROMPT);
 }
 
-/// One client without a token and one with a token.
-const MIXED: Setup = Setup { without_token: 1, faults: EACH, max_total_faults: 1, ..NO_FAULTS };
+/// Two clients, of which only one needs a fencing token.
+const MIXED: Setup = Setup { without_token: 1, faults: ONE_OF_EACH_FAULT, max_total_faults: 1, ..NO_FAULTS };
 
 #[test]
 #[ignore = "long: 1.7 million states"]
@@ -136,7 +138,8 @@ fn attempt_ends_after_a_repeated_undo() {
     assert_caught(Mutant::ContinuesAfterRepeatedUndo, TWO_HOLDERS, setup);
 }
 
-/// A held the lock. C queued and died. The server's clock was set back. B queued after C and was handed the lock.
+/// Client A held the lock. C queued and died. The server's clock was set back. B queued after C and was handed the
+/// lock.
 const DEAD_WAITER_AHEAD: [Action; 12] = [
     Action { client: 0, act: Act::Begin },
     Action { client: 0, act: Act::Serve },
@@ -157,7 +160,7 @@ fn tickets_are_unique() {
     let setup = Setup {
         clients: 3,
         attempts: [2, 1, 1],
-        faults: EACH,
+        faults: ONE_OF_EACH_FAULT,
         max_total_faults: 2,
         before: &DEAD_WAITER_AHEAD,
         ..NO_FAULTS

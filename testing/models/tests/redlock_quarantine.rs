@@ -1,27 +1,31 @@
-//! Checks that it is safe to enroll nodes and lift their quarantine, and that the search catches each mutant.
+//! Checks that it is safe to enroll nodes and lift their quarantine, and that the search catches each mutant (a
+//! deliberate defect).
+//!
+//! A client *enrolls* a node by giving it a membership record with a quarantine and a nonce. If no node has ever voted,
+//! the client *claims* each node by replacing the nonce with its own, and then lifts the quarantines.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quarantine::{Mutant, Quarantine, Setup};
 
-const LIMIT: usize = 1_500_000;
+const MAX_STATES: usize = 1_500_000;
 /// Unused nodes, one of which may lose its data.
-const NEW: Setup =
+const NEW_NODES: Setup =
     Setup { used: false, enrolling: 1, lease: 2, losses: 1, restarts: 0, one_by_one: false, mutant: None };
 /// Two clients enroll nodes concurrently.
-const RACE: Setup = Setup { enrolling: 2, lease: 1, ..NEW };
-const USED: Setup = Setup { used: true, ..NEW };
+const RACE: Setup = Setup { enrolling: 2, lease: 1, ..NEW_NODES };
+const USED_NODES: Setup = Setup { used: true, ..NEW_NODES };
 const TWO_HOLDERS: &str = "2 clients hold the lock";
 
 #[track_caller]
 fn assert_safe(name: &str, setup: Setup) {
-    let explored = explore(&Quarantine::new(setup), LIMIT);
+    let explored = explore(&Quarantine::new(setup), MAX_STATES);
     println!("{name}: {explored}");
     assert!(explored.violation.is_none(), "{explored}");
 }
 
 #[track_caller]
 fn assert_caught(mutant: Mutant, setup: Setup) {
-    let explored = explore(&Quarantine::new(Setup { mutant: Some(mutant), ..setup }), LIMIT);
+    let explored = explore(&Quarantine::new(Setup { mutant: Some(mutant), ..setup }), MAX_STATES);
     println!("{mutant:?}: {explored}");
     let violation = explored.violation.expect("the mutant must be caught");
     assert!(violation.what.contains(TWO_HOLDERS), "caught for another reason: {}", violation.what);
@@ -29,7 +33,7 @@ fn assert_caught(mutant: Mutant, setup: Setup) {
 
 #[test]
 fn new_nodes_and_a_loss() {
-    assert_safe("new nodes, 1 loss", NEW);
+    assert_safe("new nodes, 1 loss", NEW_NODES);
 }
 
 #[test]
@@ -39,22 +43,22 @@ fn a_race_for_new_nodes_and_a_loss() {
 
 #[test]
 fn new_nodes_and_a_restart() {
-    assert_safe("new nodes, 1 restart", Setup { losses: 0, restarts: 1, ..NEW });
+    assert_safe("new nodes, 1 restart", Setup { losses: 0, restarts: 1, ..NEW_NODES });
 }
 
 #[test]
 fn safe_when_most_used_nodes_lose_data() {
-    assert_safe("used nodes, 2 losses at any time", Setup { losses: 2, ..USED });
+    assert_safe("used nodes, 2 losses at any time", Setup { losses: 2, ..USED_NODES });
 }
 
 #[test]
 fn used_nodes_are_lost_one_after_the_other() {
-    assert_safe("used nodes, 3 losses, one by one", Setup { losses: 3, one_by_one: true, ..USED });
+    assert_safe("used nodes, 3 losses, one by one", Setup { losses: 3, one_by_one: true, ..USED_NODES });
 }
 
 #[test]
 fn enrolled_nodes_start_in_quarantine() {
-    assert_caught(Mutant::NoQuarantine, USED);
+    assert_caught(Mutant::NoQuarantine, USED_NODES);
 }
 
 #[test]
@@ -79,29 +83,29 @@ fn all_claims_must_succeed() {
 
 #[test]
 fn a_nonce_ends_with_its_quarantine() {
-    assert_caught(Mutant::NonceOutlivesQuarantine, NEW);
+    assert_caught(Mutant::NonceOutlivesQuarantine, NEW_NODES);
 }
 
 /// If old nonces stayed valid, data losses months apart could make all nodes look unused.
 #[test]
 fn nonce_of_an_earlier_loss_is_void() {
-    assert_caught(Mutant::NonceOutlivesQuarantine, Setup { losses: 3, one_by_one: true, ..USED });
+    assert_caught(Mutant::NonceOutlivesQuarantine, Setup { losses: 3, one_by_one: true, ..USED_NODES });
 }
 
 /// A known limit.
 #[test]
 fn emptied_nodes_look_unused() {
-    let explored = explore(&Quarantine::new(Setup { losses: 3, ..USED }), LIMIT);
+    let explored = explore(&Quarantine::new(Setup { losses: 3, ..USED_NODES }), MAX_STATES);
     println!("used nodes, 3 losses at any time: {explored}");
     assert!(explored.violation.is_some_and(|violation| violation.what.contains(TWO_HOLDERS)));
 }
 
 #[test]
 fn votes_count_only_once_a_quorum_is_known_to_be_out_of_quarantine() {
-    assert_caught(Mutant::VotesBeforeOpened, NEW);
+    assert_caught(Mutant::VotesBeforeOpened, NEW_NODES);
 }
 
 #[test]
 fn restart_with_an_old_record_starts_a_quarantine() {
-    assert_caught(Mutant::TrustsRestart, Setup { losses: 0, restarts: 1, ..USED });
+    assert_caught(Mutant::TrustsRestart, Setup { losses: 0, restarts: 1, ..USED_NODES });
 }

@@ -1,9 +1,12 @@
-//! Checks that the hand-off on three nodes is safe, and that the search catches each mutant.
+//! Checks that the hand-off on three nodes is safe, and that the search catches each mutant (a deliberate defect).
+//!
+//! A *push* notifies a waiter that a node has handed it the lock. A waiter *yields* by giving a vote up to an earlier
+//! waiter. A *prompt* waiter refreshes its queue entries in every tick.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quorum::{Faults, Mutant, Plan, Quorum, Setup};
 
-const LIMIT: usize = 3_000_000;
+const MAX_STATES: usize = 3_000_000;
 const NONE: Faults = Faults {
     slow: 0,
     slow_push: 0,
@@ -22,7 +25,7 @@ const NONE: Faults = Faults {
 const NETWORK_FAULTS: Faults = Faults { slow: 2, slow_push: 1, lose_push: 1, disconnect: 1, ..NONE };
 /// Client and node faults.
 const PROCESS_FAULTS: Faults = Faults { crash: 1, cancel: 1, down: 1, restart: 1, step: 1, skew: 1, ..NONE };
-const ALL: Faults = Faults { crash: 1, cancel: 1, down: 1, restart: 1, step: 1, skew: 1, ..NETWORK_FAULTS };
+const ALL_FAULTS: Faults = Faults { crash: 1, cancel: 1, down: 1, restart: 1, step: 1, skew: 1, ..NETWORK_FAULTS };
 const NO_FAULTS: Setup = Setup {
     plans: &[Plan::Wait, Plan::Wait],
     faults: NONE,
@@ -33,18 +36,19 @@ const NO_FAULTS: Setup = Setup {
     mutant: None,
 };
 const PROMPT: Setup = Setup { refresh_every_tick: true, ..NO_FAULTS };
-const THREE: &[Plan] = &[Plan::Wait; 3];
+const THREE_WAITERS: &[Plan] = &[Plan::Wait; 3];
 
 /// Returns `setup` with up to `max_total_faults` of these faults.
-const fn with(max_total_faults: u8, faults: Faults, setup: Setup) -> Setup {
+const fn with_faults(max_total_faults: u8, faults: Faults, setup: Setup) -> Setup {
     Setup { faults, max_total_faults, ..setup }
 }
 
-/// Asserts that all waiters are served and the nodes are empty within `bound` ticks: the measured maximum plus one.
+/// Asserts that all waiters are served and the nodes are empty within `bound` ticks. Each test passes one tick more
+/// than the worst case that its search prints.
 #[track_caller]
 fn assert_safe(name: &str, bound: u8, setup: Setup) {
     let model = Quorum::new(Setup { bound, ..setup });
-    let explored = explore(&model, LIMIT);
+    let explored = explore(&model, MAX_STATES);
     let (served, quiet) = model.slowest();
     println!("{name}: {explored}; all served within {served} ticks, nothing left within {quiet}");
     assert!(explored.violation.is_none(), "{explored}");
@@ -52,7 +56,7 @@ fn assert_safe(name: &str, bound: u8, setup: Setup) {
 
 #[track_caller]
 fn assert_violation(name: &str, what: &str, setup: Setup) {
-    let explored = explore(&Quorum::new(setup), LIMIT);
+    let explored = explore(&Quorum::new(setup), MAX_STATES);
     println!("{name}: {explored}");
     let violation = explored.violation.expect("it must be found");
     assert!(violation.what.contains(what), "found for another reason: {}", violation.what);
@@ -65,12 +69,12 @@ fn assert_caught(mutant: Mutant, what: &str, setup: Setup) {
 
 const TWO_HOLDERS: &str = "2 clients hold the lock";
 const STARVED: &str = "a waiter has not had the lock";
-const RENEWED: &str = "is renewed although another had the lock";
+const RENEWED_AFTER_OVERLAP: &str = "is renewed although another had the lock";
 const OVERTAKEN: &str = "a waiter was overtaken";
 
 #[test]
 fn two_waiters_and_any_fault() {
-    assert_safe("2 waiters, any 1", 5, with(1, ALL, NO_FAULTS));
+    assert_safe("2 waiters, any 1", 5, with_faults(1, ALL_FAULTS, NO_FAULTS));
 }
 
 #[test]
@@ -78,72 +82,84 @@ fn two_waiters_and_a_request_that_comes_after_its_connection_has_ended() {
     assert_safe(
         "2 waiters, 1 slow and 1 lost connection",
         4,
-        with(2, Faults { slow: 1, disconnect: 1, ..NONE }, NO_FAULTS),
+        with_faults(2, Faults { slow: 1, disconnect: 1, ..NONE }, NO_FAULTS),
     );
 }
 
 #[test]
 fn two_prompt_waiters_and_two_faults_of_the_network() {
-    assert_safe("2 waiters, prompt, 2 of the network", 4, with(2, NETWORK_FAULTS, PROMPT));
+    assert_safe("2 waiters, prompt, 2 of the network", 4, with_faults(2, NETWORK_FAULTS, PROMPT));
 }
 
 #[test]
 fn two_prompt_waiters_and_two_faults_of_clients_or_nodes() {
-    assert_safe("2 waiters, prompt, 2 of clients or nodes", 5, with(2, PROCESS_FAULTS, PROMPT));
+    assert_safe("2 waiters, prompt, 2 of clients or nodes", 5, with_faults(2, PROCESS_FAULTS, PROMPT));
 }
 
 #[test]
 fn two_prompt_waiters_and_a_slow_message_and_a_fault_of_a_client_or_a_node() {
-    assert_safe("2 waiters, prompt, 1 slow and 1 other", 5, with(2, Faults { slow: 1, ..PROCESS_FAULTS }, PROMPT));
+    assert_safe(
+        "2 waiters, prompt, 1 slow and 1 other",
+        5,
+        with_faults(2, Faults { slow: 1, ..PROCESS_FAULTS }, PROMPT),
+    );
 }
 
 #[test]
 fn two_prompt_waiters_and_a_lost_message_and_a_fault_of_a_client_or_a_node() {
     let lost = Faults { slow_push: 1, lose_push: 1, disconnect: 1, ..PROCESS_FAULTS };
-    assert_safe("2 waiters, prompt, 1 of pushes or connections and 1 other", 5, with(2, lost, PROMPT));
+    assert_safe("2 waiters, prompt, 1 of pushes or connections and 1 other", 5, with_faults(2, lost, PROMPT));
 }
 
 #[test]
 fn three_waiters() {
-    assert_safe("3 waiters", 2, Setup { plans: THREE, ..NO_FAULTS });
+    assert_safe("3 waiters", 2, Setup { plans: THREE_WAITERS, ..NO_FAULTS });
 }
 
 /// Also checks that no later waiter overtakes one that is queued on a quorum.
 #[test]
 fn three_prompt_waiters_and_a_fault_of_the_network() {
-    let three = Setup { plans: THREE, ordered: true, ..PROMPT };
-    assert_safe("3 waiters, prompt, 1 of the network", 3, with(1, NETWORK_FAULTS, three));
+    let three = Setup { plans: THREE_WAITERS, ordered: true, ..PROMPT };
+    assert_safe("3 waiters, prompt, 1 of the network", 3, with_faults(1, NETWORK_FAULTS, three));
 }
 
 /// Also checks the order.
 #[test]
 fn three_prompt_waiters_and_a_fault_of_a_client_or_a_node() {
-    let three = Setup { plans: THREE, ordered: true, ..PROMPT };
-    assert_safe("3 waiters, prompt, 1 of a client or a node", 5, with(1, Faults { skew: 0, ..PROCESS_FAULTS }, three));
+    let three = Setup { plans: THREE_WAITERS, ordered: true, ..PROMPT };
+    assert_safe(
+        "3 waiters, prompt, 1 of a client or a node",
+        5,
+        with_faults(1, Faults { skew: 0, ..PROCESS_FAULTS }, three),
+    );
 }
 
 #[test]
-fn a_waiter_and_one_that_tries_and_any_fault() {
-    assert_safe("1 waits, 1 tries, any 1", 5, with(1, ALL, Setup { plans: &[Plan::Wait, Plan::Try], ..NO_FAULTS }));
+fn a_waiter_and_a_non_waiting_client_and_any_fault() {
+    assert_safe(
+        "1 waits, 1 tries, any 1",
+        5,
+        with_faults(1, ALL_FAULTS, Setup { plans: &[Plan::Wait, Plan::Try], ..NO_FAULTS }),
+    );
 }
 
 #[test]
-fn two_waiters_and_one_that_tries() {
+fn two_waiters_and_a_non_waiting_client() {
     assert_safe("2 wait, 1 tries", 2, Setup { plans: &[Plan::Wait, Plan::Wait, Plan::Try], ..NO_FAULTS });
 }
 
 /// A known limit.
 #[test]
 fn a_waiter_is_overtaken_by_one_that_measures_an_earlier_time() {
-    let three = Setup { plans: THREE, ordered: true, ..PROMPT };
-    assert_violation("3 waiters, skewed", OVERTAKEN, with(1, Faults { skew: 1, ..NONE }, three));
+    let three = Setup { plans: THREE_WAITERS, ordered: true, ..PROMPT };
+    assert_violation("3 waiters, skewed", OVERTAKEN, with_faults(1, Faults { skew: 1, ..NONE }, three));
 }
 
-const SLOW: Setup = with(1, Faults { slow: 1, ..NONE }, NO_FAULTS);
-const SLOW_PUSH: Setup = with(1, Faults { slow_push: 1, ..NONE }, NO_FAULTS);
-const STRAY: Setup = with(2, Faults { slow: 1, slow_push: 1, disconnect: 1, ..NONE }, NO_FAULTS);
-const DOWN: Setup = with(1, Faults { down: 1, ..NONE }, NO_FAULTS);
-const VANISH: Setup = with(1, Faults { vanish: 1, ..NONE }, NO_FAULTS);
+const SLOW: Setup = with_faults(1, Faults { slow: 1, ..NONE }, NO_FAULTS);
+const SLOW_PUSH: Setup = with_faults(1, Faults { slow_push: 1, ..NONE }, NO_FAULTS);
+const LATE_REQUEST: Setup = with_faults(2, Faults { slow: 1, slow_push: 1, disconnect: 1, ..NONE }, NO_FAULTS);
+const NODE_DOWN: Setup = with_faults(1, Faults { down: 1, ..NONE }, NO_FAULTS);
+const KEY_DELETED: Setup = with_faults(1, Faults { vanish: 1, ..NONE }, NO_FAULTS);
 
 #[test]
 fn offer_to_yield_suspends_the_vote() {
@@ -152,23 +168,23 @@ fn offer_to_yield_suspends_the_vote() {
 
 #[test]
 fn offer_to_yield_expires() {
-    assert_caught(Mutant::YieldsLate, TWO_HOLDERS, STRAY);
+    assert_caught(Mutant::YieldsLate, TWO_HOLDERS, LATE_REQUEST);
 }
 
 #[test]
 fn a_node_does_not_count_while_it_may_yet_yield() {
-    assert_caught(Mutant::IgnoresOffer, TWO_HOLDERS, STRAY);
+    assert_caught(Mutant::IgnoresOffer, TWO_HOLDERS, LATE_REQUEST);
 }
 
 #[test]
 fn holder_remembers_unanswered_offers() {
     let faults = Faults { slow: 1, disconnect: 1, down: 1, ..NONE };
-    assert_caught(Mutant::ForgetsOffer, TWO_HOLDERS, with(3, faults, PROMPT));
+    assert_caught(Mutant::ForgetsOffer, TWO_HOLDERS, with_faults(3, faults, PROMPT));
 }
 
 #[test]
 fn a_late_request_does_not_shorten_the_lease() {
-    assert_caught(Mutant::Shortens, TWO_HOLDERS, STRAY);
+    assert_caught(Mutant::Shortens, TWO_HOLDERS, LATE_REQUEST);
 }
 
 #[test]
@@ -177,7 +193,7 @@ fn push_must_match_the_queue_entry() {
 }
 
 #[test]
-fn a_pushed_vote_counts_from_the_last_request() {
+fn pushed_vote_is_timed_from_the_last_request() {
     assert_caught(Mutant::FromArrival, TWO_HOLDERS, SLOW_PUSH);
 }
 
@@ -188,42 +204,42 @@ fn vote_lasts_as_long_as_its_key() {
 
 #[test]
 fn a_node_that_lost_its_data_is_in_quarantine() {
-    assert_caught(Mutant::NoQuarantine, TWO_HOLDERS, with(1, Faults { restart: 1, ..NONE }, NO_FAULTS));
+    assert_caught(Mutant::NoQuarantine, TWO_HOLDERS, with_faults(1, Faults { restart: 1, ..NONE }, NO_FAULTS));
 }
 
 #[test]
 fn a_push_says_whether_the_node_is_in_quarantine() {
-    let three = Setup { plans: THREE, ..NO_FAULTS };
-    assert_caught(Mutant::PushHidesQuarantine, TWO_HOLDERS, with(1, Faults { step: 1, ..NONE }, three));
+    let three = Setup { plans: THREE_WAITERS, ..NO_FAULTS };
+    assert_caught(Mutant::PushHidesQuarantine, TWO_HOLDERS, with_faults(1, Faults { step: 1, ..NONE }, three));
 }
 
 #[test]
 fn waiters_yield_to_earlier_ones() {
-    assert_caught(Mutant::NoYield, STARVED, DOWN);
+    assert_caught(Mutant::NoYield, STARVED, NODE_DOWN);
 }
 
 #[test]
 fn tickets_are_the_same_on_all_nodes() {
-    assert_caught(Mutant::OwnTickets, STARVED, DOWN);
+    assert_caught(Mutant::OwnTickets, STARVED, NODE_DOWN);
 }
 
 #[test]
 fn a_renewal_makes_no_key() {
-    assert_caught(Mutant::RenewalCreates, RENEWED, VANISH);
+    assert_caught(Mutant::RenewalCreates, RENEWED_AFTER_OVERLAP, KEY_DELETED);
 }
 
 #[test]
-fn a_node_that_was_just_filled_counts_later() {
-    assert_caught(Mutant::CountsFilled, RENEWED, VANISH);
+fn restored_key_does_not_count_toward_the_same_renewal() {
+    assert_caught(Mutant::CountsFilled, RENEWED_AFTER_OVERLAP, KEY_DELETED);
 }
 
 /// A hold that all nodes have renewed survives the deletion.
 #[test]
 fn hold_with_a_deleted_key_is_not_renewed_after_another_holder() {
-    assert_safe("2 waiters, a key is deleted", 2, VANISH);
+    assert_safe("2 waiters, a key is deleted", 2, KEY_DELETED);
 }
-/// A known limit: the rival has no earlier reading of that node's clock.
+/// A known limit: a client that has never read a node's clock can't notice that it has jumped ahead.
 #[test]
 fn unnoticed_clock_step_breaks_a_bare_majority() {
-    assert_violation("a step unnoticed", TWO_HOLDERS, with(1, Faults { step_unnoticed: 1, ..NONE }, NO_FAULTS));
+    assert_violation("a step unnoticed", TWO_HOLDERS, with_faults(1, Faults { step_unnoticed: 1, ..NONE }, NO_FAULTS));
 }

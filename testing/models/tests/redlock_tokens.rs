@@ -1,9 +1,13 @@
-//! Checks that a quorum's tokens increase from holder to holder, and that the search catches each mutant.
+//! Checks that a quorum's tokens increase from holder to holder, and that the search catches each mutant (a deliberate
+//! defect).
+//!
+//! A client sends a timestamp as its *proposal* for the token. It takes the largest token among its votes, and *raises*
+//! the other nodes' counters to it.
 
 use pilotman_models::explore::explore;
 use pilotman_models::tokens::{Mutant, Setup, Tokens};
 
-const LIMIT: usize = 3_000_000;
+const MAX_STATES: usize = 3_000_000;
 /// No node loses anything.
 const NO_DATA_LOSS: Setup = Setup {
     tokens: 5,
@@ -21,14 +25,14 @@ const TOKEN_NOT_LARGER: &str = "a holder has the token";
 
 #[track_caller]
 fn assert_safe(name: &str, setup: Setup) {
-    let explored = explore(&Tokens::new(setup), LIMIT);
+    let explored = explore(&Tokens::new(setup), MAX_STATES);
     println!("{name}: {explored}");
     assert!(explored.violation.is_none(), "{explored}");
 }
 
 #[track_caller]
 fn assert_violation(name: &str, setup: Setup) {
-    let explored = explore(&Tokens::new(setup), LIMIT);
+    let explored = explore(&Tokens::new(setup), MAX_STATES);
     println!("{name}: {explored}");
     let violation = explored.violation.expect("it must be found");
     assert!(violation.what.contains(TOKEN_NOT_LARGER), "found for another reason: {}", violation.what);

@@ -1,5 +1,6 @@
-//! Merges equivalent states. Clients are interchangeable, so they are sorted. Tokens and tickets are replaced by ranks,
-//! because only their order matters (and, for tickets, adjacency).
+//! Merges equivalent states. Clients are interchangeable, so they are sorted. Fencing tokens and tickets (the numbers
+//! that order the queue) are replaced by their ranks. Only their order matters, and whether two tickets are
+//! consecutive.
 
 use std::hash::{Hash, Hasher};
 
@@ -19,8 +20,8 @@ impl State {
         }
         for client in self.clients.iter_mut() {
             match &mut client.phase {
-                Phase::Asking { mail, .. } => {
-                    for (ticket_value, token_value) in mail.granted.iter_mut() {
+                Phase::Asking { pushes, .. } => {
+                    for (ticket_value, token_value) in pushes.granted.iter_mut() {
                         ticket(ticket_value);
                         token(token_value);
                     }
@@ -64,11 +65,11 @@ impl State {
     fn sort(&mut self) {
         let mut sorted: List<(u64, u8), 3> = List::default();
         for (number, client) in self.clients.iter().enumerate() {
-            let mine = |id: Id| usize::from(id.client) == number;
+            let is_this_client = |id: Id| usize::from(id.client) == number;
             let mut state_hash = FastHasher::default();
             client.hash(&mut state_hash);
-            state_hash.write_u8(self.lock.is_some_and(|lock| mine(lock.owner)).into());
-            for (at, entry) in self.queue.iter().enumerate().filter(|(_, entry)| mine(entry.id)) {
+            state_hash.write_u8(self.lock.is_some_and(|lock| is_this_client(lock.owner)).into());
+            for (at, entry) in self.queue.iter().enumerate().filter(|(_, entry)| is_this_client(entry.id)) {
                 (at, entry.id.attempt).hash(&mut state_hash);
             }
             sorted.push((state_hash.finish(), number as u8));
@@ -80,32 +81,33 @@ impl State {
         let mut order: Vec<_> = sorted.iter().collect();
         order.sort_unstable();
         let (clients, names) = (self.clients, self.names);
-        let mut new = [0_u8; 3];
+        let mut new_index = [0_u8; 3];
         self.clients = List::default();
         for (to, &(_, from)) in order.iter().enumerate() {
             let from = usize::from(from);
             clients.get(from).into_iter().for_each(|client| self.clients.push(client));
             self.names.0[to] = names.0[from];
-            new[from] = to as u8;
+            new_index[from] = to as u8;
         }
         if let Some(lock) = &mut self.lock {
-            lock.owner.client = new[usize::from(lock.owner.client)];
+            lock.owner.client = new_index[usize::from(lock.owner.client)];
         }
         for entry in self.queue.iter_mut() {
-            entry.id.client = new[usize::from(entry.id.client)];
+            entry.id.client = new_index[usize::from(entry.id.client)];
         }
     }
 
     /// Replaces tokens and tickets by their ranks.
     fn rank(&mut self) {
+        // Bit sets of the values in use.
         let (mut tokens, mut tickets) = (0_u64, 0_u64);
         self.visit_numbers(|token| tokens |= 1 << *token, |ticket| tickets |= 1 << *ticket);
         // A gap of any size becomes a gap of one.
         let mut ranks = [0_u8; 64];
-        let (mut rank, mut before) = (0, None);
+        let (mut rank, mut previous) = (0, None);
         for ticket in (0..64).filter(|ticket| tickets >> ticket & 1 == 1) {
-            rank += if before == Some(ticket - 1) { 1 } else { 2 };
-            before = Some(ticket);
+            rank += if previous == Some(ticket - 1) { 1 } else { 2 };
+            previous = Some(ticket);
             ranks[ticket as usize] = rank;
         }
         self.visit_numbers(

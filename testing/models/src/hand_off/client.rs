@@ -1,6 +1,8 @@
-//! Models the clients (after `waiting.rs` and the engine) and their connections to the server.
+//! Models the clients and their connections to the server, following the engine and `waiting.rs` in `pilotman-redis`.
+//!
+//! A *push* is a notification from the server that a waiter was handed the lock, or that the lock is free.
 
-use super::state::{Act, Action, Client, Mail, Message, Phase, Request, RequestKind, State};
+use super::state::{Act, Action, Client, Message, PendingPushes, Phase, Request, RequestKind, State};
 use super::{HandOff, INITIAL_LEASE, LEASE, Mutant, RENEW, server};
 use crate::list::List;
 
@@ -15,12 +17,12 @@ impl Client {
 
     /// Returns whether an awaited reply may be in flight.
     fn awaits_reply(&self) -> bool {
-        self.out.iter().any(|request| request.awaited) || self.inbox.iter().any(|message| !message.is_push())
+        self.outbox.iter().any(|request| request.awaited) || self.inbox.iter().any(|message| !message.is_push())
     }
 
-    fn send(&mut self, what: RequestKind) {
+    fn send(&mut self, kind: RequestKind) {
         self.connect();
-        self.out.push(Request { what, attempt: self.attempt, awaited: true });
+        self.outbox.push(Request { kind, attempt: self.attempt, awaited: true });
     }
 
     fn connect(&mut self) {
@@ -32,48 +34,50 @@ impl Client {
 
     /// Stops waiting for replies.
     fn forget_request(&mut self) {
-        self.out.iter_mut().for_each(|request| request.awaited = false);
+        self.outbox.iter_mut().for_each(|request| request.awaited = false);
         self.inbox.retain(Message::is_push);
     }
 
-    /// Ends the attempt and releases it.
-    fn end(&mut self, what: RequestKind) {
+    /// Ends the attempt, and sends a release or an abandon request as soon as there is a connection.
+    fn end(&mut self, kind: RequestKind) {
         self.phase = Phase::Idle;
         self.forget_request();
         self.inbox = List::default();
-        let back = Request { what, attempt: self.attempt, awaited: false };
+        let release = Request { kind, attempt: self.attempt, awaited: false };
         if self.connected {
-            self.out.push(back);
+            self.outbox.push(release);
         } else {
-            self.back.push(back);
+            self.unsent_releases.push(release);
         }
     }
 
-    fn cut_off(&mut self) {
+    fn drop_connection(&mut self) {
         self.forget_request();
-        for request in self.out.iter() {
+        for request in self.outbox.iter() {
             self.stray.push(request);
         }
-        self.out = List::default();
+        self.outbox = List::default();
         self.inbox = List::default();
         self.connected = false;
         self.half_open = true;
     }
 
     fn disconnect(&mut self, repeats_undo: bool) {
-        // The request may be lost, so the client sends it again.
+        // A release in flight may be lost with the connection, so the client sends it again.
         for request in
-            self.out.iter().filter(|request| matches!(request.what, RequestKind::Release | RequestKind::Abandon))
+            self.outbox.iter().filter(|request| matches!(request.kind, RequestKind::Release | RequestKind::Abandon))
         {
-            self.back.push(request);
+            self.unsent_releases.push(request);
         }
-        self.cut_off();
+        self.drop_connection();
         match &mut self.phase {
             // The first undo may still arrive, and would end a later hold of this attempt.
             Phase::Undoing { is_sent: true } if !repeats_undo => self.end(RequestKind::Abandon),
             Phase::Setting { .. } | Phase::Undoing { .. } => self.phase = Phase::Undoing { is_sent: false },
-            Phase::Listening { .. } => self.phase = Phase::Asking { sent: None, mail: Mail::default() },
-            Phase::Asking { sent, .. } => *sent = None,
+            Phase::Listening { .. } => {
+                self.phase = Phase::Asking { request_age: None, pushes: PendingPushes::default() }
+            }
+            Phase::Asking { request_age, .. } => *request_age = None,
             Phase::Holding { renewing, .. } => *renewing = None,
             Phase::Idle | Phase::Dead => {}
         }
@@ -81,45 +85,49 @@ impl Client {
 
     fn tick(&mut self) {
         match &mut self.phase {
-            Phase::Asking { sent: Some(sent), .. } => *sent = (*sent + 1).min(LEASE),
-            Phase::Listening { sent, .. } | Phase::Setting { sent, .. } => *sent = (*sent + 1).min(LEASE),
+            Phase::Asking { request_age: Some(request_age), .. } => *request_age = (*request_age + 1).min(LEASE),
+            Phase::Listening { request_age, .. } | Phase::Setting { request_age, .. } => {
+                *request_age = (*request_age + 1).min(LEASE)
+            }
             Phase::Holding { left, renewing } => {
                 *left -= 1;
-                if let Some(sent) = renewing {
-                    *sent = (*sent + 1).min(LEASE);
+                if let Some(request_age) = renewing {
+                    *request_age = (*request_age + 1).min(LEASE);
                 }
                 if *left == 0 {
                     self.end(RequestKind::Release);
                 }
             }
-            Phase::Idle | Phase::Undoing { .. } | Phase::Asking { sent: None, .. } | Phase::Dead => {}
+            Phase::Idle | Phase::Undoing { .. } | Phase::Asking { request_age: None, .. } | Phase::Dead => {}
         }
     }
 }
 
 impl HandOff {
     /// Lists the possible actions of a client.
-    pub(super) fn acts(&self, state: &State, number: usize, act: &mut dyn FnMut(Act)) {
+    pub(super) fn possible_actions(&self, state: &State, number: usize, act: &mut dyn FnMut(Act)) {
         let Some(client) = state.clients.get(number) else { return };
-        let mut when = |may: bool, what: Act| {
-            if may {
-                act(what);
+        let mut when = |is_possible: bool, candidate: Act| {
+            if is_possible {
+                act(candidate);
             }
         };
-        when(!client.out.is_empty(), Act::Serve);
+        when(!client.outbox.is_empty(), Act::Serve);
         when(!client.stray.is_empty(), Act::ServeStray);
         when(!client.inbox.is_empty(), Act::Receive);
-        when(!client.back.is_empty(), Act::Return);
+        when(!client.unsent_releases.is_empty(), Act::Return);
         when(client.half_open, Act::Notice);
         let left = state.left;
         match client.phase {
             Phase::Idle => when(client.attempts_left > 0, Act::Begin),
-            Phase::Asking { sent: None, .. } | Phase::Undoing { is_sent: false } => when(true, Act::Ask),
+            Phase::Asking { request_age: None, .. } | Phase::Undoing { is_sent: false } => when(true, Act::Ask),
             Phase::Setting { .. } | Phase::Undoing { is_sent: true } => when(!client.awaits_reply(), Act::GiveUp),
-            Phase::Asking { sent: Some(sent), .. } => {
-                when(!client.awaits_reply() || sent > 0 && state.can_inject(left.give_up), Act::GiveUp);
+            Phase::Asking { request_age: Some(request_age), .. } => {
+                when(!client.awaits_reply() || request_age > 0 && state.can_inject(left.give_up), Act::GiveUp);
             }
-            Phase::Listening { sent, .. } => when(sent > 0 && !self.has_mutant(Mutant::NoTimer), Act::Ask),
+            Phase::Listening { request_age, .. } => {
+                when(request_age > 0 && !self.has_mutant(Mutant::NoTimer), Act::Ask)
+            }
             Phase::Holding { left, renewing } => {
                 when(true, Act::Release);
                 when(renewing.is_none() && left <= RENEW, Act::Renew);
@@ -127,13 +135,13 @@ impl HandOff {
             }
             Phase::Dead => return,
         }
-        let pushed = client.inbox.iter().any(Message::is_push);
-        let answered = client.inbox.iter().any(|message| !message.is_push());
-        let busy = client.phase != Phase::Idle || !client.is_silent();
+        let has_push = client.inbox.iter().any(Message::is_push);
+        let has_reply = client.inbox.iter().any(|message| !message.is_push());
+        let busy = client.phase != Phase::Idle || !client.has_nothing_in_flight();
         when(client.waits() && state.can_inject(left.cancel), Act::Cancel);
         when(client.connected && busy && state.can_inject(left.disconnect), Act::Break);
-        when(pushed && state.can_inject(left.lose_push), Act::LosePush);
-        when(answered && state.can_inject(left.lose_reply), Act::LoseReply);
+        when(has_push && state.can_inject(left.lose_push), Act::LosePush);
+        when(has_reply && state.can_inject(left.lose_reply), Act::LoseReply);
         when(busy && state.can_inject(left.crash), Act::Crash);
     }
 
@@ -152,10 +160,10 @@ impl HandOff {
                 client.attempts_left -= 1;
                 client.attempt += 1;
                 if client.needs_token {
-                    client.phase = Phase::Asking { sent: Some(0), mail: Mail::default() };
+                    client.phase = Phase::Asking { request_age: Some(0), pushes: PendingPushes::default() };
                     client.send(RequestKind::Acquire);
                 } else {
-                    client.phase = Phase::Setting { sent: 0, succeeded: None };
+                    client.phase = Phase::Setting { request_age: 0, succeeded: None };
                     client.send(RequestKind::Set);
                     client.send(RequestKind::CheckQueue);
                 }
@@ -165,21 +173,21 @@ impl HandOff {
                 client.send(RequestKind::Undo);
             }
             Act::Ask => {
-                let mail = match client.phase {
-                    Phase::Asking { mail, .. } => mail,
-                    _ => Mail::default(),
+                let pushes = match client.phase {
+                    Phase::Asking { pushes, .. } => pushes,
+                    _ => PendingPushes::default(),
                 };
-                client.phase = Phase::Asking { sent: Some(0), mail };
+                client.phase = Phase::Asking { request_age: Some(0), pushes };
                 client.send(RequestKind::Acquire);
             }
             Act::Serve => {
-                if let Some(request) = client.out.remove(0) {
+                if let Some(request) = client.outbox.remove(0) {
                     self.run(state, number, request);
                 }
             }
             Act::ServeStray => {
                 if let Some(request) = client.stray.remove(0) {
-                    state.strayed |= matches!(request.what, RequestKind::Acquire | RequestKind::Set);
+                    state.had_stray_acquire |= matches!(request.kind, RequestKind::Acquire | RequestKind::Set);
                     self.run(state, number, request);
                 }
             }
@@ -191,7 +199,7 @@ impl HandOff {
             Act::GiveUp => {
                 client.forget_request();
                 match &mut client.phase {
-                    Phase::Asking { sent, .. } => *sent = None,
+                    Phase::Asking { request_age, .. } => *request_age = None,
                     Phase::Holding { renewing, .. } => *renewing = None,
                     Phase::Setting { .. } | Phase::Undoing { .. } => client.end(RequestKind::Abandon),
                     _ => {}
@@ -207,19 +215,19 @@ impl HandOff {
             Act::Release => client.end(RequestKind::Release),
             Act::Return => {
                 client.connect();
-                if let Some(back) = client.back.remove(0) {
-                    client.out.push(back);
+                if let Some(release) = client.unsent_releases.remove(0) {
+                    client.outbox.push(release);
                 }
             }
             Act::Break => client.disconnect(self.has_mutant(Mutant::ContinuesAfterRepeatedUndo)),
             Act::Notice => client.half_open = false,
-            Act::LosePush => lose(client, true),
-            Act::LoseReply => lose(client, false),
+            Act::LosePush => lose_first_message(client, true),
+            Act::LoseReply => lose_first_message(client, false),
             Act::Crash => {
                 if client.connected {
-                    client.cut_off();
+                    client.drop_connection();
                 }
-                client.back = List::default();
+                client.unsent_releases = List::default();
                 client.phase = Phase::Dead;
             }
         }
@@ -227,12 +235,12 @@ impl HandOff {
     }
 
     fn count_fault(&self, state: &mut State, number: usize, act: Act) {
-        let slow = state.clients.get(number).is_some_and(|client| client.awaits_reply());
+        let reply_in_flight = state.clients.get(number).is_some_and(|client| client.awaits_reply());
         let left = match act {
             Act::Break => &mut state.left.disconnect,
             Act::LosePush => &mut state.left.lose_push,
             Act::LoseReply => &mut state.left.lose_reply,
-            Act::GiveUp if slow => &mut state.left.give_up,
+            Act::GiveUp if reply_in_flight => &mut state.left.give_up,
             Act::Crash => &mut state.left.crash,
             Act::Cancel => &mut state.left.cancel,
             Act::StepBack => &mut state.left.step_back,
@@ -246,54 +254,58 @@ impl HandOff {
     fn receive(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
         let has_overtaken = state.queue.iter().any(|entry| entry.is_overtaken);
         let client = state.client(number);
-        let (mut begun, needs_token) = (None, client.needs_token);
+        let (mut new_hold, needs_token) = (None, client.needs_token);
         match (message, &mut client.phase) {
             (Message::Set { succeeded: reply }, Phase::Setting { succeeded, .. }) => *succeeded = Some(reply),
             (Message::Queue { .. }, Phase::Setting { succeeded: Some(false), .. })
             | (Message::Undone, Phase::Undoing { .. }) => {
-                client.phase = Phase::Asking { sent: None, mail: Mail::default() };
+                client.phase = Phase::Asking { request_age: None, pushes: PendingPushes::default() };
             }
-            (Message::Queue { exists }, Phase::Setting { sent, succeeded: Some(true) })
+            (Message::Queue { exists }, Phase::Setting { request_age, succeeded: Some(true) })
                 if !exists || self.has_mutant(Mutant::IgnoresQueue) =>
             {
-                match LEASE - *sent {
+                match LEASE - *request_age {
                     0 => client.end(RequestKind::Release),
                     _ if has_overtaken => return Err("a plain SET has overtaken a waiter".to_owned()),
-                    left => begun = Some((left, 0)),
+                    left => new_hold = Some((left, 0)),
                 }
             }
             (Message::Queue { .. }, Phase::Setting { .. }) => client.phase = Phase::Undoing { is_sent: false },
-            (Message::Ours { token }, Phase::Asking { sent: Some(sent), .. }) => match LEASE - *sent {
-                // The reply took longer than the lease.
-                0 => client.end(RequestKind::Release),
-                left => begun = Some((left, token)),
-            },
-            (Message::Others { ticket }, Phase::Asking { sent: Some(sent), mail }) => {
-                let (sent, mail) = (*sent, *mail);
-                client.phase = Phase::Listening { sent, ticket };
-                begun = self.read(client, sent, ticket, mail);
+            (Message::Ours { token }, Phase::Asking { request_age: Some(request_age), .. }) => {
+                match LEASE - *request_age {
+                    // The reply took longer than the lease.
+                    0 => client.end(RequestKind::Release),
+                    left => new_hold = Some((left, token)),
+                }
             }
-            (Message::Granted { ticket, token, .. }, Phase::Asking { mail, .. }) => mail.granted.push((ticket, token)),
-            (Message::Free { .. }, Phase::Asking { mail, .. }) => mail.free = true,
-            (Message::Granted { ticket: granted_ticket, token, .. }, Phase::Listening { sent, ticket }) => {
-                let mut mail = Mail::default();
-                mail.granted.push((granted_ticket, token));
-                let (sent, ticket) = (*sent, *ticket);
-                begun = self.read(client, sent, ticket, mail);
+            (Message::Others { ticket }, Phase::Asking { request_age: Some(request_age), pushes }) => {
+                let (request_age, pushes) = (*request_age, *pushes);
+                client.phase = Phase::Listening { request_age, ticket };
+                new_hold = self.read_pushes(client, request_age, ticket, pushes);
             }
-            (Message::Free { .. }, Phase::Listening { sent, ticket }) => {
-                let mail = Mail { free: true, ..Mail::default() };
-                let (sent, ticket) = (*sent, *ticket);
-                begun = self.read(client, sent, ticket, mail);
+            (Message::Granted { ticket, token, .. }, Phase::Asking { pushes, .. }) => {
+                pushes.granted.push((ticket, token))
+            }
+            (Message::Free { .. }, Phase::Asking { pushes, .. }) => pushes.free = true,
+            (Message::Granted { ticket: granted_ticket, token, .. }, Phase::Listening { request_age, ticket }) => {
+                let mut pushes = PendingPushes::default();
+                pushes.granted.push((granted_ticket, token));
+                let (request_age, ticket) = (*request_age, *ticket);
+                new_hold = self.read_pushes(client, request_age, ticket, pushes);
+            }
+            (Message::Free { .. }, Phase::Listening { request_age, ticket }) => {
+                let pushes = PendingPushes { free: true, ..PendingPushes::default() };
+                let (request_age, ticket) = (*request_age, *ticket);
+                new_hold = self.read_pushes(client, request_age, ticket, pushes);
             }
             (Message::Renewed, Phase::Holding { left, renewing: renewing @ Some(_) }) => {
-                let sent = renewing.take().unwrap_or(LEASE);
-                *left = (*left).max(LEASE - sent);
+                let request_age = renewing.take().unwrap_or(LEASE);
+                *left = (*left).max(LEASE - request_age);
             }
             (Message::Gone, Phase::Holding { .. }) => client.end(RequestKind::Release),
             _ => {}
         }
-        let Some((left, token)) = begun else { return Ok(()) };
+        let Some((left, token)) = new_hold else { return Ok(()) };
         client.phase = Phase::Holding { left, renewing: None };
         client.inbox = List::default();
         let holders = state.clients.iter().filter(Client::holds).count();
@@ -311,29 +323,29 @@ impl HandOff {
     }
 
     /// Reads a waiter's pushes. Returns the lease and the token of a valid grant.
-    fn read(&self, client: &mut Client, sent: u8, ticket: u8, mail: Mail) -> Option<(u8, u8)> {
-        let granted = mail
+    fn read_pushes(&self, client: &mut Client, request_age: u8, ticket: u8, pushes: PendingPushes) -> Option<(u8, u8)> {
+        let granted = pushes
             .granted
             .iter()
             .find(|(granted_ticket, _)| *granted_ticket == ticket || self.has_mutant(Mutant::AcceptsStalePush));
-        let lasts = if self.has_mutant(Mutant::WholeLease) { LEASE } else { INITIAL_LEASE };
+        let granted_lease = if self.has_mutant(Mutant::WholeLease) { LEASE } else { INITIAL_LEASE };
         let left = match self.has_mutant(Mutant::FromArrival) {
-            true => lasts,
-            false => lasts.saturating_sub(sent),
+            true => granted_lease,
+            false => granted_lease.saturating_sub(request_age),
         };
         match granted {
             Some((_, token)) if left > 0 => return Some((left, token)),
-            // The push is late, or the waiter must send another request.
+            // The grant has expired or (next arm) the lock is free. Either way, the waiter sends another acquire.
             Some(_) => {}
-            None if mail.free => {}
+            None if pushes.free => {}
             None => return None,
         }
-        client.phase = Phase::Asking { sent: None, mail: Mail::default() };
+        client.phase = Phase::Asking { request_age: None, pushes: PendingPushes::default() };
         None
     }
 }
 
-fn lose(client: &mut Client, push: bool) {
+fn lose_first_message(client: &mut Client, push: bool) {
     let first = client.inbox.iter().position(|message| message.is_push() == push);
     if let Some(at) = first {
         client.inbox.remove(at);

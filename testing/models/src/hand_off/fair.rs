@@ -1,5 +1,5 @@
-//! Checks liveness by continuing from each state without faults: all messages arrive, waiters refresh on time, and
-//! holders release at once.
+//! Checks liveness by continuing from each state without faults: all messages arrive, waiters refresh their queue
+//! entries on time, and holders release at once.
 
 use super::state::{Act, Action, Phase, State};
 use super::{HandOff, LEASE, Mutant};
@@ -12,67 +12,67 @@ const MAX_STEPS_PER_TICK: usize = 300;
 
 /// The number of ticks needed to serve all waiters, and to empty the server.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct End {
+pub(super) struct RecoveryTicks {
     pub(super) served: u8,
     pub(super) quiet: u8,
 }
 
 impl HandOff {
-    /// Checks liveness from `state`. If an action is due, it suffices to check the successor, which the search also
-    /// reaches. That terminates because attempts are finite.
+    /// Checks liveness from `state`. Skips a state in which a client can still act in this tick, because the search
+    /// also reaches the state after that action. Attempts are finite, so every such chain ends in a checked state.
     pub(super) fn check_liveness(&self, state: &State) -> Result<(), String> {
-        if (0..self.setup.clients).any(|client| self.due(state, client).is_some()) {
+        if (0..self.setup.clients).any(|client| self.due_action(state, client).is_some()) {
             return Ok(());
         }
         let mut path = Vec::new();
         let mut state = state.clone();
-        let mut ends = self.ends.borrow_mut();
-        let mut end = loop {
+        let mut recovery_cache = self.recovery_cache.borrow_mut();
+        let mut ticks = loop {
             let waits = state.clients.iter().any(|client| client.waits());
             if !waits && is_quiet(&state) {
-                break End::default();
+                break RecoveryTicks::default();
             }
             let state_hash = fingerprint(&state);
-            if let Some(end) = ends.get(&state_hash) {
-                break *end;
+            if let Some(ticks) = recovery_cache.get(&state_hash) {
+                break *ticks;
             }
             if path.len() > usize::from(MAX_TICKS) {
-                break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
+                break RecoveryTicks { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
             path.push((state_hash, waits));
             self.pass_tick(&mut state)?;
         };
         while let Some((state_hash, waits)) = path.pop() {
-            end.quiet = (end.quiet + 1).min(MAX_TICKS);
-            end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
-            ends.insert(state_hash, end);
+            ticks.quiet = (ticks.quiet + 1).min(MAX_TICKS);
+            ticks.served = if waits { (ticks.served + 1).min(MAX_TICKS) } else { 0 };
+            recovery_cache.insert(state_hash, ticks);
         }
         let mut slowest = self.slowest.borrow_mut();
-        slowest.served = slowest.served.max(end.served);
-        slowest.quiet = slowest.quiet.max(end.quiet);
-        if end.served > self.setup.bound() {
+        slowest.served = slowest.served.max(ticks.served);
+        slowest.quiet = slowest.quiet.max(ticks.quiet);
+        if ticks.served > self.setup.bound() {
             return Err(format!("a waiter has not had the lock {} ticks after the last fault", self.setup.bound()));
         }
-        if end.quiet > self.setup.bound() + LEASE {
+        if ticks.quiet > self.setup.bound() + LEASE {
             return Err(format!("something is left {} ticks after the last fault", self.setup.bound() + LEASE));
         }
         Ok(())
     }
 
     fn pass_tick(&self, state: &mut State) -> Result<(), String> {
-        let mut happened = 0;
+        let mut steps = 0;
         loop {
-            let before = happened;
+            let before = steps;
             for client in 0..self.setup.clients {
-                while let Some(act) = self.due(state, client) {
+                while let Some(act) = self.due_action(state, client) {
                     self.act(state, Action { client: client as u8, act })?;
-                    happened += 1;
-                    if happened > MAX_STEPS_PER_TICK {
+                    steps += 1;
+                    if steps > MAX_STEPS_PER_TICK {
                         return Err("the clients loop forever within one tick".to_owned());
                     }
                 }
             }
-            if happened == before {
+            if steps == before {
                 break;
             }
         }
@@ -84,28 +84,30 @@ impl HandOff {
     /// Returns whether the clock may advance when `Setup::prompt` is set.
     pub(super) fn can_tick(&self, state: &State) -> bool {
         (0..self.setup.clients)
-            .all(|client| matches!(self.due(state, client), None | Some(Act::ServeStray | Act::Release)))
+            .all(|client| matches!(self.due_action(state, client), None | Some(Act::ServeStray | Act::Release)))
     }
 
     /// Returns a client's next action in a fault-free run.
-    fn due(&self, state: &State, client: usize) -> Option<Act> {
+    fn due_action(&self, state: &State, client: usize) -> Option<Act> {
         let client = state.clients.get(client)?;
-        if !client.out.is_empty() {
+        if !client.outbox.is_empty() {
             return Some(Act::Serve);
         }
         if !client.inbox.is_empty() {
             return Some(Act::Receive);
         }
-        if !client.back.is_empty() {
+        if !client.unsent_releases.is_empty() {
             return Some(Act::Return);
         }
         match client.phase {
-            Phase::Asking { sent: None, .. } | Phase::Undoing { is_sent: false } => return Some(Act::Ask),
-            // Nothing is in flight.
-            Phase::Asking { sent: Some(_), .. } | Phase::Setting { .. } | Phase::Undoing { is_sent: true } => {
+            Phase::Asking { request_age: None, .. } | Phase::Undoing { is_sent: false } => return Some(Act::Ask),
+            // Nothing is in flight, so the reply will never come.
+            Phase::Asking { request_age: Some(_), .. } | Phase::Setting { .. } | Phase::Undoing { is_sent: true } => {
                 return Some(Act::GiveUp);
             }
-            Phase::Listening { sent, .. } if sent > 0 && !self.has_mutant(Mutant::NoTimer) => return Some(Act::Ask),
+            Phase::Listening { request_age, .. } if request_age > 0 && !self.has_mutant(Mutant::NoTimer) => {
+                return Some(Act::Ask);
+            }
             _ if !client.stray.is_empty() => return Some(Act::ServeStray),
             Phase::Holding { .. } => return Some(Act::Release),
             Phase::Listening { .. } | Phase::Idle | Phase::Dead => {}
@@ -115,6 +117,7 @@ impl HandOff {
 }
 
 fn is_quiet(state: &State) -> bool {
-    let calm = |client: super::Client| matches!(client.phase, Phase::Idle | Phase::Dead) && client.is_silent();
-    state.lock.is_none() && state.queue.iter().all(|entry| entry.left == 0) && state.clients.iter().all(calm)
+    let is_inactive =
+        |client: super::Client| matches!(client.phase, Phase::Idle | Phase::Dead) && client.has_nothing_in_flight();
+    state.lock.is_none() && state.queue.iter().all(|entry| entry.left == 0) && state.clients.iter().all(is_inactive)
 }

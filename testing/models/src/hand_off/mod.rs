@@ -1,5 +1,9 @@
 //! Models the mutex hand-off on one Redis, following the scripts and `waiting.rs` in `pilotman-redis`.
 //!
+//! Waiters queue on the server, ordered by a number called their *ticket*. A release hands the lock to the first waiter
+//! and notifies it (a *push*). A client that needs no fencing token first tries a plain `SET`, and undoes it if there
+//! are waiters.
+//!
 //! Time passes in global ticks. Messages and clients may be delayed without limit, so slow networks and stopped
 //! processes need not be modelled as separate faults. The number of other faults is bounded.
 
@@ -18,7 +22,7 @@ use state::{Client, Phase};
 
 /// The lease, in ticks.
 pub const LEASE: u8 = 4;
-/// The initial lease after a hand-off, and how long a waiter counts as alive after a request.
+/// The shorter lease that a hand-off grants. A queue entry also lasts this long after its waiter's last request.
 pub const INITIAL_LEASE: u8 = 3;
 /// A holder renews when this many ticks are left.
 pub const RENEW: u8 = 2;
@@ -48,9 +52,9 @@ pub enum Mutant {
     TokenByClock,
     /// A ticket is the server's time, or the last ticket in the queue plus one.
     TicketByClock,
-    /// An acquire without a token keeps the lock even if there are waiters.
+    /// A client keeps the lock that its plain `SET` took, even if there are waiters.
     IgnoresQueue,
-    /// An acquire without a token goes on under the same id after it had to send its undo twice.
+    /// A client keeps using an attempt's id after it had to send the undo of its plain `SET` twice.
     ContinuesAfterRepeatedUndo,
 }
 
@@ -67,9 +71,10 @@ pub struct Setup {
     pub faults: Faults,
     /// The maximum number of faults of all kinds combined.
     pub max_total_faults: u8,
-    /// Messages arrive and due actions happen within a tick. Stray requests and the length of a hold are exempt.
+    /// Whether messages and clients are never delayed beyond the current tick. Even then, a request on a broken
+    /// connection may arrive at any time, and a holder may keep the lock for any time.
     pub prompt: bool,
-    /// The actions before the search starts.
+    /// The actions that lead to the state from which the search starts.
     pub before: &'static [Action],
     /// The defect, if any.
     pub mutant: Option<Mutant>,
@@ -79,23 +84,23 @@ pub struct Setup {
 #[derive(Debug)]
 pub struct HandOff {
     setup: Setup,
-    ends: RefCell<HashMap<u64, fair::End, FingerprintHasher>>,
-    slowest: RefCell<fair::End>,
+    recovery_cache: RefCell<HashMap<u64, fair::RecoveryTicks, FingerprintHasher>>,
+    slowest: RefCell<fair::RecoveryTicks>,
 }
 
 impl Setup {
     /// Returns the deadline for serving all waiters once faults stop: one lease plus an initial lease per attempt, in
     /// ticks.
     pub fn bound(&self) -> u8 {
-        let back = if self.faults.step_back > 0 { STEP } else { 0 };
-        LEASE + back + INITIAL_LEASE * self.attempts[..self.clients].iter().sum::<u8>()
+        let clock_step = if self.faults.step_back > 0 { STEP } else { 0 };
+        LEASE + clock_step + INITIAL_LEASE * self.attempts[..self.clients].iter().sum::<u8>()
     }
 }
 
 impl HandOff {
     /// Creates the model.
     pub fn new(setup: Setup) -> Self {
-        Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
+        Self { setup, recovery_cache: RefCell::default(), slowest: RefCell::default() }
     }
 
     fn has_mutant(&self, mutant: Mutant) -> bool {
@@ -127,7 +132,7 @@ impl Model for HandOff {
             actions.push(Action { client: 0, act: Act::Tick });
         }
         for client in 0..self.setup.clients {
-            self.acts(state, client, &mut |act| actions.push(Action { client: client as u8, act }));
+            self.possible_actions(state, client, &mut |act| actions.push(Action { client: client as u8, act }));
         }
         if state.can_inject(state.left.step_back) {
             actions.push(Action { client: 0, act: Act::StepBack });
@@ -142,8 +147,10 @@ impl Model for HandOff {
     }
 
     fn check(&self, state: &State) -> Result<(), String> {
-        let undisturbed = |client: Client| client.phase == Phase::Idle && client.is_silent();
-        if !state.strayed && state.clients.iter().all(undisturbed) && (state.lock.is_some() || !state.queue.is_empty())
+        let is_idle = |client: Client| client.phase == Phase::Idle && client.has_nothing_in_flight();
+        if !state.had_stray_acquire
+            && state.clients.iter().all(is_idle)
+            && (state.lock.is_some() || !state.queue.is_empty())
         {
             return Err("nobody wants the lock or has it, and something is left on the server".to_owned());
         }

@@ -1,5 +1,7 @@
 //! Models the server, mirroring `mutex_acquire.lua`, `mutex_hand_off.lua`, `mutex_release.lua`, `mutex_renew.lua` and
 //! `common.lua` line by line.
+//!
+//! A *ticket* is the number that orders a queue entry. A *push* is a notification to a waiter.
 
 use super::state::{Entry, Id, Lock, Message, Request, RequestKind, State};
 use super::{HAND_OFFS, HandOff, INITIAL_LEASE, LEASE, Mutant, STEP};
@@ -8,7 +10,7 @@ impl HandOff {
     /// Runs a script or a command.
     pub(super) fn run(&self, state: &mut State, client: usize, request: Request) {
         let id = Id { client: client as u8, attempt: request.attempt };
-        let answer = match request.what {
+        let answer = match request.kind {
             RequestKind::Acquire => Some(self.acquire(state, id)),
             RequestKind::Set => Some(Message::Set { succeeded: set_if_free(state, id) }),
             RequestKind::CheckQueue => Some(Message::Queue { exists: !state.queue.is_empty() }),
@@ -18,7 +20,7 @@ impl HandOff {
             }
             RequestKind::Renew => Some(self.renew(state, id)),
             RequestKind::Release | RequestKind::Abandon => {
-                self.release(state, id, request.what == RequestKind::Abandon);
+                self.release(state, id, request.kind == RequestKind::Abandon);
                 None
             }
         };
@@ -34,9 +36,9 @@ impl HandOff {
     fn acquire(&self, state: &mut State, id: Id) -> Message {
         if state.lock.is_none() {
             self.enqueue(state, id);
-            self.advance(state, 0);
-            if state.lock.is_none() && place_of(state, id).is_some() {
-                leave(state, id);
+            self.hand_off(state, 0);
+            if state.lock.is_none() && queue_position(state, id).is_some() {
+                dequeue(state, id);
                 return self.take(state, id);
             }
         }
@@ -45,7 +47,7 @@ impl HandOff {
         {
             lock.left = LEASE;
             let token = lock.token;
-            leave(state, id);
+            dequeue(state, id);
             return Message::Ours { token };
         }
         Message::Others { ticket: self.enqueue(state, id) }
@@ -57,24 +59,25 @@ impl HandOff {
         Message::Ours { token }
     }
 
-    fn release(&self, state: &mut State, id: Id, leaves: bool) {
-        let left = leaves && leave(state, id);
+    fn release(&self, state: &mut State, id: Id, is_abandon: bool) {
+        let was_queued = is_abandon && dequeue(state, id);
         let Some(lock) = state.lock else {
-            if left {
-                self.advance(state, 0);
+            if was_queued {
+                self.hand_off(state, 0);
             }
             return;
         };
-        if lock.owner != id && !self.has_mutant(Mutant::AnyOwner) || leaves && self.has_mutant(Mutant::LeavesQueueOnly)
+        if lock.owner != id && !self.has_mutant(Mutant::AnyOwner)
+            || is_abandon && self.has_mutant(Mutant::LeavesQueueOnly)
         {
             return;
         }
         state.lock = None;
         if !state.queue.is_empty() {
             if lock.count + 1 >= HAND_OFFS {
-                self.wake(state);
+                self.wake_first_waiter(state);
             } else {
-                self.advance(state, lock.count + 1);
+                self.hand_off(state, lock.count + 1);
             }
         }
     }
@@ -92,7 +95,7 @@ impl HandOff {
     }
 
     fn next_token(&self, state: &mut State) -> u8 {
-        if self.has_mutant(Mutant::TokenByClock) && state.behind {
+        if self.has_mutant(Mutant::TokenByClock) && state.is_clock_behind {
             return 0;
         }
         state.counter += 1;
@@ -104,7 +107,7 @@ impl HandOff {
             entry.left = INITIAL_LEASE;
             return entry.ticket;
         }
-        let ticket = if self.has_mutant(Mutant::TicketByClock) && state.behind {
+        let ticket = if self.has_mutant(Mutant::TicketByClock) && state.is_clock_behind {
             state.queue.iter().last().map_or(0, |last| last.ticket + 1)
         } else {
             // Leave a gap for the "last ticket plus one" case above.
@@ -124,12 +127,12 @@ impl HandOff {
         None
     }
 
-    fn advance(&self, state: &mut State, count: u8) {
+    fn hand_off(&self, state: &mut State, count: u8) {
         let mut at = 0;
         while let Some(Entry { id, ticket, .. }) = self.next_live_entry(state, at) {
             let token = self.next_token(state);
             if publish(state, id, Message::Granted { attempt: id.attempt, ticket, token }) {
-                leave(state, id);
+                dequeue(state, id);
                 state.lock = Some(Lock { owner: id, token, left: INITIAL_LEASE, count });
                 return;
             }
@@ -137,7 +140,7 @@ impl HandOff {
         }
     }
 
-    fn wake(&self, state: &mut State) {
+    fn wake_first_waiter(&self, state: &mut State) {
         let mut at = 0;
         while let Some(Entry { id, .. }) = self.next_live_entry(state, at) {
             if publish(state, id, Message::Free { attempt: id.attempt }) {
@@ -157,15 +160,15 @@ fn set_if_free(state: &mut State, id: Id) -> bool {
     is_free
 }
 
-fn place_of(state: &State, id: Id) -> Option<usize> {
+fn queue_position(state: &State, id: Id) -> Option<usize> {
     state.queue.iter().position(|entry| entry.id == id)
 }
 
-fn leave(state: &mut State, id: Id) -> bool {
-    place_of(state, id).and_then(|at| state.queue.remove(at)).is_some()
+fn dequeue(state: &mut State, id: Id) -> bool {
+    queue_position(state, id).and_then(|at| state.queue.remove(at)).is_some()
 }
 
-/// Returns whether the server sees a subscriber.
+/// Sends a push. Returns whether the server believes that the client is still subscribed.
 fn publish(state: &mut State, id: Id, message: Message) -> bool {
     let client = state.client(usize::from(id.client));
     if client.connected {
@@ -193,7 +196,7 @@ pub(super) fn tick(state: &mut State) {
 
 /// Sets the server's clock back. Keys expire later, and expired waiters may count as alive again.
 pub(super) fn step_back(state: &mut State) {
-    state.behind = true;
+    state.is_clock_behind = true;
     if let Some(lock) = &mut state.lock {
         lock.left += STEP;
     }

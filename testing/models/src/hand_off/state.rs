@@ -1,4 +1,6 @@
-//! The state of the server, the network and the clients. All times are ages or remaining times.
+//! The state of the server, the network and the clients. All times are ages or remaining times, in ticks.
+//!
+//! A *ticket* is the number that orders a queue entry. A *push* is a notification from the server to a waiter.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -20,7 +22,7 @@ pub(super) struct Lock {
     pub(super) token: u8,
     /// How long until the key expires.
     pub(super) left: u8,
-    /// Hand-offs in a row.
+    /// The number of consecutive hand-offs that led to this hold.
     pub(super) count: u8,
 }
 
@@ -38,7 +40,7 @@ pub(super) struct Entry {
 /// What a client sends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
-    pub(super) what: RequestKind,
+    pub(super) kind: RequestKind,
     pub(super) attempt: u8,
     /// Whether the client still wants the answer.
     pub(super) awaited: bool,
@@ -49,7 +51,7 @@ pub(super) enum RequestKind {
     Acquire,
     Renew,
     Release,
-    /// A release that leaves the queue as well.
+    /// A release that also removes the attempt from the queue.
     Abandon,
     /// `SET NX PX`.
     Set,
@@ -62,9 +64,11 @@ pub(super) enum RequestKind {
 /// A message to a client. A reply always belongs to the last request of its current attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Message {
+    /// The acquire succeeded.
     Ours {
         token: u8,
     },
+    /// The acquire failed, and the client is queued with this ticket.
     Others {
         ticket: u8,
     },
@@ -76,6 +80,7 @@ pub(super) enum Message {
     },
     Undone,
     Renewed,
+    /// The renewal found that the client no longer has the lock.
     Gone,
     /// A push that hands the lock to a waiter.
     Granted {
@@ -97,8 +102,8 @@ impl Message {
 
 /// Pushes that came while the client was waiting for an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub(super) struct Mail {
-    /// Tickets with their tokens.
+pub(super) struct PendingPushes {
+    /// The ticket and the token of each grant.
     pub(super) granted: List<(u8, u8), 4>,
     pub(super) free: bool,
 }
@@ -108,21 +113,21 @@ pub(super) enum Phase {
     Idle,
     /// The client has sent `SET` and `EXISTS`. `succeeded` is the reply to the former.
     Setting {
-        sent: u8,
+        request_age: u8,
         succeeded: Option<bool>,
     },
     /// The client undoes its `SET`.
     Undoing {
         is_sent: bool,
     },
-    /// The client sends a request. `sent` is its age.
+    /// The client calls the acquire script. `request_age` is `None` until it has sent the request.
     Asking {
-        sent: Option<u8>,
-        mail: Mail,
+        request_age: Option<u8>,
+        pushes: PendingPushes,
     },
-    /// The client is queued, according to the reply to a request of this age.
+    /// The client is queued and waits for a push. It sent its last acquire `request_age` ticks ago.
     Listening {
-        sent: u8,
+        request_age: u8,
         ticket: u8,
     },
     /// The client believes that it holds the lock. `renewing` is the age of the renewal in flight.
@@ -145,19 +150,19 @@ pub(super) struct Client {
     /// The server has not noticed that the connection closed.
     pub(super) half_open: bool,
     /// Requests in flight, in order.
-    pub(super) out: List<Request, 6>,
+    pub(super) outbox: List<Request, 6>,
     /// Requests in flight on an abandoned connection.
     pub(super) stray: List<Request, 8>,
     /// Replies and pushes in flight, in order.
     pub(super) inbox: List<Message, 6>,
     /// Releases that wait for a connection.
-    pub(super) back: List<Request, 4>,
+    pub(super) unsent_releases: List<Request, 4>,
 }
 
 impl Client {
     /// Returns whether the client has no message in flight.
-    pub(super) fn is_silent(&self) -> bool {
-        self.out.is_empty() && self.stray.is_empty() && self.inbox.is_empty() && self.back.is_empty()
+    pub(super) fn has_nothing_in_flight(&self) -> bool {
+        self.outbox.is_empty() && self.stray.is_empty() && self.inbox.is_empty() && self.unsent_releases.is_empty()
     }
 }
 
@@ -194,15 +199,15 @@ impl Hash for Names {
 pub struct State {
     pub(super) lock: Option<Lock>,
     pub(super) queue: List<Entry, 6>,
-    /// The last token.
+    /// The last token that the server issued.
     pub(super) counter: u8,
-    /// The server's clock is behind the tokens and tickets already issued.
-    pub(super) behind: bool,
+    /// The server's clock was set back, so a timestamp would be smaller than the tokens and tickets already issued.
+    pub(super) is_clock_behind: bool,
     pub(super) clients: List<Client, 3>,
     /// The token of the last holder.
     pub(super) highest: u8,
     /// An acquire arrived over an abandoned connection, so its grant stays until the lease ends.
-    pub(super) strayed: bool,
+    pub(super) had_stray_acquire: bool,
     pub(super) left: Faults,
     pub(super) max_total_faults: u8,
     pub(super) names: Names,
@@ -265,10 +270,10 @@ impl State {
             needs_token,
             connected: true,
             half_open: false,
-            out: List::default(),
+            outbox: List::default(),
             stray: List::default(),
             inbox: List::default(),
-            back: List::default(),
+            unsent_releases: List::default(),
         };
         let mut all = List::default();
         for &attempts in &setup.attempts[..setup.clients] {
@@ -278,10 +283,10 @@ impl State {
             lock: None,
             queue: List::default(),
             counter: 0,
-            behind: false,
+            is_clock_behind: false,
             clients: all,
             highest: 0,
-            strayed: false,
+            had_stray_acquire: false,
             left: setup.faults,
             max_total_faults: setup.max_total_faults,
             names: Names(['A', 'B', 'C']),
@@ -323,12 +328,14 @@ impl State {
 
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}{}{}", self.what, self.attempt, if self.awaited { "" } else { "*" })
+        write!(f, "{:?}{}{}", self.kind, self.attempt, if self.awaited { "" } else { "*" })
     }
 }
 
-/// `server | clients`: the key as `owner#token left`, the queue as `id@ticket left`, each client with its phase and what
-/// is in flight (`>` to the server, `~` over a lost connection, `<` from it). Numbers of tokens and tickets are ranks.
+/// Formats the state as `server | clients`. Tokens and tickets appear as their ranks.
+///
+/// The key is `owner#token ticks_left`, and a queue entry is `id@ticket ticks_left`. Each client shows its phase and
+/// its messages in flight: `>` to the server, `~` to the server over a broken connection, `<` from the server.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.lock {
@@ -344,20 +351,20 @@ impl fmt::Display for State {
             write!(f, " | {name} ")?;
             match client.phase {
                 Phase::Idle => write!(f, "idle")?,
-                Phase::Setting { sent, .. } => write!(f, "sets for {sent}")?,
+                Phase::Setting { request_age, .. } => write!(f, "sets for {request_age}")?,
                 Phase::Undoing { .. } => write!(f, "undoes")?,
-                Phase::Asking { sent: None, .. } => write!(f, "to ask")?,
-                Phase::Asking { sent: Some(sent), mail } => {
-                    write!(f, "asks for {sent}")?;
-                    for (ticket, token) in mail.granted.iter() {
+                Phase::Asking { request_age: None, .. } => write!(f, "to ask")?,
+                Phase::Asking { request_age: Some(request_age), pushes } => {
+                    write!(f, "asks for {request_age}")?;
+                    for (ticket, token) in pushes.granted.iter() {
                         write!(f, ", mail @{ticket}#{token}")?;
                     }
                 }
-                Phase::Listening { sent, ticket } => write!(f, "waits @{ticket}, sent {sent} ago")?,
+                Phase::Listening { request_age, ticket } => write!(f, "waits @{ticket}, sent {request_age} ago")?,
                 Phase::Holding { left, .. } => write!(f, "HOLDS for {left}")?,
                 Phase::Dead => write!(f, "dead")?,
             }
-            let lists = [('>', client.out.iter().collect::<Vec<_>>()), ('~', client.stray.iter().collect())];
+            let lists = [('>', client.outbox.iter().collect::<Vec<_>>()), ('~', client.stray.iter().collect())];
             for (sign, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
                 write!(f, " {sign}{list:?}")?;
             }

@@ -1,12 +1,16 @@
 //! Models how a client enrolls nodes, and lifts their quarantine if none has ever been used.
+//!
+//! To *enroll* a node is to give it a membership record with a quarantine and a nonce. A node has a nonce only until it
+//! can vote. If all nodes have one, the client *claims* each node by replacing the nonce that it read with its own. It
+//! then lifts the quarantine of each node that still has that nonce.
 
 use super::state::{EnrollPhase, Nonce, Progress, Record, State};
 use super::{Mutant, Quarantine};
 
 impl Quarantine {
     /// Creates the record of a node that has none.
-    fn enroll(&self, state: &mut State, client: usize, at: usize) {
-        let node = &mut state.nodes[at];
+    fn enroll(&self, state: &mut State, client: usize, node_index: usize) {
+        let node = &mut state.nodes[node_index];
         node.check_record(self.setup.lease);
         if node.record.is_some() {
             return;
@@ -20,19 +24,19 @@ impl Quarantine {
     }
 
     /// Performs the client's current step on this node.
-    pub(super) fn advance(&self, state: &mut State, client: usize, at: usize) {
-        let own = Some(Nonce::By(client as u8));
-        let due = |state: &State| state.nodes.iter().any(|node| node.seen[client] == Progress::Due);
+    pub(super) fn advance(&self, state: &mut State, client: usize, node_index: usize) {
+        let own_nonce = Some(Nonce::By(client as u8));
+        let has_due_node = |state: &State| state.nodes.iter().any(|node| node.progress[client] == Progress::Due);
         match state.enrolling[client] {
             EnrollPhase::Idle => {}
             EnrollPhase::Asking => {
-                self.enroll(state, client, at);
-                let node = &mut state.nodes[at];
-                node.seen[client] = Progress::Same;
+                self.enroll(state, client, node_index);
+                let node = &mut state.nodes[node_index];
+                node.progress[client] = Progress::Same;
                 if node.record.is_some_and(|record| record.nonce.is_none()) {
                     return state.stop(client);
                 }
-                if !due(state) {
+                if !has_due_node(state) {
                     match self.has_mutant(Mutant::LiftsWithoutClaims) {
                         true => state.start_phase(client, EnrollPhase::Lifting),
                         false => state.enrolling[client] = EnrollPhase::Claiming,
@@ -40,30 +44,30 @@ impl Quarantine {
                 }
             }
             EnrollPhase::Claiming => {
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 node.check_record(self.setup.lease);
-                let is_same = node.seen[client] == Progress::Same || self.has_mutant(Mutant::ClaimsAnyNonce);
-                node.seen[client] = Progress::Nothing;
+                let is_same = node.progress[client] == Progress::Same || self.has_mutant(Mutant::ClaimsAnyNonce);
+                node.progress[client] = Progress::Nothing;
                 if is_same && node.record.is_some_and(|record| record.nonce.is_some()) {
-                    node.set_nonce(own);
+                    node.set_nonce(own_nonce);
                 } else if !self.has_mutant(Mutant::LiftsWithSomeClaims) {
                     return state.start_phase(client, EnrollPhase::Asking);
                 }
-                if state.nodes.iter().all(|node| node.seen[client] == Progress::Nothing) {
+                if state.nodes.iter().all(|node| node.progress[client] == Progress::Nothing) {
                     state.start_phase(client, EnrollPhase::Lifting);
                 }
             }
             EnrollPhase::Lifting => {
                 let any = self.has_mutant(Mutant::LiftsAnyNonce) || self.has_mutant(Mutant::LiftsWithoutClaims);
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 node.check_record(self.setup.lease);
-                node.seen[client] = Progress::Nothing;
-                let lifts = |record: Record| record.nonce == own || any && record.nonce.is_some();
+                node.progress[client] = Progress::Nothing;
+                let lifts = |record: Record| record.nonce == own_nonce || any && record.nonce.is_some();
                 if node.record.is_some_and(lifts) {
                     node.set_nonce(None);
                     node.record.iter_mut().for_each(|record| record.left = 0);
                 }
-                if !due(state) {
+                if !has_due_node(state) {
                     state.stop(client);
                 }
             }

@@ -2,15 +2,16 @@
 //! or all used.
 //!
 //! *Enrolling* clients give each node that lacks a membership record a new one, with a quarantine and a nonce. If no
-//! node has ever voted, they claim all nodes and then lift all quarantines. *Locking* clients acquire on the nodes in
-//! any order, renew and release. Both may act at any time or never, so delays need not be modelled as a separate fault.
-//! Replies are immediate, because a late reply is equivalent to a slow client.
+//! node has ever voted, they *claim* each node by replacing its nonce with their own, and then lift all quarantines.
+//! *Locking* clients acquire on the nodes in any order, renew and release. Both may act at any time or never, so delays
+//! need not be modelled as a separate fault. Replies are immediate, because a late reply is equivalent to a slow
+//! client.
 //!
 //! A known limit: if all nodes lose their data before any of them votes again, they look unused.
 //!
-//! Time passes in global ticks. Holds have a bare majority, because the model has no filling. It also omits queues (see
-//! `quorum`), tokens, and the clients' own quarantine timers, which only add caution. A replaced nonce never returns,
-//! so the model only tracks whether a nonce has changed.
+//! Time passes in global ticks. Holds have a bare majority, because the model's renewals don't restore the key on nodes
+//! that lack it. The model also omits queues (see `quorum`), tokens, and the clients' own quarantine timers, which only
+//! add caution. A replaced nonce never returns, so the model only tracks whether a nonce has changed.
 
 mod enrolling;
 mod state;
@@ -37,7 +38,7 @@ pub enum Mutant {
     ClaimsAnyNonce,
     /// A node's quarantine is lifted even if its nonce doesn't match.
     LiftsAnyNonce,
-    /// Claims need not all succeed.
+    /// A client lifts the quarantines although some of its claims failed.
     LiftsWithSomeClaims,
     /// A node keeps its nonce after its quarantine expires, so it still looks unused after voting.
     NonceOutlivesQuarantine,
@@ -60,7 +61,7 @@ pub struct Setup {
     pub losses: u8,
     /// How often a node can restart with its record but without the lock.
     pub restarts: u8,
-    /// Whether these faults only happen while no node is quarantined.
+    /// Whether data losses and restarts only happen while no node is quarantined.
     pub one_by_one: bool,
     /// The defect, if any.
     pub mutant: Option<Mutant>,
@@ -114,31 +115,31 @@ impl Quarantine {
 
     /// Applies an action without reordering the nodes.
     fn act(&self, state: &mut State, Action { client, node, act }: Action) {
-        let (client, at) = (usize::from(client), usize::from(node));
+        let (client, node_index) = (usize::from(client), usize::from(node));
         match act {
             Act::Tick => state.tick(self.has_mutant(Mutant::NonceOutlivesQuarantine)),
             Act::Lose => {
                 state.losses -= 1;
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 (node.record, node.lock) = (None, None);
-                node.changed();
+                node.mark_nonce_changed();
             }
             Act::Restart => {
                 state.restarts -= 1;
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 node.lock = None;
                 node.record.iter_mut().for_each(|record| record.stale = !self.has_mutant(Mutant::TrustsRestart));
             }
             Act::Enroll => state.start_phase(client, EnrollPhase::Asking),
-            Act::Advance => self.advance(state, client, at),
+            Act::Advance => self.advance(state, client, node_index),
             Act::Stop => state.stop(client),
             Act::Ask => {
-                let opened = state.opened[client] || self.has_mutant(Mutant::VotesBeforeOpened);
-                let node = &mut state.nodes[at];
+                let has_seen_quorum = state.has_seen_quorum[client] || self.has_mutant(Mutant::VotesBeforeOpened);
+                let node = &mut state.nodes[node_index];
                 node.lock = Some(state::Lock { owner: client as u8, left: self.setup.lease });
-                node.votes[client] = if opened { self.setup.lease } else { 0 };
-                node.found_open[client] = true;
-                state.learn(client);
+                node.votes[client] = if has_seen_quorum { self.setup.lease } else { 0 };
+                node.seen_unquarantined[client] = true;
+                state.update_has_seen_quorum(client);
             }
         }
     }
@@ -159,23 +160,29 @@ impl Model for Quarantine {
             }
         };
         add(true, 0, 0, Act::Tick);
-        let open = |node: &state::Node| node.record.is_some_and(|record| record.left == 0 && !record.stale);
-        let may_fail = !self.setup.one_by_one || state.nodes.iter().all(open);
-        for (at, node) in state.nodes.iter().enumerate() {
-            add(may_fail && state.losses > 0 && node.record.is_some(), 0, at, Act::Lose);
-            add(may_fail && state.restarts > 0 && node.record.is_some(), 0, at, Act::Restart);
+        let is_out_of_quarantine =
+            |node: &state::Node| node.record.is_some_and(|record| record.left == 0 && !record.stale);
+        let may_fail = !self.setup.one_by_one || state.nodes.iter().all(is_out_of_quarantine);
+        for (node_index, node) in state.nodes.iter().enumerate() {
+            add(may_fail && state.losses > 0 && node.record.is_some(), 0, node_index, Act::Lose);
+            add(may_fail && state.restarts > 0 && node.record.is_some(), 0, node_index, Act::Restart);
             for client in 0..CLIENTS {
                 let enrolling = state.enrolling[client];
-                add(enrolling.is_due(node.seen[client]), client, at, Act::Advance);
+                add(enrolling.is_due(node.progress[client]), client, node_index, Act::Advance);
                 let can_vote = node.record.is_some_and(|record| !record.stale && record.left == 0);
-                add(can_vote && node.lock.is_none_or(|lock| usize::from(lock.owner) == client), client, at, Act::Ask);
+                add(
+                    can_vote && node.lock.is_none_or(|lock| usize::from(lock.owner) == client),
+                    client,
+                    node_index,
+                    Act::Ask,
+                );
             }
         }
         let unused = |node: &state::Node| node.record.is_none_or(|record| record.stale || record.nonce.is_some());
         let any = state.nodes.iter().any(unused);
         for client in 0..CLIENTS {
-            let may = any && client < self.setup.enrolling;
-            add(may && state.enrolling[client] == EnrollPhase::Idle, client, 0, Act::Enroll);
+            let may_enroll = any && client < self.setup.enrolling;
+            add(may_enroll && state.enrolling[client] == EnrollPhase::Idle, client, 0, Act::Enroll);
             add(state.enrolling[client] != EnrollPhase::Idle, client, 0, Act::Stop);
         }
     }

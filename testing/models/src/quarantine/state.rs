@@ -1,4 +1,7 @@
-//! The state of the nodes and the clients. All times are remaining times.
+//! The state of the nodes and the clients. All times are remaining times, in ticks.
+//!
+//! *Locking* clients acquire the lock. *Enrolling* clients create the nodes' membership records, and lift the
+//! quarantines if no node has ever voted.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -25,7 +28,7 @@ pub(super) enum Nonce {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Record {
     pub(super) nonce: Option<Nonce>,
-    /// How long the quarantine lasts.
+    /// The ticks until the quarantine ends.
     pub(super) left: u8,
     /// The record predates a restart, and no client has checked it since.
     pub(super) stale: bool,
@@ -38,19 +41,19 @@ pub(super) enum Progress {
     Nothing,
     /// The current step is pending.
     Due,
-    /// The nonce is unchanged.
+    /// The nonce is unchanged since the client read it.
     Same,
-    /// The nonce has changed.
+    /// The nonce has changed since the client read it.
     Changed,
 }
 
 impl EnrollPhase {
-    /// Returns whether a node in this state needs the step.
-    pub(super) fn is_due(self, seen: Progress) -> bool {
+    /// Returns whether the client has yet to perform this phase on a node with this progress.
+    pub(super) fn is_due(self, progress: Progress) -> bool {
         match self {
             Self::Idle => false,
-            Self::Asking | Self::Lifting => seen == Progress::Due,
-            Self::Claiming => seen != Progress::Nothing,
+            Self::Asking | Self::Lifting => progress == Progress::Due,
+            Self::Claiming => progress != Progress::Nothing,
         }
     }
 }
@@ -60,7 +63,9 @@ pub(super) enum EnrollPhase {
     Idle,
     /// Creates the missing records, and reads all nonces.
     Asking,
+    /// Replaces each nonce that it read with its own.
     Claiming,
+    /// Ends the quarantine of each node that still has its nonce.
     Lifting,
 }
 
@@ -70,25 +75,25 @@ pub(super) struct Node {
     pub(super) lock: Option<Lock>,
     /// The remaining time of each locking client's vote.
     pub(super) votes: [u8; CLIENTS],
-    pub(super) seen: [Progress; CLIENTS],
+    pub(super) progress: [Progress; CLIENTS],
     /// Whether each locking client has seen this node out of quarantine. Tracked only until it has seen a quorum of
     /// such nodes.
-    pub(super) found_open: [bool; CLIENTS],
+    pub(super) seen_unquarantined: [bool; CLIENTS],
     /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
 }
 
 impl Hash for Node {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.record, self.lock, self.votes, self.seen, self.found_open).hash(state);
+        (self.record, self.lock, self.votes, self.progress, self.seen_unquarantined).hash(state);
     }
 }
 
 impl Node {
     /// Records that the nonce was replaced or removed.
-    pub(super) fn changed(&mut self) {
-        for seen in self.seen.iter_mut().filter(|seen| **seen == Progress::Same) {
-            *seen = Progress::Changed;
+    pub(super) fn mark_nonce_changed(&mut self) {
+        for progress in self.progress.iter_mut().filter(|progress| **progress == Progress::Same) {
+            *progress = Progress::Changed;
         }
     }
 
@@ -97,17 +102,17 @@ impl Node {
             && (record.nonce != nonce || nonce == Some(Nonce::Other))
         {
             record.nonce = nonce;
-            self.changed();
+            self.mark_nonce_changed();
         }
     }
 
-    /// Checks the record, which reveals a restart.
+    /// Starts a quarantine if the record predates a restart.
     pub(super) fn check_record(&mut self, lease: u8) {
         if let Some(record) = &mut self.record
             && record.stale
         {
             *record = Record { nonce: None, left: lease, stale: false };
-            self.changed();
+            self.mark_nonce_changed();
         }
     }
 }
@@ -118,7 +123,7 @@ pub struct State {
     pub(super) nodes: [Node; NODES],
     pub(super) enrolling: [EnrollPhase; CLIENTS],
     /// Whether each locking client has seen a quorum of nodes out of quarantine.
-    pub(super) opened: [bool; CLIENTS],
+    pub(super) has_seen_quorum: [bool; CLIENTS],
     pub(super) losses: u8,
     pub(super) restarts: u8,
     enrolling_clients: usize,
@@ -131,14 +136,14 @@ impl State {
             record,
             lock: None,
             votes: [0; CLIENTS],
-            seen: [Progress::Nothing; CLIENTS],
-            found_open: [false; CLIENTS],
+            progress: [Progress::Nothing; CLIENTS],
+            seen_unquarantined: [false; CLIENTS],
             name,
         };
         Self {
             nodes: [node('1'), node('2'), node('3')],
             enrolling: [EnrollPhase::Idle; CLIENTS],
-            opened: [false; CLIENTS],
+            has_seen_quorum: [false; CLIENTS],
             losses: setup.losses,
             restarts: setup.restarts,
             enrolling_clients: setup.enrolling,
@@ -150,24 +155,25 @@ impl State {
     }
 
     /// Updates whether a locking client has seen a quorum of nodes out of quarantine.
-    pub(super) fn learn(&mut self, client: usize) {
-        self.opened[client] |= self.nodes.iter().filter(|node| node.found_open[client]).count() >= QUORUM;
-        if self.opened[client] {
-            self.nodes.iter_mut().for_each(|node| node.found_open[client] = false);
+    pub(super) fn update_has_seen_quorum(&mut self, client: usize) {
+        self.has_seen_quorum[client] |=
+            self.nodes.iter().filter(|node| node.seen_unquarantined[client]).count() >= QUORUM;
+        if self.has_seen_quorum[client] {
+            self.nodes.iter_mut().for_each(|node| node.seen_unquarantined[client] = false);
         }
     }
 
     /// Starts an enrolling client's next step on all nodes.
     pub(super) fn start_phase(&mut self, client: usize, enrolling: EnrollPhase) {
         self.enrolling[client] = enrolling;
-        self.nodes.iter_mut().for_each(|node| node.seen[client] = Progress::Due);
+        self.nodes.iter_mut().for_each(|node| node.progress[client] = Progress::Due);
     }
 
     /// Stops an enrolling client and retires its nonce.
     pub(super) fn stop(&mut self, client: usize) {
         self.enrolling[client] = EnrollPhase::Idle;
         for node in &mut self.nodes {
-            node.seen[client] = Progress::Nothing;
+            node.progress[client] = Progress::Nothing;
             let record = node.record.as_mut().filter(|record| record.nonce == Some(Nonce::By(client as u8)));
             record.into_iter().for_each(|record| record.nonce = Some(Nonce::Other));
         }
@@ -194,29 +200,29 @@ impl State {
         let both = self.enrolling_clients > 1;
         let all = [(false, false), (true, false), (false, true), (true, true)];
         for (swap_locking, swap_enrolling) in all.into_iter().take(if both { 4 } else { 2 }) {
-            let mut one = self.clone();
+            let mut candidate = self.clone();
             if swap_locking {
-                one.swap_locking();
+                candidate.swap_locking();
             }
             if swap_enrolling {
-                one.swap_enrolling();
+                candidate.swap_enrolling();
             }
-            one.nodes.sort_by_cached_key(fingerprint);
-            let state_hash = fingerprint(&one);
+            candidate.nodes.sort_by_cached_key(fingerprint);
+            let state_hash = fingerprint(&candidate);
             if best.as_ref().is_none_or(|(least, _)| state_hash < *least) {
-                best = Some((state_hash, one));
+                best = Some((state_hash, candidate));
             }
         }
-        if let Some((_, one)) = best {
-            *self = one;
+        if let Some((_, candidate)) = best {
+            *self = candidate;
         }
     }
 
     fn swap_locking(&mut self) {
-        self.opened.swap(0, 1);
+        self.has_seen_quorum.swap(0, 1);
         for node in &mut self.nodes {
             node.votes.swap(0, 1);
-            node.found_open.swap(0, 1);
+            node.seen_unquarantined.swap(0, 1);
             node.lock.iter_mut().for_each(|lock| lock.owner = 1 - lock.owner);
         }
     }
@@ -224,7 +230,7 @@ impl State {
     fn swap_enrolling(&mut self) {
         self.enrolling.swap(0, 1);
         for node in &mut self.nodes {
-            node.seen.swap(0, 1);
+            node.progress.swap(0, 1);
             if let Some(Record { nonce: Some(Nonce::By(client)), .. }) = &mut node.record {
                 *client = 1 - *client;
             }
@@ -258,8 +264,8 @@ impl fmt::Display for State {
             for (client, left) in node.votes.iter().enumerate().filter(|(_, left)| **left > 0) {
                 write!(f, ", votes {} {left}", (b'A' + client as u8) as char)?;
             }
-            write!(f, ", {:?} | ", node.seen)?;
+            write!(f, ", {:?} | ", node.progress)?;
         }
-        write!(f, "X {:?}, Y {:?}; opened {:?}", self.enrolling[0], self.enrolling[1], self.opened)
+        write!(f, "X {:?}, Y {:?}; opened {:?}", self.enrolling[0], self.enrolling[1], self.has_seen_quorum)
     }
 }

@@ -1,31 +1,35 @@
 //! The clients, and the network between them and the nodes.
+//!
+//! A *push* notifies a waiter that a node has handed it the lock. A waiter *yields* by giving a node's grant up to an
+//! earlier waiter. A *round* is one renewal, sent to all nodes. The *counted* nodes are those that count toward a
+//! hold's quorum. A holder *fills* a node that lacks its key by asking the node to create that key.
 
 use super::state::{Answer, Client, LastRefusal, Phase, Push, Reply, Request, RequestKind, Round, State};
 use super::{Act, Action, INITIAL_LEASE, LEASE, Mode, Mutant, NODES, OFFER_TTL, Plan, QUORUM, Quorum};
 
 /// The context of one step.
-struct World<'a> {
+struct StepContext<'a> {
     model: &'a Quorum,
     state: &'a mut State,
     /// Which message is delayed.
     mode: Mode,
     /// The node of the delayed message.
-    at: usize,
+    node_index: usize,
     /// Whether the step actually delayed or lost a message.
-    used: bool,
+    injected_fault: bool,
 }
 
 impl Quorum {
     /// Lists the possible actions of a client.
-    pub(super) fn acts(&self, state: &State, number: usize, act: &mut dyn FnMut(Action)) {
+    pub(super) fn possible_actions(&self, state: &State, number: usize, act: &mut dyn FnMut(Action)) {
         let client = state.get(number);
         let left = state.left;
         let slow = state.can_inject(left.slow);
-        let pushed =
+        let push_faults =
             [(Mode::SlowPush, state.can_inject(left.slow_push)), (Mode::LosePush, state.can_inject(left.lose_push))];
-        let mut all = |when: bool, node: usize, what: Act, modes: &[(Mode, bool)]| {
+        let mut all = |when: bool, node: usize, candidate: Act, modes: &[(Mode, bool)]| {
             for mode in [(Mode::Prompt, true)].iter().chain(modes).filter(|(_, may)| when && *may) {
-                act(Action { client: number as u8, node: node as u8, act: what, mode: mode.0 });
+                act(Action { client: number as u8, node: node as u8, act: candidate, mode: mode.0 });
             }
         };
         let dead = matches!(client.phase, Phase::Dead { .. });
@@ -35,48 +39,48 @@ impl Quorum {
             _ => false,
         };
         let holds = client.holds();
-        let earlier =
+        let is_next_to_begin =
             (0..number).all(|other| state.get(other).plan != client.plan || state.get(other).phase != Phase::Idle);
-        all(client.phase == Phase::Idle && earlier, 0, Act::Begin { skewed: false }, &[]);
+        all(client.phase == Phase::Idle && is_next_to_begin, 0, Act::Begin { skewed: false }, &[]);
         all(
-            client.phase == Phase::Idle && earlier && state.begun > 0 && state.can_inject(left.skew),
+            client.phase == Phase::Idle && is_next_to_begin && state.begun > 0 && state.can_inject(left.skew),
             0,
             Act::Begin { skewed: true },
             &[],
         );
         all(round, 0, Act::Renew, &[]);
-        all(holds, 0, Act::Release, &pushed);
-        all(client.phase == Phase::Acquiring && !client.waits(), 0, Act::GiveUp, &pushed);
+        all(holds, 0, Act::Release, &push_faults);
+        all(client.phase == Phase::Acquiring && !client.waits(), 0, Act::GiveUp, &push_faults);
         all(client.waits() && state.can_inject(left.cancel), 0, Act::Cancel, &[]);
         let busy = matches!(client.phase, Phase::Acquiring | Phase::Holding { .. });
         all(busy && state.can_inject(left.crash), 0, Act::Crash { noticed: true }, &[]);
         all(busy && state.can_inject(left.crash), 0, Act::Crash { noticed: false }, &[]);
         let slow_request = (Mode::SlowRequest, slow);
         let slow_answer = (Mode::SlowAnswer, slow);
-        for (at, node) in state.nodes.iter().enumerate() {
+        for (node_index, node) in state.nodes.iter().enumerate() {
             let link = &node.links[number];
             let asks = client.phase == Phase::Acquiring && !node.down && link.has_room();
             let yields = client.waits() && link.votes() && !self.has_mutant(Mutant::NoYield);
-            let asks = asks && (link.asked > 0 || yields);
-            all(asks, at, Act::Ask { yields }, &[slow_request, slow_answer, pushed[0], pushed[1]]);
-            all(!link.out.is_empty(), at, Act::Serve, &[pushed[0], pushed[1]]);
-            all(!link.stray.is_empty(), at, Act::ServeStray, &[pushed[0], pushed[1]]);
-            all(!link.answers.is_empty() && !dead, at, Act::ReceiveAnswer, &[]);
-            all(!link.pushes.is_empty() && !dead, at, Act::ReceivePush, &[]);
-            let traffic = !link.out.is_empty() || !link.answers.is_empty();
-            all(traffic && state.can_inject(left.disconnect), at, Act::Break, &[]);
+            let asks = asks && (link.request_age > 0 || yields);
+            all(asks, node_index, Act::Ask { yields }, &[slow_request, slow_answer, push_faults[0], push_faults[1]]);
+            all(!link.outbox.is_empty(), node_index, Act::Serve, &[push_faults[0], push_faults[1]]);
+            all(!link.stray.is_empty(), node_index, Act::ServeStray, &[push_faults[0], push_faults[1]]);
+            all(!link.answers.is_empty() && !dead, node_index, Act::ReceiveAnswer, &[]);
+            all(!link.pushes.is_empty() && !dead, node_index, Act::ReceivePush, &[]);
+            let traffic = !link.outbox.is_empty() || !link.answers.is_empty();
+            all(traffic && state.can_inject(left.disconnect), node_index, Act::Break, &[]);
         }
-        for at in (0..NODES).filter(|at| slow && !state.nodes[*at].down) {
-            let mut late = |when: bool, what: Act, mode: Mode| {
+        for node_index in (0..NODES).filter(|node_index| slow && !state.nodes[*node_index].down) {
+            let mut add_delayed = |when: bool, candidate: Act, mode: Mode| {
                 if when {
-                    act(Action { client: number as u8, node: at as u8, act: what, mode });
+                    act(Action { client: number as u8, node: node_index as u8, act: candidate, mode });
                 }
             };
-            late(round, Act::Renew, Mode::SlowRequest);
-            late(round, Act::Renew, Mode::SlowAnswer);
-            late(holds, Act::Release, Mode::SlowRequest);
-            late(client.phase == Phase::Acquiring && !client.waits(), Act::GiveUp, Mode::SlowRequest);
-            late(
+            add_delayed(round, Act::Renew, Mode::SlowRequest);
+            add_delayed(round, Act::Renew, Mode::SlowAnswer);
+            add_delayed(holds, Act::Release, Mode::SlowRequest);
+            add_delayed(client.phase == Phase::Acquiring && !client.waits(), Act::GiveUp, Mode::SlowRequest);
+            add_delayed(
                 client.waits() && state.can_inject(left.cancel) && state.max_total_faults > 1,
                 Act::Cancel,
                 Mode::SlowRequest,
@@ -87,10 +91,10 @@ impl Quorum {
     /// Applies an action.
     pub(super) fn act(&self, state: &mut State, action: Action) -> Result<(), String> {
         let Action { client, node, act, mode } = action;
-        let (number, at) = (usize::from(client), usize::from(node));
-        let mut world = World { model: self, state, mode, at, used: false };
-        world.act(number, act)?;
-        if world.used {
+        let (number, node_index) = (usize::from(client), usize::from(node));
+        let mut context = StepContext { model: self, state, mode, node_index, injected_fault: false };
+        context.act(number, act)?;
+        if context.injected_fault {
             count(state, mode);
         }
         Ok(())
@@ -108,30 +112,30 @@ fn count(state: &mut State, mode: Mode) {
     state.max_total_faults -= 1;
 }
 
-impl World<'_> {
+impl StepContext<'_> {
     fn has_mutant(&self, mutant: Mutant) -> bool {
         self.model.has_mutant(mutant)
     }
 
     fn act(&mut self, number: usize, act: Act) -> Result<(), String> {
         self.count_fault(act);
-        let at = self.at;
+        let node_index = self.node_index;
         match act {
             Act::Tick => return self.tick(),
             Act::Begin { skewed } => self.begin(number, skewed),
             Act::Ask { yields } => {
-                let keeps = self.has_mutant(Mutant::VotesWhileYielding);
-                let link = self.state.link(at, number);
-                link.asked = 0;
-                if yields && !keeps {
+                let keeps_vote = self.has_mutant(Mutant::VotesWhileYielding);
+                let link = self.state.link(node_index, number);
+                link.request_age = 0;
+                if yields && !keeps_vote {
                     link.yielding = true;
                     link.may_yield_for = Some(OFFER_TTL);
-                    // Earlier clock readings are void.
-                    link.answers.iter_mut().for_each(|answer| answer.safe = false);
+                    // Replies already in flight can't show that this new offer has expired.
+                    link.answers.iter_mut().for_each(|answer| answer.offers_expired = false);
                     link.vote = 0;
                 }
-                let seq = self.state.nodes[at].next_number(number);
-                return self.send(at, number, RequestKind::Ask { yields }, seq);
+                let seq = self.state.nodes[node_index].next_number(number);
+                return self.send(node_index, number, RequestKind::Ask { yields }, seq);
             }
             Act::Renew => {
                 let client = self.state.client(number);
@@ -142,7 +146,7 @@ impl World<'_> {
                     self.state.link(node, number).round = None;
                 }
                 for node in 0..NODES {
-                    // A hold that is already lost is released next.
+                    // An earlier node's reply may already have ended the hold.
                     if self.state.get(number).holds() {
                         self.send(node, number, RequestKind::Renew, 0)?;
                     }
@@ -151,43 +155,43 @@ impl World<'_> {
             Act::Release | Act::Cancel | Act::GiveUp => return self.end(number),
             Act::Serve => {
                 self.clear_delay();
-                return self.serve(at, number);
+                return self.serve(node_index, number);
             }
             Act::ServeStray => {
-                if let Some(request) = self.state.link(at, number).stray.remove(0) {
+                if let Some(request) = self.state.link(node_index, number).stray.remove(0) {
                     self.state.may_have_leftovers |=
-                        matches!(request.what, RequestKind::Ask { .. } | RequestKind::Fill);
-                    let (_, pushes) = self.model.run(self.state, at, number, request);
-                    return self.push(at, pushes);
+                        matches!(request.kind, RequestKind::Ask { .. } | RequestKind::Fill);
+                    let (_, pushes) = self.model.run(self.state, node_index, number, request);
+                    return self.push(node_index, pushes);
                 }
             }
             Act::ReceiveAnswer => {
-                if let Some(answer) = self.state.link(at, number).answers.remove(0) {
-                    return self.receive(at, number, answer);
+                if let Some(answer) = self.state.link(node_index, number).answers.remove(0) {
+                    return self.receive(node_index, number, answer);
                 }
             }
             Act::ReceivePush => {
-                if let Some(push) = self.state.link(at, number).pushes.remove(0) {
-                    return self.receive_push(at, number, push);
+                if let Some(push) = self.state.link(node_index, number).pushes.remove(0) {
+                    return self.receive_push(node_index, number, push);
                 }
             }
             Act::Break => {
-                let ignores = self.has_mutant(Mutant::IgnoresOffer);
-                let link = self.state.link(at, number);
-                link.out.iter().for_each(|request| link.stray.push(request));
-                link.out.retain(|_| false);
+                let ignores_offer = self.has_mutant(Mutant::IgnoresOffer);
+                let link = self.state.link(node_index, number);
+                link.outbox.iter().for_each(|request| link.stray.push(request));
+                link.outbox.retain(|_| false);
                 link.answers.retain(|_| false);
                 link.pushes.retain(|_| false);
                 // The client doesn't know whether the node yielded.
                 link.yielding = false;
-                if ignores {
+                if ignores_offer {
                     link.may_yield_for = None;
                 }
-                (link.vote, link.known) = (0, None);
-                link.asked = 1;
-                // The request may be lost, so the client sends it again.
-                if link.stray.iter().any(|request| request.what == RequestKind::Release) {
-                    return self.send(at, number, RequestKind::Release, 0);
+                (link.vote, link.last_refusal) = (0, None);
+                link.request_age = 1;
+                // A release in flight may be lost with the connection, so the client sends it again.
+                if link.stray.iter().any(|request| request.kind == RequestKind::Release) {
+                    return self.send(node_index, number, RequestKind::Release, 0);
                 }
             }
             Act::Crash { noticed } => {
@@ -195,33 +199,33 @@ impl World<'_> {
                 self.state.client(number).phase = Phase::Dead { noticed };
                 (0..NODES).for_each(|node| self.state.link(node, number).forget());
             }
-            Act::Down => self.state.nodes[at].down = true,
-            Act::Up => self.state.nodes[at].down = false,
+            Act::Down => self.state.nodes[node_index].down = true,
+            Act::Up => self.state.nodes[node_index].down = false,
             Act::Restart => {
-                let none = self.has_mutant(Mutant::NoQuarantine);
-                let node = &mut self.state.nodes[at];
+                let skips_quarantine = self.has_mutant(Mutant::NoQuarantine);
+                let node = &mut self.state.nodes[node_index];
                 node.lock = None;
-                node.quarantine = if none { 0 } else { LEASE };
+                node.quarantine = if skips_quarantine { 0 } else { LEASE };
                 for link in &mut node.links {
                     link.entry = None;
-                    link.out.retain(|_| false);
+                    link.outbox.retain(|_| false);
                     link.stray.retain(|_| false);
                 }
                 self.state.may_have_leftovers = true;
             }
             Act::Step { by, noticed } => {
-                let node = &mut self.state.nodes[at];
-                node.pass(by);
+                let node = &mut self.state.nodes[node_index];
+                node.advance_clock(by);
                 if noticed && !self.model.has_mutant(Mutant::NoQuarantine) {
                     node.quarantine = LEASE;
                 }
             }
             Act::Vanish => {
-                if let Some(lock) = self.state.nodes[at].lock.take() {
+                if let Some(lock) = self.state.nodes[node_index].lock.take() {
                     let owner = usize::from(lock.owner);
-                    let was_full = self.state.nodes.iter().all(|node| node.links[owner].round == Some(true));
+                    let was_on_all_nodes = self.state.nodes.iter().all(|node| node.links[owner].round == Some(true));
                     let client = self.state.client(owner);
-                    (client.key_deleted, client.was_full) = (true, was_full && client.holds());
+                    (client.key_deleted, client.was_on_all_nodes) = (true, was_on_all_nodes && client.holds());
                 }
             }
         }
@@ -272,22 +276,23 @@ impl World<'_> {
     }
 
     fn begin(&mut self, number: usize, skewed: bool) {
-        let mut before = 0;
+        let mut queued_earlier = 0;
         for other in (0..self.state.clients.len()).filter(|other| self.state.get(*other).waits()) {
             let is_queued = |node: &&super::state::Node| {
                 let link = &node.links[other];
                 let owns = node.lock.is_some_and(|lock| usize::from(lock.owner) == other);
-                owns && (link.vote > 0 || !link.pushes.is_empty()) || link.entry.is_some() && link.known.is_some()
+                owns && (link.vote > 0 || !link.pushes.is_empty())
+                    || link.entry.is_some() && link.last_refusal.is_some()
             };
             if self.state.nodes.iter().filter(is_queued).count() >= QUORUM {
-                before |= 1 << other;
+                queued_earlier |= 1 << other;
             }
         }
         self.state.begun += 1;
         // Ticket 0 is reserved for holders.
         let ticket = if skewed { 2 * self.state.begun - 3 } else { 2 * self.state.begun };
         let client = self.state.client(number);
-        client.after = before;
+        client.after = queued_earlier;
         client.ticket = ticket;
         client.phase = Phase::Acquiring;
     }
@@ -296,7 +301,8 @@ impl World<'_> {
     fn end(&mut self, number: usize) -> Result<(), String> {
         let client = self.state.client(number);
         client.phase = Phase::Done;
-        (client.overlapped, client.key_deleted, client.was_full, client.doubted) = (false, false, false, false);
+        (client.overlapped, client.key_deleted, client.was_on_all_nodes, client.lost_counted_node) =
+            (false, false, false, false);
         client.after = 0;
         for node in 0..NODES {
             self.state.link(node, number).forget();
@@ -304,26 +310,26 @@ impl World<'_> {
         (0..NODES).try_for_each(|node| self.send(node, number, RequestKind::Release, 0))
     }
 
-    fn send(&mut self, node: usize, number: usize, what: RequestKind, seq: u8) -> Result<(), String> {
+    fn send(&mut self, node: usize, number: usize, kind: RequestKind, seq: u8) -> Result<(), String> {
         if self.state.nodes[node].down {
-            self.state.may_have_leftovers |= matches!(what, RequestKind::Release);
+            self.state.may_have_leftovers |= matches!(kind, RequestKind::Release);
             return Ok(());
         }
         let link = self.state.link(node, number);
-        let first = link.out.is_empty();
-        let rest = if what == (RequestKind::Ask { yields: true }) { OFFER_TTL } else { 0 };
-        link.out.push(Request { what, seq, rest, age: 0 });
-        if first && node == self.at && self.mode == Mode::SlowRequest {
-            self.used = true;
+        let first = link.outbox.is_empty();
+        let offer_ticks_left = if kind == (RequestKind::Ask { yields: true }) { OFFER_TTL } else { 0 };
+        link.outbox.push(Request { kind, seq, offer_ticks_left, age: 0 });
+        if first && node == self.node_index && self.mode == Mode::SlowRequest {
+            self.injected_fault = true;
             return Ok(());
         }
         if first { self.serve(node, number) } else { Ok(()) }
     }
 
     fn serve(&mut self, node: usize, number: usize) -> Result<(), String> {
-        let Some(request) = self.state.link(node, number).out.remove(0) else { return Ok(()) };
+        let Some(request) = self.state.link(node, number).outbox.remove(0) else { return Ok(()) };
         if self.state.nodes[node].down {
-            self.state.may_have_leftovers |= matches!(request.what, RequestKind::Release);
+            self.state.may_have_leftovers |= matches!(request.kind, RequestKind::Release);
             return Ok(());
         }
         let (answer, pushes) = self.model.run(self.state, node, number, request);
@@ -332,10 +338,10 @@ impl World<'_> {
         if !matches!(self.state.get(number).phase, Phase::Acquiring | Phase::Holding { .. }) {
             return Ok(());
         }
-        let slow = self.mode == Mode::SlowAnswer && self.at == node;
+        let slow = self.mode == Mode::SlowAnswer && self.node_index == node;
         let link = self.state.link(node, number);
         if slow || !link.answers.is_empty() {
-            self.used |= slow;
+            self.injected_fault |= slow;
             link.answers.push(answer);
             return Ok(());
         }
@@ -349,9 +355,9 @@ impl World<'_> {
                 continue;
             }
             match self.mode {
-                Mode::LosePush => self.used = true,
+                Mode::LosePush => self.injected_fault = true,
                 Mode::SlowPush => {
-                    self.used = true;
+                    self.injected_fault = true;
                     self.state.link(node, to).pushes.push(push);
                 }
                 _ => self.receive_push(node, to, push)?,
@@ -363,17 +369,17 @@ impl World<'_> {
     fn receive(&mut self, node: usize, number: usize, answer: Answer) -> Result<(), String> {
         let Client { phase, plan, .. } = self.state.get(number);
         let waits = plan == Plan::Wait;
-        let given = if waits && !self.has_mutant(Mutant::WholeLease) { INITIAL_LEASE } else { LEASE };
+        let granted_lease = if waits && !self.has_mutant(Mutant::WholeLease) { INITIAL_LEASE } else { LEASE };
         match (answer.reply, phase) {
             (Reply::Ours, Phase::Holding { .. }) => {
                 // The reply arrived after the quorum was complete.
                 let link = self.state.link(node, number);
-                link.counted |= !answer.quarantine && (link.may_yield_for.is_none() || answer.safe);
+                link.counted |= !answer.quarantine && (link.may_yield_for.is_none() || answer.offers_expired);
                 Ok(())
             }
             (Reply::Renewed { mine }, Phase::Holding { left, round: Some(round) }) if round.age == answer.age => {
                 let link = self.state.link(node, number);
-                if answer.safe {
+                if answer.offers_expired {
                     link.may_yield_for = None;
                 }
                 // The node may still yield, so the grant doesn't count.
@@ -384,20 +390,20 @@ impl World<'_> {
             }
             (Reply::Ours | Reply::Others { .. }, Phase::Acquiring) => {
                 let link = self.state.link(node, number);
-                if answer.yields || answer.safe && !link.yielding {
+                if answer.yields || answer.offers_expired && !link.yielding {
                     (link.yielding, link.may_yield_for) = (false, None);
                 }
-                link.known = None;
+                link.last_refusal = None;
                 link.vote = 0;
                 match answer.reply {
-                    Reply::Others { place } => {
+                    Reply::Others { entry_id } => {
                         let left = INITIAL_LEASE.saturating_sub(answer.age);
                         if waits && left > 0 {
-                            link.known = Some(LastRefusal { place, left, quarantine: answer.quarantine });
+                            link.last_refusal = Some(LastRefusal { entry_id, left, quarantine: answer.quarantine });
                         }
                     }
                     _ if answer.quarantine || link.may_yield() => {}
-                    _ => link.vote = given.saturating_sub(answer.age),
+                    _ => link.vote = granted_lease.saturating_sub(answer.age),
                 }
                 self.take(number)
             }
@@ -406,16 +412,17 @@ impl World<'_> {
     }
 
     fn receive_push(&mut self, node: usize, number: usize, push: Push) -> Result<(), String> {
-        let (any, arrival) = (self.has_mutant(Mutant::AcceptsStalePush), self.has_mutant(Mutant::FromArrival));
+        let (accepts_stale, measures_from_arrival) =
+            (self.has_mutant(Mutant::AcceptsStalePush), self.has_mutant(Mutant::FromArrival));
         let waits = self.state.get(number).waits();
         let link = self.state.link(node, number);
-        let Some(known) = link.known else { return Ok(()) };
-        if !waits || !(known.place == push.place || any) {
+        let Some(last_refusal) = link.last_refusal else { return Ok(()) };
+        if !waits || !(last_refusal.entry_id == push.entry_id || accepts_stale) {
             return Ok(());
         }
-        link.known = None;
-        if !push.quarantine && !known.quarantine && !link.may_yield() {
-            link.vote = if arrival { INITIAL_LEASE } else { known.left };
+        link.last_refusal = None;
+        if !push.quarantine && !last_refusal.quarantine && !link.may_yield() {
+            link.vote = if measures_from_arrival { INITIAL_LEASE } else { last_refusal.left };
         }
         self.take(number)
     }
@@ -425,23 +432,23 @@ impl World<'_> {
         if self.state.votes(number) < QUORUM {
             return Ok(());
         }
-        let forgets = self.has_mutant(Mutant::IgnoresOffer) || self.has_mutant(Mutant::ForgetsOffer);
-        let mut lefts = [0; NODES];
-        for (node, left) in lefts.iter_mut().enumerate() {
+        let forgets_offer = self.has_mutant(Mutant::IgnoresOffer) || self.has_mutant(Mutant::ForgetsOffer);
+        let mut vote_ticks = [0; NODES];
+        for (node, left) in vote_ticks.iter_mut().enumerate() {
             let link = self.state.link(node, number);
             let votes = link.votes();
             *left = if votes { link.vote } else { 0 };
-            *link = super::state::Link { entry: link.entry, out: link.out, stray: link.stray, ..*link };
-            (link.counted, link.vote, link.known, link.yielding, link.asked) = (votes, 0, None, false, 1);
+            *link = super::state::Link { entry: link.entry, outbox: link.outbox, stray: link.stray, ..*link };
+            (link.counted, link.vote, link.last_refusal, link.yielding, link.request_age) = (votes, 0, None, false, 1);
             link.pushes.retain(|_| false);
-            if forgets {
+            if forgets_offer {
                 link.may_yield_for = None;
             }
         }
-        lefts.sort_unstable();
+        vote_ticks.sort_unstable();
         let client = self.state.client(number);
         let after = client.after;
-        client.phase = Phase::Holding { left: lefts[NODES - QUORUM], round: None };
+        client.phase = Phase::Holding { left: vote_ticks[NODES - QUORUM], round: None };
         client.after = 0;
         if self.model.setup.ordered
             && (0..self.state.clients.len()).any(|o| after >> o & 1 == 1 && self.state.get(o).waits())
@@ -450,7 +457,7 @@ impl World<'_> {
         }
         let holders = self.state.clients.iter().filter(Client::holds).count();
         if self.model.setup.faults.vanish > 0 {
-            if holders > 1 && self.state.clients.iter().any(|client| client.was_full && client.holds()) {
+            if holders > 1 && self.state.clients.iter().any(|client| client.was_on_all_nodes && client.holds()) {
                 return Err("one key of three was deleted, and another takes the lock".to_owned());
             }
             // This overlap can't be prevented, but it must not survive a renewal.
@@ -468,7 +475,7 @@ impl World<'_> {
         let mut client = self.state.get(number);
         let Phase::Holding { left, round: Some(round) } = client.phase else { return Ok(()) };
         let ours = self.state.nodes.iter().filter(|node| node.links[number].round == Some(true)).count();
-        if round.done || client.doubted || ours < QUORUM {
+        if round.done || client.lost_counted_node || ours < QUORUM {
             return Ok(());
         }
         if client.overlapped {
@@ -476,8 +483,8 @@ impl World<'_> {
         }
         client.phase = Phase::Holding { left: left.max(LEASE - round.age), round: Some(Round { done: true, ..round }) };
         *self.state.client(number) = client;
-        for at in 0..NODES {
-            let link = self.state.link(at, number);
+        for node_index in 0..NODES {
+            let link = self.state.link(node_index, number);
             link.counted |= link.round == Some(true);
         }
         Ok(())
@@ -485,52 +492,52 @@ impl World<'_> {
 
     /// Counts a node's reply to a renewal.
     fn renewed(&mut self, node: usize, number: usize, left: u8, round: Round, mine: bool) -> Result<(), String> {
-        let doubted = self.state.get(number).doubted;
+        let lost_counted_node = self.state.get(number).lost_counted_node;
         let link = self.state.link(node, number);
         link.round = Some(mine);
-        let doubted = doubted || link.counted && !mine;
-        self.state.client(number).doubted = doubted;
-        let (mut still, mut open) = (0, 0);
+        let lost_counted_node = lost_counted_node || link.counted && !mine;
+        self.state.client(number).lost_counted_node = lost_counted_node;
+        let (mut confirmed, mut not_refused) = (0, 0);
         for node in &self.state.nodes {
             let link = &node.links[number];
-            still += usize::from(link.counted && link.round == Some(true));
-            open += usize::from(link.counted && link.round != Some(false));
+            confirmed += usize::from(link.counted && link.round == Some(true));
+            not_refused += usize::from(link.counted && link.round != Some(false));
         }
-        let done = round.done || still >= QUORUM;
-        let own = self.has_mutant(Mutant::CountsFilled);
-        if !done && !own && open < QUORUM {
+        let done = round.done || confirmed >= QUORUM;
+        let counts_filled = self.has_mutant(Mutant::CountsFilled);
+        if !done && !counts_filled && not_refused < QUORUM {
             return self.end(number);
         }
         let mut client = self.state.get(number);
-        let new = if done && !round.done { left.max(LEASE - round.age) } else { left };
+        let new_left = if done && !round.done { left.max(LEASE - round.age) } else { left };
         if done && !round.done && client.overlapped {
             return Err("a hold is renewed although another had the lock meanwhile".to_owned());
         }
-        client.phase = Phase::Holding { left: new, round: Some(Round { done, ..round }) };
-        client.doubted &= !done;
+        client.phase = Phase::Holding { left: new_left, round: Some(Round { done, ..round }) };
+        client.lost_counted_node &= !done;
         *self.state.client(number) = client;
-        for at in 0..NODES {
-            let link = self.state.link(at, number);
+        for node_index in 0..NODES {
+            let link = self.state.link(node_index, number);
             match link.round {
                 Some(true) if done => link.counted = true,
-                Some(false) if own => {
+                Some(false) if counts_filled => {
                     // A filled node counts at once, whatever the others said.
                     link.round = None;
-                    let seq = self.state.nodes[at].next_number(number);
-                    self.send(at, number, RequestKind::Fill, seq)?;
-                    let lock = self.state.nodes[at].lock;
+                    let seq = self.state.nodes[node_index].next_number(number);
+                    self.send(node_index, number, RequestKind::Fill, seq)?;
+                    let lock = self.state.nodes[node_index].lock;
                     if lock.is_some_and(|lock| usize::from(lock.owner) == number) {
-                        self.state.link(at, number).counted = true;
-                        return self.renewed(at, number, new, Round { done, ..round }, true);
+                        self.state.link(node_index, number).counted = true;
+                        return self.renewed(node_index, number, new_left, Round { done, ..round }, true);
                     }
-                    self.state.link(at, number).counted = false;
+                    self.state.link(node_index, number).counted = false;
                 }
                 Some(false) => {
                     link.counted = false;
-                    let fresh = at == node || !round.done;
-                    if (done || !doubted) && fresh && link.out.len() < 3 {
-                        let seq = self.state.nodes[at].next_number(number);
-                        self.send(at, number, RequestKind::Fill, seq)?;
+                    let fresh = node_index == node || !round.done;
+                    if (done || !lost_counted_node) && fresh && link.outbox.len() < 3 {
+                        let seq = self.state.nodes[node_index].next_number(number);
+                        self.send(node_index, number, RequestKind::Fill, seq)?;
                     }
                 }
                 _ => {}

@@ -1,5 +1,6 @@
 //! Checks liveness by continuing from each state without faults: all messages arrive, and holders release at once.
-//! Waiters refresh in every tick, and offer to yield while they have too few votes.
+//! Waiters refresh their queue entries in every tick. While they lack a quorum, they offer to give their votes up to
+//! earlier waiters (to *yield*).
 
 use super::state::{Phase, State};
 use super::{Act, Action, Mode, Mutant, NODES, Plan, QUORUM, Quorum};
@@ -12,7 +13,7 @@ const MAX_STEPS_PER_TICK: usize = 300;
 
 /// The number of ticks needed to serve all waiters, and to empty the nodes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct End {
+pub(super) struct RecoveryTicks {
     pub(super) served: u8,
     pub(super) quiet: u8,
 }
@@ -22,57 +23,57 @@ impl Quorum {
     pub(super) fn check_liveness(&self, state: &State) -> Result<(), String> {
         let mut path = Vec::new();
         let mut state = state.clone();
-        let mut ends = self.ends.borrow_mut();
-        let mut end = loop {
+        let mut recovery_cache = self.recovery_cache.borrow_mut();
+        let mut ticks = loop {
             let waits = state.clients.iter().any(|client| client.waits());
             let busy =
                 state.clients.iter().any(|client| matches!(client.phase, Phase::Acquiring | Phase::Holding { .. }));
-            if !busy && state.is_silent() && state.is_empty() {
-                break End::default();
+            if !busy && state.has_nothing_in_flight() && state.is_empty() {
+                break RecoveryTicks::default();
             }
             let state_hash = fingerprint(&state);
-            if let Some(end) = ends.get(&state_hash) {
-                break *end;
+            if let Some(ticks) = recovery_cache.get(&state_hash) {
+                break *ticks;
             }
             if path.len() > usize::from(MAX_TICKS) {
-                break End { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
+                break RecoveryTicks { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
             path.push((state_hash, waits));
             self.pass_tick(&mut state)?;
         };
         while let Some((state_hash, waits)) = path.pop() {
-            end.quiet = (end.quiet + 1).min(MAX_TICKS);
-            end.served = if waits { (end.served + 1).min(MAX_TICKS) } else { 0 };
-            ends.insert(state_hash, end);
+            ticks.quiet = (ticks.quiet + 1).min(MAX_TICKS);
+            ticks.served = if waits { (ticks.served + 1).min(MAX_TICKS) } else { 0 };
+            recovery_cache.insert(state_hash, ticks);
         }
         let mut slowest = self.slowest.borrow_mut();
-        slowest.served = slowest.served.max(end.served);
-        slowest.quiet = slowest.quiet.max(end.quiet);
-        if end.served > self.setup.bound {
+        slowest.served = slowest.served.max(ticks.served);
+        slowest.quiet = slowest.quiet.max(ticks.quiet);
+        if ticks.served > self.setup.bound {
             return Err(format!("a waiter has not had the lock {} ticks after the last fault", self.setup.bound));
         }
-        if end.quiet > self.setup.bound {
+        if ticks.quiet > self.setup.bound {
             return Err(format!("something is left {} ticks after the last fault", self.setup.bound));
         }
         Ok(())
     }
 
     fn pass_tick(&self, state: &mut State) -> Result<(), String> {
-        let mut happened = 0;
+        let mut steps = 0;
         // The nodes on which each client has offered to yield in this tick.
         let mut yielded = [[false; NODES]; super::CLIENTS];
         loop {
-            let before = happened;
+            let before = steps;
             for (client, yielded) in yielded.iter_mut().enumerate().take(self.setup.plans.len()) {
-                while let Some((act, node)) = self.due(state, client, yielded) {
+                while let Some((act, node)) = self.due_action(state, client, yielded) {
                     self.act(state, Action { client: client as u8, node: node as u8, act, mode: Mode::Prompt })?;
-                    happened += 1;
-                    if happened > MAX_STEPS_PER_TICK {
+                    steps += 1;
+                    if steps > MAX_STEPS_PER_TICK {
                         return Err("without end something happens at once".to_owned());
                     }
                 }
             }
-            if happened == before {
+            if steps == before {
                 break;
             }
         }
@@ -82,42 +83,42 @@ impl Quorum {
     }
 
     /// Returns a client's next action in a fault-free run, and the node that it targets.
-    fn due(&self, state: &State, number: usize, yielded: &mut [bool; NODES]) -> Option<(Act, usize)> {
+    fn due_action(&self, state: &State, number: usize, yielded: &mut [bool; NODES]) -> Option<(Act, usize)> {
         let client = state.get(number);
-        let nodes = || state.nodes.iter().enumerate().map(|(at, node)| (at, node, &node.links[number]));
-        for (at, _, link) in nodes() {
+        let nodes = || state.nodes.iter().enumerate().map(|(node_index, node)| (node_index, node, &node.links[number]));
+        for (node_index, _, link) in nodes() {
             if !link.stray.is_empty() {
-                return Some((Act::ServeStray, at));
+                return Some((Act::ServeStray, node_index));
             }
-            if !link.out.is_empty() {
-                return Some((Act::Serve, at));
+            if !link.outbox.is_empty() {
+                return Some((Act::Serve, node_index));
             }
             if !link.answers.is_empty() {
-                return Some((Act::ReceiveAnswer, at));
+                return Some((Act::ReceiveAnswer, node_index));
             }
             if !link.pushes.is_empty() {
-                return Some((Act::ReceivePush, at));
+                return Some((Act::ReceivePush, node_index));
             }
         }
         match client.phase {
             Phase::Acquiring => {
-                let ask = nodes().find(|(_, node, link)| !node.down && link.asked > 0 && !link.votes());
-                if let Some((at, ..)) = ask {
-                    return Some((Act::Ask { yields: false }, at));
+                let ask = nodes().find(|(_, node, link)| !node.down && link.request_age > 0 && !link.votes());
+                if let Some((node_index, ..)) = ask {
+                    return Some((Act::Ask { yields: false }, node_index));
                 }
                 if client.plan == Plan::Try {
                     return Some((Act::GiveUp, 0));
                 }
-                let ask = nodes().find(|(at, node, link)| !node.down && link.votes() && !yielded[*at]);
-                if let Some((at, _, link)) = ask
+                let ask = nodes().find(|(node_index, node, link)| !node.down && link.votes() && !yielded[*node_index]);
+                if let Some((node_index, _, link)) = ask
                     && state.votes(number) < QUORUM
                 {
-                    yielded[at] = true;
+                    yielded[node_index] = true;
                     if !self.has_mutant(Mutant::NoYield) {
-                        return Some((Act::Ask { yields: true }, at));
+                        return Some((Act::Ask { yields: true }, node_index));
                     }
-                    if link.asked > 0 {
-                        return Some((Act::Ask { yields: false }, at));
+                    if link.request_age > 0 {
+                        return Some((Act::Ask { yields: false }, node_index));
                     }
                 }
                 None

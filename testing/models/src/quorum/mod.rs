@@ -1,14 +1,17 @@
 //! Models the mutex hand-off on a two-of-three quorum.
 //!
+//! Each node queues the waiters by their *ticket*, the time at which they began. When a node hands the lock to a
+//! waiter, it notifies that waiter (a *push*).
+//!
 //! Time passes in global ticks. A client may act at any time or never, so pauses need not be modelled as a separate
 //! fault. Requests complete at once, unless a fault delays them indefinitely, along with later requests on that
 //! connection. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at any time,
 //! even after requests on the next connection.
 //!
-//! A waiter can offer to yield its grant to an earlier waiter. The offer expires after [`OFFER_TTL`] ticks of the
-//! node's clock. While an offer is unanswered, the node's grants don't count. They count again once a reply shows that
-//! the offer has expired on the node. Unlike real clients, the model's clients know the node's time exactly, and may
-//! have two requests in flight per node.
+//! A waiter can offer to *yield*: to give a node's grant up to an earlier waiter. The offer expires after [`OFFER_TTL`]
+//! ticks of the node's clock. While an offer is unanswered, the node's grants don't count. They count again once a
+//! reply shows that the offer has expired on the node. Unlike real clients, the model's clients know the node's time
+//! exactly, and may have two requests in flight per node.
 //!
 //! # Guarantees
 //!
@@ -16,17 +19,19 @@
 //! the nodes are empty within the test's bound.
 //!
 //! A waiter that is queued on a quorum is not overtaken by a later one. This is true under any single fault, if waiters
-//! refresh in every tick. The guarantee does not apply if the later waiter gets an earlier timestamp, or if the earlier
-//! waiter lets its entries expire. Even then, tickets increase with time, so every waiter is served.
+//! refresh their queue entries in every tick. The guarantee does not apply if the later waiter gets an earlier
+//! timestamp, or if the earlier waiter lets its entries expire. Even then, tickets increase with time, so every waiter
+//! is served.
 //!
 //! A clock step or a deleted key can break a bare-majority hold before any client notices. A hold that all nodes have
 //! renewed survives both.
 //!
-//! The model omits tokens (see `tokens`), the detection of a quarantine (see `quarantine`), and clock drift, which the
-//! real protocol subtracts. A renewal or a release reaches all nodes in one step, unless a fault delays it on one.
+//! The model omits tokens (see `tokens`), the detection of a quarantine (see `quarantine`), and clock drift, for which
+//! real clients shorten each lease. A renewal or a release reaches all nodes in one step, unless a fault delays it on
+//! one.
 //!
-//! Clients with the same plan are interchangeable, so they begin in order. States that differ only by a permutation of
-//! nodes are merged.
+//! Clients with the same [`Plan`] are interchangeable, so they begin in order. States that differ only by a permutation
+//! of nodes are merged.
 
 mod client;
 mod fair;
@@ -48,7 +53,7 @@ pub const QUORUM: usize = 2;
 pub const CLIENTS: usize = 3;
 /// How long a lease lasts, in ticks.
 pub const LEASE: u8 = 3;
-/// The initial lease after a hand-off, and how long a waiter counts as alive after a request.
+/// The shorter lease that a waiter is granted. A queue entry also lasts this long after its waiter's last request.
 pub const INITIAL_LEASE: u8 = 2;
 
 /// How long a yield offer stays valid after it is sent, by the node's clock.
@@ -66,7 +71,7 @@ pub enum Plan {
 /// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// A renewal recreates a missing lock, and counts it.
+    /// A renewal recreates a missing key, and counts that node toward its quorum.
     RenewalCreates,
     /// A node on which the holder has just restored the key counts toward the same renewal round.
     CountsFilled,
@@ -125,12 +130,12 @@ pub enum Act {
         /// Its ticket is earlier than that of the previous client.
         skewed: bool,
     },
-    /// A client asks a node.
+    /// A client requests the lock from a node.
     Ask {
         /// The request offers the grant to an earlier waiter.
         yields: bool,
     },
-    /// A single attempt fails.
+    /// A non-waiting attempt fails.
     GiveUp,
     /// A waiter gives up.
     Cancel,
@@ -202,14 +207,14 @@ pub struct Action {
 #[derive(Debug)]
 pub struct Quorum {
     setup: Setup,
-    ends: RefCell<HashMap<u64, fair::End, FingerprintHasher>>,
-    slowest: RefCell<fair::End>,
+    recovery_cache: RefCell<HashMap<u64, fair::RecoveryTicks, FingerprintHasher>>,
+    slowest: RefCell<fair::RecoveryTicks>,
 }
 
 impl Quorum {
     /// Creates the model.
     pub fn new(setup: Setup) -> Self {
-        Self { setup, ends: RefCell::default(), slowest: RefCell::default() }
+        Self { setup, recovery_cache: RefCell::default(), slowest: RefCell::default() }
     }
 
     fn has_mutant(&self, mutant: Mutant) -> bool {
@@ -223,12 +228,13 @@ impl Quorum {
     }
 
     fn can_tick(&self, state: &State) -> bool {
-        let asked = |(number, client): (usize, state::Client)| {
-            let refresh_every_tick =
-                |node: &state::Node| node.down || node.links[number].asked == 0 || !node.links[number].out.is_empty();
-            client.phase != Phase::Acquiring || state.nodes.iter().all(refresh_every_tick)
+        let has_refreshed = |(number, client): (usize, state::Client)| {
+            let is_refreshed = |node: &state::Node| {
+                node.down || node.links[number].request_age == 0 || !node.links[number].outbox.is_empty()
+            };
+            client.phase != Phase::Acquiring || state.nodes.iter().all(is_refreshed)
         };
-        state.clients.iter().enumerate().all(asked)
+        state.clients.iter().enumerate().all(has_refreshed)
     }
 }
 
@@ -250,18 +256,18 @@ impl Model for Quorum {
         };
         add(!self.setup.refresh_every_tick || self.can_tick(state), 0, Act::Tick);
         let left = state.left;
-        for (at, node) in state.nodes.iter().enumerate() {
-            add(!node.down && state.can_inject(left.down), at, Act::Down);
-            add(node.down, at, Act::Up);
-            add(state.can_inject(left.restart), at, Act::Restart);
+        for (node_index, node) in state.nodes.iter().enumerate() {
+            add(!node.down && state.can_inject(left.down), node_index, Act::Down);
+            add(node.down, node_index, Act::Up);
+            add(state.can_inject(left.restart), node_index, Act::Restart);
             for by in 1..=2 {
-                add(state.can_inject(left.step), at, Act::Step { by, noticed: true });
-                add(state.can_inject(left.step_unnoticed), at, Act::Step { by, noticed: false });
+                add(state.can_inject(left.step), node_index, Act::Step { by, noticed: true });
+                add(state.can_inject(left.step_unnoticed), node_index, Act::Step { by, noticed: false });
             }
-            add(node.lock.is_some() && state.can_inject(left.vanish), at, Act::Vanish);
+            add(node.lock.is_some() && state.can_inject(left.vanish), node_index, Act::Vanish);
         }
         for client in 0..self.setup.plans.len() {
-            self.acts(state, client, &mut |action| actions.push(action));
+            self.possible_actions(state, client, &mut |action| actions.push(action));
         }
     }
 
@@ -273,8 +279,8 @@ impl Model for Quorum {
     }
 
     fn check(&self, state: &State) -> Result<(), String> {
-        let over = state.clients.iter().all(|client| matches!(client.phase, Phase::Idle | Phase::Done));
-        if !state.may_have_leftovers && over && state.is_silent() && !state.is_empty() {
+        let all_inactive = state.clients.iter().all(|client| matches!(client.phase, Phase::Idle | Phase::Done));
+        if !state.may_have_leftovers && all_inactive && state.has_nothing_in_flight() && !state.is_empty() {
             return Err("nobody wants the lock or has it, and something is left on a node".to_owned());
         }
         self.check_liveness(state)

@@ -1,4 +1,6 @@
 //! The scripts that a node runs. Each is atomic.
+//!
+//! A *ticket* is the number that orders a queue entry. A *push* notifies a waiter that it was handed the lock.
 
 use super::state::{Answer, Entry, Lock, Push, Reply, Request, RequestKind, State};
 use super::{CLIENTS, INITIAL_LEASE, LEASE, Mutant, Plan, Quorum};
@@ -25,8 +27,10 @@ impl Quorum {
         request: Request,
     ) -> (Option<Answer>, Pushes) {
         let mut script = Script { model: self, state, node, pushes: List::default() };
-        let reply = match request.what {
-            RequestKind::Ask { yields } => Some(script.ask(client, request.seq, yields.then_some(request.rest))),
+        let reply = match request.kind {
+            RequestKind::Ask { yields } => {
+                Some(script.ask(client, request.seq, yields.then_some(request.offer_ticks_left)))
+            }
             RequestKind::Renew => Some(Reply::Renewed { mine: script.renew(client) }),
             RequestKind::Fill => {
                 script.fill(client, request.seq);
@@ -41,8 +45,8 @@ impl Quorum {
         let answer = reply.map(|reply| Answer {
             reply,
             age: request.age,
-            yields: request.what == RequestKind::Ask { yields: true },
-            safe: state.nodes[node].links[client].may_yield_for == Some(0),
+            yields: request.kind == RequestKind::Ask { yields: true },
+            offers_expired: state.nodes[node].links[client].may_yield_for == Some(0),
             quarantine: self.is_quarantined(state, node),
         });
         (answer, pushes)
@@ -62,6 +66,7 @@ impl Script<'_> {
         &mut self.state.nodes[self.node].lock
     }
 
+    /// Returns the key if this client owns it.
     fn mine(&mut self, client: usize) -> Option<&mut Lock> {
         self.lock().as_mut().filter(|lock| usize::from(lock.owner) == client)
     }
@@ -71,7 +76,7 @@ impl Script<'_> {
     }
 
     /// Returns the first waiter that is still subscribed.
-    fn first(&self) -> Option<(usize, Entry)> {
+    fn first_waiter(&self) -> Option<(usize, Entry)> {
         (0..self.state.clients.len())
             .filter(|client| self.state.get(*client).is_subscribed())
             .filter_map(|client| Some((client, self.state.nodes[self.node].links[client].entry?)))
@@ -88,34 +93,37 @@ impl Script<'_> {
         last.max(node.lock.map(|lock| lock.ticket)).unwrap_or(0) + 1
     }
 
-    fn enqueue(&mut self, client: usize, ticket: u8, place: u8) {
-        *self.entry(client) = Some(Entry { ticket, place, left: INITIAL_LEASE });
+    fn enqueue(&mut self, client: usize, ticket: u8, entry_id: u8) {
+        *self.entry(client) = Some(Entry { ticket, entry_id, left: INITIAL_LEASE });
     }
 
     /// Hands the lock to the first waiter.
-    fn advance(&mut self) {
+    fn hand_off(&mut self) {
         if self.lock().is_some() {
             return;
         }
-        let Some((client, Entry { ticket, place, .. })) = self.first() else { return };
+        let Some((client, Entry { ticket, entry_id, .. })) = self.first_waiter() else { return };
         let quarantine =
             self.model.is_quarantined(self.state, self.node) && !self.has_mutant(Mutant::PushHidesQuarantine);
-        self.pushes.push((client as u8, Push { place, quarantine }));
+        self.pushes.push((client as u8, Push { entry_id, quarantine }));
         *self.entry(client) = None;
         let ticket = if self.has_mutant(Mutant::OwnTickets) { ticket } else { 0 };
         *self.lock() = Some(Lock { owner: client as u8, left: INITIAL_LEASE, ticket });
     }
 
-    fn ask(&mut self, client: usize, seq: u8, yields: Option<u8>) -> Reply {
+    /// Acquires or enqueues. `yield_offer` holds the remaining ticks of the client's offer to give its grant up to an
+    /// earlier waiter.
+    fn ask(&mut self, client: usize, seq: u8, yield_offer: Option<u8>) -> Reply {
         let waits = self.state.get(client).plan == Plan::Wait;
-        let given = if waits { INITIAL_LEASE } else { LEASE };
+        let granted_lease = if waits { INITIAL_LEASE } else { LEASE };
         if let Some(lock) = self.mine(client).copied() {
             let ticket = if self.has_mutant(Mutant::OwnTickets) { lock.ticket } else { self.state.get(client).ticket };
-            let earlier = self.first().is_some_and(|(_, entry)| entry.ticket < ticket);
-            let obeys = yields.is_some_and(|rest| rest > 0 || self.has_mutant(Mutant::YieldsLate));
-            if !(obeys && earlier && waits) {
+            let has_earlier_waiter = self.first_waiter().is_some_and(|(_, entry)| entry.ticket < ticket);
+            let has_valid_offer =
+                yield_offer.is_some_and(|offer_ticks_left| offer_ticks_left > 0 || self.has_mutant(Mutant::YieldsLate));
+            if !(has_valid_offer && has_earlier_waiter && waits) {
                 let shortens = self.has_mutant(Mutant::Shortens);
-                let lock = Lock { left: if shortens { given } else { lock.left.max(given) }, ..lock };
+                let lock = Lock { left: if shortens { granted_lease } else { lock.left.max(granted_lease) }, ..lock };
                 *self.lock() = Some(lock);
                 *self.entry(client) = None;
                 return Reply::Ours;
@@ -123,22 +131,22 @@ impl Script<'_> {
             *self.lock() = None;
             let ticket = self.ticket(client);
             self.enqueue(client, ticket, seq);
-            self.advance();
+            self.hand_off();
         } else if waits {
             let entry = *self.entry(client);
             let ticket = entry.map_or_else(|| self.ticket(client), |entry| entry.ticket);
-            self.enqueue(client, ticket, entry.map_or(seq, |entry| entry.place));
-            self.advance();
+            self.enqueue(client, ticket, entry.map_or(seq, |entry| entry.entry_id));
+            self.hand_off();
         }
         if self.mine(client).is_some() {
             return Reply::Ours;
         }
-        if self.lock().is_none() && self.first().is_none() {
-            *self.lock() = Some(Lock { owner: client as u8, left: given, ticket: 0 });
+        if self.lock().is_none() && self.first_waiter().is_none() {
+            *self.lock() = Some(Lock { owner: client as u8, left: granted_lease, ticket: 0 });
             *self.entry(client) = None;
             return Reply::Ours;
         }
-        Reply::Others { place: self.entry(client).map_or(0, |entry| entry.place) }
+        Reply::Others { entry_id: self.entry(client).map_or(0, |entry| entry.entry_id) }
     }
 
     fn renew(&mut self, client: usize) -> bool {
@@ -153,12 +161,13 @@ impl Script<'_> {
         false
     }
 
+    /// Creates a holder's missing key. If another client has or awaits the lock here, queues the holder ahead of all.
     fn fill(&mut self, client: usize, seq: u8) {
         if self.mine(client).is_some() {
             return;
         }
         *self.entry(client) = None;
-        if self.lock().is_none() && self.first().is_none() {
+        if self.lock().is_none() && self.first_waiter().is_none() {
             *self.lock() = Some(Lock { owner: client as u8, left: LEASE, ticket: 0 });
         } else {
             self.enqueue(client, 0, seq);
@@ -170,6 +179,6 @@ impl Script<'_> {
         if self.mine(client).is_some() {
             *self.lock() = None;
         }
-        self.advance();
+        self.hand_off();
     }
 }

@@ -1,4 +1,7 @@
-//! The state of the nodes, the connections and the clients. All times are ages or remaining times.
+//! The state of the nodes, the connections and the clients. All times are ages or remaining times, in ticks.
+//!
+//! A *ticket* is the number that orders a queue entry. A waiter *yields* by giving a node's grant up to an earlier
+//! waiter.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -17,39 +20,43 @@ pub(super) struct Lock {
     pub(super) ticket: u8,
 }
 
-/// An entry in a node's queue. `place` identifies it: the sequence number of the request that added it.
+/// An entry in a node's queue. `entry_id` identifies it: the sequence number of the request that added it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) ticket: u8,
-    pub(super) place: u8,
+    pub(super) entry_id: u8,
     /// The ticks until the entry expires.
     pub(super) left: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RequestKind {
-    Ask { yields: bool },
+    Ask {
+        yields: bool,
+    },
     Renew,
+    /// A holder's request to create its key on a node that lacks it.
     Fill,
     Release,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
-    pub(super) what: RequestKind,
+    pub(super) kind: RequestKind,
     pub(super) seq: u8,
     /// The remaining time of the offer to yield, by the node's clock.
-    pub(super) rest: u8,
+    pub(super) offer_ticks_left: u8,
     /// How long ago it was sent.
     pub(super) age: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Reply {
+    /// A grant.
     Ours,
     /// A refusal, which identifies the waiter's queue entry.
     Others {
-        place: u8,
+        entry_id: u8,
     },
     Renewed {
         mine: bool,
@@ -64,21 +71,21 @@ pub(super) struct Answer {
     /// The request offered to yield.
     pub(super) yields: bool,
     /// All unanswered offers of the client have expired by the node's clock.
-    pub(super) safe: bool,
+    pub(super) offers_expired: bool,
     pub(super) quarantine: bool,
 }
 
-/// A notification that the queue entry `place` was granted the lock.
+/// A notification that the queue entry `entry_id` was granted the lock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Push {
-    pub(super) place: u8,
+    pub(super) entry_id: u8,
     pub(super) quarantine: bool,
 }
 
 /// A node's last refusal, which identifies the client's queue entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LastRefusal {
-    pub(super) place: u8,
+    pub(super) entry_id: u8,
     /// The remaining lease that a push would give.
     pub(super) left: u8,
     pub(super) quarantine: bool,
@@ -90,7 +97,7 @@ pub(super) struct Link {
     /// The client's entry in the node's queue.
     pub(super) entry: Option<Entry>,
     /// 0 if the client has sent a request in this tick, otherwise 1.
-    pub(super) asked: u8,
+    pub(super) request_age: u8,
     /// The remaining time of the node's vote.
     pub(super) vote: u8,
     /// An offer to yield is in flight.
@@ -98,12 +105,12 @@ pub(super) struct Link {
     /// How long an unanswered offer may still make the node yield. It stays set until a reply shows that the time has
     /// passed.
     pub(super) may_yield_for: Option<u8>,
-    pub(super) known: Option<LastRefusal>,
-    /// The node counts for the hold.
+    pub(super) last_refusal: Option<LastRefusal>,
+    /// The node counts toward the hold's quorum.
     pub(super) counted: bool,
     /// Whether the node had the hold in the current renewal round; `None` until it replies.
     pub(super) round: Option<bool>,
-    pub(super) out: List<Request, 4>,
+    pub(super) outbox: List<Request, 4>,
     /// Requests on a closed connection, which may still run at any time.
     pub(super) stray: List<Request, 4>,
     pub(super) answers: List<Answer, 2>,
@@ -115,14 +122,14 @@ impl Link {
     fn new() -> Self {
         Self {
             entry: None,
-            asked: 1,
+            request_age: 1,
             vote: 0,
             yielding: false,
             may_yield_for: None,
-            known: None,
+            last_refusal: None,
             counted: false,
             round: None,
-            out: List::default(),
+            outbox: List::default(),
             stray: List::default(),
             answers: List::default(),
             pushes: List::default(),
@@ -131,7 +138,7 @@ impl Link {
 
     /// Drops the client's state and its incoming messages.
     pub(super) fn forget(&mut self) {
-        *self = Self { entry: self.entry, out: self.out, stray: self.stray, ..Self::new() };
+        *self = Self { entry: self.entry, outbox: self.outbox, stray: self.stray, ..Self::new() };
     }
 
     pub(super) fn votes(&self) -> bool {
@@ -143,26 +150,26 @@ impl Link {
         self.may_yield_for.is_some() && !self.yielding
     }
 
-    /// A client has at most two requests in flight at a node.
+    /// Returns whether the client may send another request. It has at most two in flight per node.
     pub(super) fn has_room(&self) -> bool {
-        self.out.len() + self.answers.len() < 2
+        self.outbox.len() + self.answers.len() < 2
     }
 
-    fn is_silent(&self) -> bool {
-        self.out.is_empty() && self.stray.is_empty() && self.answers.is_empty() && self.pushes.is_empty()
+    fn has_nothing_in_flight(&self) -> bool {
+        self.outbox.is_empty() && self.stray.is_empty() && self.answers.is_empty() && self.pushes.is_empty()
     }
 
-    /// Visits all request numbers and places.
+    /// Visits all request sequence numbers, including those that serve as entry ids.
     fn each_number(&mut self, mut number: impl FnMut(&mut u8)) {
         for entry in self.entry.iter_mut() {
-            number(&mut entry.place);
+            number(&mut entry.entry_id);
         }
-        self.known.iter_mut().for_each(|known| number(&mut known.place));
-        self.out.iter_mut().chain(self.stray.iter_mut()).for_each(|request| number(&mut request.seq));
-        self.pushes.iter_mut().for_each(|push| number(&mut push.place));
+        self.last_refusal.iter_mut().for_each(|last_refusal| number(&mut last_refusal.entry_id));
+        self.outbox.iter_mut().chain(self.stray.iter_mut()).for_each(|request| number(&mut request.seq));
+        self.pushes.iter_mut().for_each(|push| number(&mut push.entry_id));
         for answer in self.answers.iter_mut() {
-            if let Reply::Others { place } = &mut answer.reply {
-                number(place);
+            if let Reply::Others { entry_id } = &mut answer.reply {
+                number(entry_id);
             }
         }
     }
@@ -186,7 +193,7 @@ impl Hash for Node {
 }
 
 impl Node {
-    /// Replaces request numbers and places by ranks, because only their order matters.
+    /// Replaces sequence numbers and entry ids by ranks, because only their order matters.
     fn rank(&mut self) {
         for link in &mut self.links {
             let mut used = 0_u64;
@@ -195,7 +202,7 @@ impl Node {
         }
     }
 
-    /// Returns a number above all of the client's numbers on this node.
+    /// Returns a sequence number above all that the client uses on this node.
     pub(super) fn next_number(&self, client: usize) -> u8 {
         let mut highest = 0;
         self.links[client].clone().each_number(|number| highest = highest.max(*number + 1));
@@ -203,6 +210,7 @@ impl Node {
     }
 }
 
+/// One renewal, sent to all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Round {
     pub(super) age: u8,
@@ -213,7 +221,7 @@ pub(super) struct Round {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     Idle,
-    /// The client is acquiring, by waiting or by a single attempt.
+    /// The client is acquiring, with or without waiting.
     Acquiring,
     /// The client believes that it holds the lock for `left` more ticks.
     Holding {
@@ -233,16 +241,16 @@ pub(super) struct Client {
     pub(super) phase: Phase,
     pub(super) plan: Plan,
     pub(super) ticket: u8,
-    /// The clients that were queued on a quorum before this one began.
+    /// A bit set of the clients that were queued on a quorum before this one began.
     pub(super) after: u8,
     /// Its key was deleted on a node, and another hold then overlapped.
     pub(super) overlapped: bool,
     /// Its key was deleted on a node.
     pub(super) key_deleted: bool,
     /// At the deletion, all nodes had renewed the hold in one round.
-    pub(super) was_full: bool,
+    pub(super) was_on_all_nodes: bool,
     /// A counted node has lost the hold, and no renewal has succeeded since.
-    pub(super) doubted: bool,
+    pub(super) lost_counted_node: bool,
 }
 
 impl Client {
@@ -314,8 +322,8 @@ impl State {
                 after: 0,
                 overlapped: false,
                 key_deleted: false,
-                was_full: false,
-                doubted: false,
+                was_on_all_nodes: false,
+                lost_counted_node: false,
             });
         }
         Self {
@@ -350,8 +358,8 @@ impl State {
         self.nodes.iter().filter(|node| node.links[client].votes()).count()
     }
 
-    pub(super) fn is_silent(&self) -> bool {
-        self.nodes.iter().all(|node| node.links.iter().all(Link::is_silent))
+    pub(super) fn has_nothing_in_flight(&self) -> bool {
+        self.nodes.iter().all(|node| node.links.iter().all(Link::has_nothing_in_flight))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -367,18 +375,18 @@ impl State {
     /// Advances all clocks by one tick.
     pub(super) fn tick(&mut self) {
         for node in &mut self.nodes {
-            node.pass(1);
+            node.advance_clock(1);
             node.quarantine = node.quarantine.saturating_sub(1);
             for link in &mut node.links {
                 link.vote = link.vote.saturating_sub(1);
-                link.asked = 1;
-                if let Some(known) = &mut link.known {
-                    known.left -= 1;
-                    if known.left == 0 {
-                        link.known = None;
+                link.request_age = 1;
+                if let Some(last_refusal) = &mut link.last_refusal {
+                    last_refusal.left -= 1;
+                    if last_refusal.left == 0 {
+                        link.last_refusal = None;
                     }
                 }
-                for request in link.out.iter_mut().chain(link.stray.iter_mut()) {
+                for request in link.outbox.iter_mut().chain(link.stray.iter_mut()) {
                     request.age = (request.age + 1).min(LEASE);
                 }
                 link.answers.iter_mut().for_each(|answer| answer.age = (answer.age + 1).min(LEASE));
@@ -389,26 +397,26 @@ impl State {
 
 impl Node {
     /// Advances the node's clock.
-    pub(super) fn pass(&mut self, time: u8) {
+    pub(super) fn advance_clock(&mut self, time: u8) {
         self.lock = self.lock.filter(|lock| lock.left > time).map(|lock| Lock { left: lock.left - time, ..lock });
         for link in &mut self.links {
             link.entry =
                 link.entry.filter(|entry| entry.left > time).map(|entry| Entry { left: entry.left - time, ..entry });
             link.may_yield_for = link.may_yield_for.map(|may_yield_for| may_yield_for.saturating_sub(time));
-            let requests = link.out.iter_mut().chain(link.stray.iter_mut());
-            requests.for_each(|request| request.rest = request.rest.saturating_sub(time));
+            let requests = link.outbox.iter_mut().chain(link.stray.iter_mut());
+            requests.for_each(|request| request.offer_ticks_left = request.offer_ticks_left.saturating_sub(time));
         }
     }
 }
 
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { what, seq, rest, age } = self;
-        match what {
+        let Self { kind, seq, offer_ticks_left, age } = self;
+        match kind {
             RequestKind::Ask { yields } => {
-                write!(f, "Ask{seq}{} {age}", if *yields { format!("y{rest}") } else { String::new() })
+                write!(f, "Ask{seq}{} {age}", if *yields { format!("y{offer_ticks_left}") } else { String::new() })
             }
-            _ => write!(f, "{what:?} {age}"),
+            _ => write!(f, "{kind:?} {age}"),
         }
     }
 }
@@ -421,11 +429,12 @@ impl fmt::Debug for Answer {
 
 impl fmt::Debug for Push {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "granted@{}{}", self.place, if self.quarantine { " quarantined" } else { "" })
+        write!(f, "granted@{}{}", self.entry_id, if self.quarantine { " quarantined" } else { "" })
     }
 }
 
-/// `node: owner left, queue as client@place left; vote left, what is in flight | ... || clients`.
+/// Formats each node, then each client's phase. A node shows its key as `owner ticks_left`, its queue entries as
+/// `client@entry_id ticks_left`, its votes, and its messages in flight.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |client: usize| (b'A' + client as u8) as char;
@@ -445,7 +454,7 @@ impl fmt::Display for State {
             }
             for (client, link) in node.links.iter().enumerate() {
                 if let Some(entry) = link.entry {
-                    write!(f, ", {}@{} {}", name(client), entry.place, entry.left)?;
+                    write!(f, ", {}@{} {}", name(client), entry.entry_id, entry.left)?;
                 }
             }
             for (client, link) in node.links.iter().enumerate() {
@@ -461,7 +470,8 @@ impl fmt::Display for State {
                 if link.counted {
                     write!(f, "; counted by {who}")?;
                 }
-                for (sign, list) in [('>', link.out), ('~', link.stray)].iter().filter(|(_, list)| !list.is_empty()) {
+                for (sign, list) in [('>', link.outbox), ('~', link.stray)].iter().filter(|(_, list)| !list.is_empty())
+                {
                     write!(f, "; {who}{sign}{:?}", list.iter().collect::<Vec<_>>())?;
                 }
                 if !link.answers.is_empty() {
@@ -473,10 +483,10 @@ impl fmt::Display for State {
             }
             write!(f, " | ")?;
         }
-        for (at, client) in self.clients.iter().enumerate() {
+        for (index, client) in self.clients.iter().enumerate() {
             match client.phase {
-                Phase::Holding { left, .. } => write!(f, " {} HOLDS {left}", name(at))?,
-                phase => write!(f, " {} {phase:?}", name(at))?,
+                Phase::Holding { left, .. } => write!(f, " {} HOLDS {left}", name(index))?,
+                phase => write!(f, " {} {phase:?}", name(index))?,
             }
         }
         Ok(())

@@ -1,13 +1,13 @@
 //! Models how a two-of-three quorum agrees on a fencing token, whatever clients propose and whichever nodes they reach.
 //!
-//! A node gives each grant a token that exceeds its earlier ones and is at least the client's proposal. The client
-//! picks the largest token among its votes. If fewer than a quorum issued that token, the client first raises the
-//! counters of other nodes, which comply only while they have its hold. A local hand-off gets its token in the same
-//! way.
+//! A node gives each grant a token that exceeds its earlier ones and is at least the client's *proposal*, a timestamp
+//! sent with the request. The client picks the largest token among its votes. If fewer than a quorum issued that token,
+//! the client first *raises* the other nodes' counters to it. A node complies only while that client holds the lock
+//! there. A local hand-off gets its token in the same way.
 //!
-//! A request arrives at any time or never, and a client may stop waiting for its reply. Keys end at any time. The
-//! `quorum` model covers deadlines and the queue. Here a push is like a reply, except that its proposal may be old. A
-//! client that has finished starts again as a new client.
+//! A request arrives at any time or never, and a client may stop waiting for its reply. A key may be released or expire
+//! at any time. The `quorum` model covers deadlines and the queue. Here a grant by hand-off is like any other grant,
+//! except that its proposal may be old. A client that has finished starts again as a new client.
 //!
 //! Without data loss, the model has no time and allows any proposal. With data loss, time passes in ticks. A node then
 //! gives at most one token per tick (in reality, per microsecond), and a proposal is the current tick or a few more. A
@@ -40,7 +40,7 @@ pub enum Mutant {
     RaisesForAnybody,
     /// Nodes keep no counter: the token is what is proposed.
     KeepsNoCounter,
-    /// A client becomes a holder although its votes ended during the raise.
+    /// A client becomes a holder although its votes expired during the raise.
     EntersLate,
     /// A raise overwrites a larger token.
     RaiseLowers,
@@ -98,7 +98,7 @@ pub enum Act {
     NextToken(u8),
     /// A holder takes the lock on one more node.
     Fill,
-    /// A client is done, or has given up. Its keys stay until they end.
+    /// A client is done, or has given up. Its keys stay until they are released or expire.
     End,
 }
 
@@ -142,10 +142,10 @@ impl Tokens {
         state.tokens > 0 && !(self.is_timed() && node.has_issued)
     }
 
-    fn next_token(&self, state: &mut State, at: usize, proposal: u8) -> u8 {
+    fn next_token(&self, state: &mut State, node_index: usize, proposal: u8) -> u8 {
         state.tokens -= 1;
         let now = state.now;
-        let node = &mut state.nodes[at];
+        let node = &mut state.nodes[node_index];
         node.has_issued = self.is_timed();
         let floor = match node.counter {
             _ if self.has_mutant(Mutant::KeepsNoCounter) => 0,
@@ -158,18 +158,18 @@ impl Tokens {
         token
     }
 
-    /// Picks the largest of these tokens, and starts to raise the other nodes.
+    /// Picks the largest token that the client was given, and starts to raise the other nodes' counters to it.
     fn agree(&self, state: &mut State, client: usize) {
         let holds = state.clients[client].holds();
         let given = |node: &Node| node.links[client].given;
         let Some(token) = state.nodes.iter().filter_map(given).max() else { return };
-        let plain = self.has_mutant(Mutant::TakesLargest) || holds && self.has_mutant(Mutant::HandsOffLargest);
+        let skips_raise = self.has_mutant(Mutant::TakesLargest) || holds && self.has_mutant(Mutant::HandsOffLargest);
         for node in &mut state.nodes {
             let link = &mut node.links[client];
-            link.raised = link.given.is_some_and(|given| given == token || plain);
-            link.open = match link.given {
-                Some(given) if given < token && !plain => PendingRequest::Raise { token, is_awaited: true },
-                _ => link.open.abandoned(),
+            link.raised = link.given.is_some_and(|given| given == token || skips_raise);
+            link.pending = match link.given {
+                Some(given) if given < token && !skips_raise => PendingRequest::Raise { token, is_awaited: true },
+                _ => link.pending.abandoned(),
             };
             link.given = None;
         }
@@ -177,20 +177,20 @@ impl Tokens {
     }
 
     fn act(&self, state: &mut State, Action { client, node, act }: Action) -> Result<(), String> {
-        let (client, at) = (usize::from(client), usize::from(node));
+        let (client, node_index) = (usize::from(client), usize::from(node));
         let owner = client as u8;
         match act {
             Act::Tick => state.tick(),
-            Act::Free => state.nodes[at].free(),
+            Act::Free => state.nodes[node_index].free(),
             Act::Lose => {
                 state.losses -= 1;
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 (node.lock, node.counter, node.quarantine, node.downtime) = (None, None, true, self.setup.downtime);
             }
-            Act::EndQuarantine => state.nodes[at].end_quarantine(),
+            Act::EndQuarantine => state.nodes[node_index].end_quarantine(),
             Act::Grant(proposal) => {
-                let token = self.next_token(state, at, proposal);
-                let node = &mut state.nodes[at];
+                let token = self.next_token(state, node_index, proposal);
+                let node = &mut state.nodes[node_index];
                 node.lock = Some(Lock { owner, token });
                 if !node.quarantine {
                     let link = &mut node.links[client];
@@ -198,18 +198,18 @@ impl Tokens {
                 }
             }
             Act::AskAgain => {
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 let link = &mut node.links[client];
                 (link.valid, link.given) = (true, node.lock.map(|lock| lock.token));
             }
             Act::Agree => self.agree(state, client),
             Act::Raise => {
-                let (is_any, lowers) =
+                let (ignores_owner, lowers) =
                     (self.has_mutant(Mutant::RaisesForAnybody), self.has_mutant(Mutant::RaiseLowers));
-                let node = &mut state.nodes[at];
+                let node = &mut state.nodes[node_index];
                 if let PendingRequest::Raise { token, is_awaited } =
-                    std::mem::replace(&mut node.links[client].open, PendingRequest::Nothing)
-                    && (node.is_held_by(client) || is_any)
+                    std::mem::replace(&mut node.links[client].pending, PendingRequest::Nothing)
+                    && (node.is_held_by(client) || ignores_owner)
                 {
                     node.counter = node.counter.max(Some(token));
                     node.lock.iter_mut().filter(|lock| lock.owner == owner).for_each(|lock| {
@@ -238,16 +238,16 @@ impl Tokens {
             Act::HandOff => {
                 state.clients[client] = Phase::NextToken;
                 state.nodes.iter_mut().map(|node| &mut node.links[client]).for_each(|link| {
-                    if link.open == PendingRequest::Nothing {
-                        link.open = PendingRequest::NextToken;
+                    if link.pending == PendingRequest::Nothing {
+                        link.pending = PendingRequest::NextToken;
                     }
                 });
             }
             Act::NextToken(proposal) => {
-                state.nodes[at].links[client].open = PendingRequest::Nothing;
-                if state.nodes[at].is_held_by(client) {
-                    let token = self.next_token(state, at, proposal);
-                    let node = &mut state.nodes[at];
+                state.nodes[node_index].links[client].pending = PendingRequest::Nothing;
+                if state.nodes[node_index].is_held_by(client) {
+                    let token = self.next_token(state, node_index, proposal);
+                    let node = &mut state.nodes[node_index];
                     node.lock = Some(Lock { owner, token });
                     // A client with a quorum ignores further replies.
                     node.links[client].given = (state.clients[client] == Phase::NextToken).then_some(token);
@@ -255,7 +255,7 @@ impl Tokens {
             }
             Act::Fill => {
                 if let Phase::Holding { token } = state.clients[client] {
-                    let node = &mut state.nodes[at];
+                    let node = &mut state.nodes[node_index];
                     node.lock = Some(Lock { owner, token });
                     node.counter = node.counter.max(Some(token));
                     node.links[client].valid = true;
@@ -282,10 +282,10 @@ impl Model for Tokens {
             }
         };
         add(self.is_timed() && state.ticks > 0, 0, 0, Act::Tick);
-        for (at, node) in state.nodes.iter().enumerate() {
-            add(node.lock.is_some(), 0, at, Act::Free);
-            add(state.losses > 0, 0, at, Act::Lose);
-            add(node.quarantine, 0, at, Act::EndQuarantine);
+        for (node_index, node) in state.nodes.iter().enumerate() {
+            add(node.lock.is_some(), 0, node_index, Act::Free);
+            add(state.losses > 0, 0, node_index, Act::Lose);
+            add(node.quarantine, 0, node_index, Act::EndQuarantine);
         }
         for client in 0..CLIENTS {
             let phase = state.clients[client];
@@ -296,28 +296,28 @@ impl Model for Tokens {
             let given = count(|link| link.given.is_some()) >= QUORUM;
             let raised = count(|link| link.raised) >= QUORUM;
             let agrees = matches!(phase, Phase::Agreeing { .. });
-            for (at, node) in state.nodes.iter().enumerate() {
+            for (node_index, node) in state.nodes.iter().enumerate() {
                 let link = &node.links[client];
                 let up = node.downtime == 0;
                 let free = up && node.lock.is_none();
                 let can_issue = up && self.can_issue(state, node);
                 for proposal in self.proposals(state) {
-                    add(phase == Phase::Acquiring && free && can_issue, client, at, Act::Grant(proposal));
-                    let tokens = link.open == PendingRequest::NextToken && (can_issue || !node.is_held_by(client));
-                    add(tokens && up, client, at, Act::NextToken(proposal));
+                    add(phase == Phase::Acquiring && free && can_issue, client, node_index, Act::Grant(proposal));
+                    let tokens = link.pending == PendingRequest::NextToken && (can_issue || !node.is_held_by(client));
+                    add(tokens && up, client, node_index, Act::NextToken(proposal));
                 }
-                let again = node.is_held_by(client) && !node.quarantine && !link.valid && up;
-                add(phase == Phase::Acquiring && again, client, at, Act::AskAgain);
-                add(matches!(link.open, PendingRequest::Raise { .. }) && up, client, at, Act::Raise);
-                add(matches!(phase, Phase::Holding { .. }) && valid && free, client, at, Act::Fill);
+                let can_ask_again = node.is_held_by(client) && !node.quarantine && !link.valid && up;
+                add(phase == Phase::Acquiring && can_ask_again, client, node_index, Act::AskAgain);
+                add(matches!(link.pending, PendingRequest::Raise { .. }) && up, client, node_index, Act::Raise);
+                add(matches!(phase, Phase::Holding { .. }) && valid && free, client, node_index, Act::Fill);
             }
-            let wants = phase == Phase::Acquiring && valid || phase == Phase::NextToken;
-            add(wants && given, client, 0, Act::Agree);
+            let needs_token = phase == Phase::Acquiring && valid || phase == Phase::NextToken;
+            add(needs_token && given, client, 0, Act::Agree);
             add(agrees && raised && (valid || self.has_mutant(Mutant::EntersLate)), client, 0, Act::Enter);
             let retries = matches!(phase, Phase::Agreeing { holds: false, .. });
             add(retries && !self.is_timed(), client, 0, Act::Retry);
-            let hands_on = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;
-            add(hands_on && !self.is_timed(), client, 0, Act::HandOff);
+            let can_hand_off = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;
+            add(can_hand_off && !self.is_timed(), client, 0, Act::HandOff);
             add(
                 phase != Phase::Acquiring || state.nodes.iter().any(|node| node.is_held_by(client)),
                 client,

@@ -1,4 +1,7 @@
 //! The state of the nodes and the clients in the token model.
+//!
+//! Each node gives a client a token of its own. The client then *agrees* on one token with a quorum: it picks the
+//! largest, and *raises* the other nodes' counters to it.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -46,15 +49,15 @@ pub(super) struct Link {
     pub(super) given: Option<u8>,
     /// The node's counter has reached the chosen token.
     pub(super) raised: bool,
-    pub(super) open: PendingRequest,
+    pub(super) pending: PendingRequest,
 }
 
 impl Link {
-    const NEW: Self = Self { valid: false, given: None, raised: false, open: PendingRequest::Nothing };
+    const NEW: Self = Self { valid: false, given: None, raised: false, pending: PendingRequest::Nothing };
 
     /// Ends the agreement on a token.
     pub(super) fn end_agreement(&mut self) {
-        (self.given, self.raised, self.open) = (None, false, self.open.abandoned());
+        (self.given, self.raised, self.pending) = (None, false, self.pending.abandoned());
     }
 }
 
@@ -132,6 +135,7 @@ pub struct State {
     /// The token of the last holder.
     pub(super) last: u8,
     pub(super) now: u8,
+    /// How many more tokens the nodes may give. `losses` and `ticks` count down in the same way.
     pub(super) tokens: u8,
     pub(super) losses: u8,
     pub(super) ticks: u8,
@@ -181,7 +185,7 @@ impl State {
     }
 }
 
-/// `node: owner.token, last token; what clients know | ... || clients, time`.
+/// Formats each node (its key as `owner.token`, its counter, each client's view of it), then the clients and the time.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |client: usize| (b'A' + client as u8) as char;
@@ -212,8 +216,8 @@ impl fmt::Display for State {
                 if let Some(given) = link.given {
                     write!(f, " given {given}")?;
                 }
-                if link.open != PendingRequest::Nothing {
-                    write!(f, " {:?}", link.open)?;
+                if link.pending != PendingRequest::Nothing {
+                    write!(f, " {:?}", link.pending)?;
                 }
             }
             write!(f, " | ")?;
