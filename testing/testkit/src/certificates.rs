@@ -28,7 +28,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Returns the files that [`Self::make`] creates in `directory`.
+    /// Returns the paths of the files that [`Self::make`] creates in `directory`.
     pub fn of(directory: &Path) -> Self {
         Self {
             ca: directory.join("ca.pem"),
@@ -39,14 +39,15 @@ impl Certificates {
         }
     }
 
-    /// Creates a new authority and its certificates in `directory`. Two authorities don't trust each other.
+    /// Creates a new authority and its certificates in `directory`. A peer that trusts one call's CA rejects the
+    /// certificates of another call.
     ///
     /// # Errors
     ///
     /// Fails if a key can't be created or a file can't be written.
     pub fn make(directory: &Path) -> io::Result<Self> {
         let files = Self::of(directory);
-        let ca = CertifiedIssuer::self_signed(authority(), key()?).map_err(io::Error::other)?;
+        let ca = CertifiedIssuer::self_signed(ca_params(), key()?).map_err(io::Error::other)?;
         fs::write(&files.ca, ca.pem())?;
         let (server, client) = (ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth);
         let names = vec![HOST.to_owned(), "127.0.0.1".to_owned()];
@@ -60,7 +61,7 @@ fn key() -> io::Result<KeyPair> {
     KeyPair::generate().map_err(io::Error::other)
 }
 
-fn authority() -> CertificateParams {
+fn ca_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "pilotman test authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Panics unless the table contains exactly the problems, warnings and notes that the crate's `doctor` can report. Each
-/// row gives a finding's subject, what triggers it, and what clears it.
+/// Panics unless the table `listed` contains exactly the problems, warnings and notes that the crate's `doctor` can
+/// report. Each row gives a finding's code, what triggers it, and what clears it.
 ///
 /// # Panics
 ///
@@ -13,16 +13,16 @@ use std::path::Path;
 #[track_caller]
 pub fn assert_all_made(crate_directory: &str, listed: &[(&str, &str, &str)]) {
     let sources = Path::new(crate_directory).join("src");
-    let parts = fs::read_dir(sources.join("doctor")).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found = BTreeSet::new();
-    for file in parts.chain([sources.join("doctor.rs")]) {
+    let submodules = fs::read_dir(sources.join("doctor")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut in_source = BTreeSet::new();
+    for file in submodules.chain([sources.join("doctor.rs")]) {
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         for kind in ["problem(", "warning(", "note(", "new("] {
             for rest in text.split(&format!("Finding::{kind}")).skip(1) {
-                found.extend(rest.split('"').nth(1).map(str::to_owned));
+                in_source.extend(rest.split('"').nth(1).map(str::to_owned));
             }
         }
     }
-    let listed: BTreeSet<String> = listed.iter().map(|(about, ..)| (*about).to_owned()).collect();
-    assert_eq!(found, listed, "the doctor's findings (left) differ from the table (right)");
+    let listed: BTreeSet<String> = listed.iter().map(|(code, ..)| (*code).to_owned()).collect();
+    assert_eq!(in_source, listed, "the doctor's findings (left) differ from the table (right)");
 }

@@ -7,7 +7,7 @@
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: free loopback ports.
-//! - `plain_lock`: a program that polls for a lock.
+//! - `plain_lock`: a minimal client that polls for a lock, as other libraries do.
 //! - [`timing`]: timing assertions that tolerate a busy machine.
 //!
 //! Everything here blocks the calling thread. It is only for tests, benchmarks and `cargo xtask`.

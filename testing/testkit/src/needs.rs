@@ -1,4 +1,6 @@
 //! The programs and servers that the tests of each backend need. A new backend adds a row to [`BACKENDS`].
+//!
+//! The *default tier* is what `cargo xtask test` runs. The *full tier* adds other server versions and clients.
 
 use std::env;
 use std::ffi::OsStr;
@@ -15,7 +17,8 @@ pub enum Package {
     /// A conda-forge package with a version prefix: `redis-server=8`. Each one has its own directory in the
     /// build directory.
     Conda(&'static str),
-    /// A server that `servers/zookeeper/install.sh` unpacks. Its directory is beside those of conda-forge.
+    /// A server that `servers/zookeeper/install.sh` unpacks. Its directory is next to those of the conda-forge
+    /// packages.
     ZooKeeper(&'static str),
 }
 
@@ -30,7 +33,7 @@ impl fmt::Display for Package {
 /// A program that tests run, or a library that they load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Program {
-    /// The file name of the executable. For conda-forge, its path, which starts with the package:
+    /// The file name of the executable. For conda-forge, a path that starts with the package's directory:
     /// `redis-server-8/bin/redis-server`. For a library, one of its files: `.jar`, `.json`, `.py` or `.so`.
     pub command: &'static str,
     /// The package that contains it.

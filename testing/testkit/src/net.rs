@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn closed_port_has_no_listener() {
-        // A reserved port, which no parallel test can get.
+        // Port 1 is outside the ephemeral range, so no parallel test can be assigned it.
         assert!(!is_listening(1));
     }
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::servers::redis::{Client, Node, Reply};
 
-/// How long the program holds the lock.
-const HOLD: Duration = Duration::from_millis(20);
-/// The range of the pause between two attempts. Pauses are uniformly distributed.
+/// How long [`PlainLock::poll`] holds the lock each time.
+const HOLD_TIME: Duration = Duration::from_millis(20);
+/// The range of the pause between two attempts, in seconds. Pauses are uniformly distributed.
 const MIN_SLEEP: f64 = 0.010;
 const MAX_SLEEP: f64 = 0.800;
 
@@ -69,7 +69,7 @@ impl PlainLock {
         }
     }
 
-    /// Releases the lock if this program holds it.
+    /// Releases the lock if this client holds it.
     ///
     /// # Errors
     ///
@@ -91,14 +91,14 @@ impl PlainLock {
     ///
     /// Fails if a server or the file system fails.
     pub fn poll(&mut self, time: Duration, mut during: impl FnMut()) -> io::Result<usize> {
-        let (start, mut holds, mut spread) = (Instant::now(), 0, 0.5);
+        let (start, mut holds, mut fraction) = (Instant::now(), 0, 0.5);
         while start.elapsed() < time {
             // Multiples of the golden ratio are evenly distributed.
-            spread = (spread + 0.618_034) % 1.0;
-            sleep(Duration::from_secs_f64(MIN_SLEEP + spread * (MAX_SLEEP - MIN_SLEEP)));
+            fraction = (fraction + 0.618_034) % 1.0;
+            sleep(Duration::from_secs_f64(MIN_SLEEP + fraction * (MAX_SLEEP - MIN_SLEEP)));
             if self.try_acquire()? {
                 during();
-                sleep(HOLD);
+                sleep(HOLD_TIME);
                 during();
                 holds += 1;
                 self.release()?;

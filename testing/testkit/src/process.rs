@@ -21,9 +21,9 @@ pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Whether the process is registered with the watchdog.
+    /// Whether the process is registered with the watchdog, a helper process that kills it if the test is killed.
     watched: bool,
-    /// Set for a server whose children leave its group.
+    /// Set for a server whose children leave its process group.
     #[cfg(unix)]
     children: Option<Children>,
 }
@@ -41,7 +41,7 @@ struct Children {
 impl Process {
     /// Starts `command` without input. Its output goes to the file `log`.
     ///
-    /// On Unix, it has its own process group, so that a Ctrl-C in the terminal doesn't kill it first.
+    /// On Unix, it has its own process group, so that a Ctrl-C in the terminal doesn't kill it before the test.
     ///
     /// # Errors
     ///
@@ -86,7 +86,8 @@ impl Process {
     pub fn wait_ready(&mut self, within: Duration, mut ready: impl FnMut() -> bool) -> io::Result<()> {
         let start = Instant::now();
         loop {
-            // Check this before the probe: another process may respond on the port that this one failed to bind.
+            // Check for an exit before calling `ready`: another process may respond on the port that this one failed to
+            // bind.
             if let Some(status) = self.poll()? {
                 return Err(io::Error::other(format!("{} ended ({status}): {}", self.name, self.log_tail())));
             }
@@ -226,7 +227,7 @@ impl Process {
         self.signal_running(rustix::process::Signal::CONT)
     }
 
-    /// Sends `SIGTERM` to the process group, and kills it after [`GRACE`].
+    /// Sends `SIGTERM` to the process group, and kills the group if the process still runs after [`GRACE`].
     ///
     /// # Errors
     ///
@@ -243,15 +244,15 @@ impl Process {
     }
 
     /// Marks this as a server whose children leave its process group, such as PostgreSQL. [`Self::freeze`],
-    /// [`Self::thaw`] and [`Self::kill`] then signal them one by one (only on Linux). Dropping it first sends `quit` to
-    /// the server, and gives it [`GRACE`] to exit.
+    /// [`Self::thaw`] and [`Self::kill`] then signal the children one by one (only on Linux). Dropping this handle
+    /// sends `quit` to the server, and gives it [`GRACE`] to exit.
     pub(crate) fn with_children(mut self, quit: rustix::process::Signal) -> Self {
         self.children = Some(Children { quit, stopped: None });
         self
     }
 
-    /// Sends a terminating signal to this process only, not its group, and kills it after [`GRACE`]. Thaws it first if
-    /// necessary.
+    /// Sends a terminating signal to this process only, not its group, and kills it if it still runs after [`GRACE`].
+    /// Thaws it first if necessary.
     pub(crate) fn end_with(&mut self, signal: rustix::process::Signal) -> io::Result<ExitStatus> {
         if let Some(status) = self.poll()? {
             return Ok(status);
@@ -320,6 +321,6 @@ pub(crate) fn output(command: &mut Command) -> io::Result<String> {
     Err(io::Error::other(format!("{program} failed ({}): {}", done.status, String::from_utf8_lossy(&text).trim())))
 }
 
-fn with_context(error: io::Error, what: &str) -> io::Error {
-    io::Error::new(error.kind(), format!("{what}: {error}"))
+fn with_context(error: io::Error, context: &str) -> io::Error {
+    io::Error::new(error.kind(), format!("{context}: {error}"))
 }

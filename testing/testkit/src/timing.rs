@@ -20,14 +20,14 @@ pub fn mostly_within(what: &str, limit: Duration, times: &[Duration]) {
     assert!(median <= limit, "{what}: {sorted:?} is not mostly within {limit:?}");
 }
 
-/// Measures the longest stall of this process, until it is dropped.
+/// Measures the longest time for which this process was not scheduled. Dropping this value ends the measurement.
 #[derive(Debug)]
 pub struct Stalls(Arc<StallState>);
 
 #[derive(Debug, Default)]
 struct StallState {
     longest: AtomicU64,
-    is_over: AtomicBool,
+    should_stop: AtomicBool,
 }
 
 impl Stalls {
@@ -37,7 +37,7 @@ impl Stalls {
         let state = Arc::new(StallState::default());
         let (shared, mut last) = (state.clone(), Instant::now());
         std::thread::spawn(move || {
-            while !shared.is_over.load(Ordering::Relaxed) {
+            while !shared.should_stop.load(Ordering::Relaxed) {
                 std::thread::sleep(PAUSE);
                 let late = last.elapsed().saturating_sub(PAUSE);
                 shared.longest.fetch_max(late.as_nanos() as u64, Ordering::Relaxed);
@@ -55,7 +55,7 @@ impl Stalls {
 
 impl Drop for Stalls {
     fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::Relaxed);
+        self.0.should_stop.store(true, Ordering::Relaxed);
     }
 }
 

@@ -31,17 +31,18 @@ pub(crate) struct Stopped {
 impl Stopped {
     /// Stops all descendants of a process that has received `SIGSTOP`, and waits until all have stopped.
     ///
-    /// Registers their groups with the watchdog, because frozen processes can't notice that their server has exited.
+    /// Registers their groups with the watchdog, a helper process that kills them if the test is killed. Frozen
+    /// processes can't notice that their server has exited.
     pub(crate) fn descendants_of(root: Pid) -> io::Result<Self> {
         let (root, start) = (root.as_raw_nonzero().get(), Instant::now());
         let mut stopped = Self::default();
         loop {
             let all = processes()?;
             let tree = descendants_of(&all, root);
-            let asleep = start.elapsed() > MAX_DISK_WAIT;
-            let mut all_stopped = all.iter().all(|entry| entry.id != root || is_stopped(entry, asleep));
+            let accepts_sleep = start.elapsed() > MAX_DISK_WAIT;
+            let mut all_stopped = all.iter().all(|entry| entry.id != root || is_stopped(entry, accepts_sleep));
             for entry in tree {
-                all_stopped &= is_stopped(&entry, asleep);
+                all_stopped &= is_stopped(&entry, accepts_sleep);
                 if stopped.entries.iter().all(|known| known.id != entry.id) {
                     all_stopped = false;
                     stopped.entries.push(entry);
@@ -102,10 +103,11 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether all threads of a process have stopped. With `asleep`, a long uninterruptible sleep also counts: if a
-/// `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run either.
-fn is_stopped(entry: &Entry, asleep: bool) -> bool {
-    let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || asleep && state == 'D';
+/// Returns whether all threads of a process have stopped. With `accepts_sleep`, a long uninterruptible sleep also
+/// counts: if a `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run
+/// either.
+fn is_stopped(entry: &Entry, accepts_sleep: bool) -> bool {
+    let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || accepts_sleep && state == 'D';
     let threads = || fs::read_dir(format!("/proc/{}/task", entry.id)).into_iter().flatten().flatten();
     // If a thread's state can't be read, it has exited.
     let state = |thread: fs::DirEntry| Some(parse(0, &fs::read_to_string(thread.path().join("stat")).ok()?)?.state);
@@ -117,7 +119,7 @@ fn signal(id: i32, signal: Signal) -> io::Result<()> {
     match kill_process(pid, signal) {
         // The process exited just before its parent stopped.
         Err(rustix::io::Errno::SRCH) => Ok(()),
-        done => Ok(done?),
+        result => Ok(result?),
     }
 }
 

@@ -73,9 +73,9 @@ fn start() -> io::Result<Child> {
     command.spawn().map_err(|error| io::Error::new(error.kind(), format!("cannot start the watchdog (sh): {error}")))
 }
 
-fn send(watchdog: Option<&mut Child>, what: &str, subject: impl Display) -> io::Result<()> {
+fn send(watchdog: Option<&mut Child>, verb: &str, subject: impl Display) -> io::Result<()> {
     match watchdog.and_then(|child| child.stdin.as_mut()) {
-        Some(input) => writeln!(input, "{what} {subject}"),
+        Some(input) => writeln!(input, "{verb} {subject}"),
         None => Ok(()),
     }
 }

@@ -13,7 +13,7 @@ use super::{Cut, Direction, Flow, POLL_INTERVAL, State};
 /// A reply is considered complete once the server has been silent for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(20);
 /// How often a blocked write checks whether the connection was cut.
-const WRITE_SLICE: Duration = Duration::from_millis(20);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// One proxied connection. Its sockets are closed when its four threads have ended.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct Connection {
     client: TcpStream,
     server: TcpStream,
     is_cut: AtomicBool,
-    /// Whether all traffic is blocked, whatever the rules are.
+    /// Whether all traffic is blocked, whatever [`Flow`] the proxy has.
     is_stuck: AtomicBool,
     /// Whether replies are discarded, for [`super::Proxy::lose_reply`].
     is_dropping_replies: AtomicBool,
@@ -49,7 +49,7 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
     for stream in [&client, &server] {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        stream.set_write_timeout(Some(WRITE_SLICE))?;
+        stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     }
     state.open.fetch_add(1, Ordering::SeqCst);
     let [is_cut, is_stuck, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
@@ -130,7 +130,7 @@ impl Connection {
     }
 
     fn write(&self, direction: Direction, chunks: &Receiver<Chunk>) {
-        let mut search = Search::default();
+        let mut search = NeedleSearch::default();
         let mut has_replied = false;
         loop {
             // Only time out while discarding a reply, to detect its end.
@@ -143,10 +143,10 @@ impl Connection {
                 }
                 Err(_) => return,
                 Ok(Chunk::Bytes(bytes, read_at)) => {
-                    let Some(passes) = self.wait_turn(direction, read_at) else { return };
+                    let Some(should_forward) = self.wait_until_forwardable(direction, read_at) else { return };
                     if direction == Direction::Replies && self.is_dropping_replies.load(Ordering::SeqCst) {
                         has_replied = true;
-                    } else if passes {
+                    } else if should_forward {
                         if direction == Direction::Requests && search.matches_needle(&self.open.0, &bytes) {
                             // Set this before the server gets the request, and so before it can reply.
                             self.is_dropping_replies.store(true, Ordering::SeqCst);
@@ -157,7 +157,7 @@ impl Connection {
                     }
                 }
                 Ok(Chunk::End) => {
-                    if self.wait_open(direction) {
+                    if self.wait_until_flowing(direction) {
                         // This fails if the peer has already closed the connection.
                         let _ = self.destination(direction).shutdown(Shutdown::Write);
                     }
@@ -169,7 +169,7 @@ impl Connection {
 
     /// Waits until the bytes read at `read_at` can be forwarded. Returns `Some(false)` if they should be discarded, or
     /// `None` if the connection was cut.
-    fn wait_turn(&self, direction: Direction, read_at: Instant) -> Option<bool> {
+    fn wait_until_forwardable(&self, direction: Direction, read_at: Instant) -> Option<bool> {
         loop {
             if self.is_cut() {
                 return None;
@@ -186,7 +186,7 @@ impl Connection {
     }
 
     /// Waits until a close can be forwarded. Returns `false` if the connection was cut.
-    fn wait_open(&self, direction: Direction) -> bool {
+    fn wait_until_flowing(&self, direction: Direction) -> bool {
         while self.flow(direction) != Flow::Pass {
             if self.is_cut() {
                 return false;
@@ -199,12 +199,12 @@ impl Connection {
     fn write_all(&self, direction: Direction, mut bytes: &[u8]) -> io::Result<()> {
         use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
         let mut destination = self.destination(direction);
-        let passed = &self.open.0.passed[direction as usize];
+        let forwarded_bytes = &self.open.0.forwarded_bytes[direction as usize];
         while !bytes.is_empty() {
             // Count first, so that a test that sees the effect of a byte also sees it counted.
-            passed.fetch_add(bytes.len(), Ordering::SeqCst);
+            forwarded_bytes.fetch_add(bytes.len(), Ordering::SeqCst);
             let written = destination.write(bytes);
-            passed.fetch_sub(bytes.len() - written.as_ref().copied().unwrap_or(0), Ordering::SeqCst);
+            forwarded_bytes.fetch_sub(bytes.len() - written.as_ref().copied().unwrap_or(0), Ordering::SeqCst);
             match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => bytes = &bytes[written..],
@@ -216,24 +216,25 @@ impl Connection {
     }
 }
 
-/// Searches for the needle, even if it is split across reads.
+/// Searches requests for the bytes passed to [`super::Proxy::lose_reply`] (the *needle*), even if they are split across
+/// reads.
 #[derive(Debug, Default)]
-struct Search {
-    before: Vec<u8>,
+struct NeedleSearch {
+    recent_bytes: Vec<u8>,
 }
 
-impl Search {
+impl NeedleSearch {
     fn matches_needle(&mut self, state: &State, bytes: &[u8]) -> bool {
         let mut rules = state.rules();
         let Some(lose) = &mut rules.lose else {
-            self.before.clear();
+            self.recent_bytes.clear();
             return false;
         };
         let length = lose.needle.len();
-        self.before.extend_from_slice(bytes);
-        let matches = self.before.windows(length).filter(|window| *window == lose.needle).count();
+        self.recent_bytes.extend_from_slice(bytes);
+        let matches = self.recent_bytes.windows(length).filter(|window| *window == lose.needle).count();
         // Keep one byte less than the needle, so that a match is not counted twice.
-        self.before.drain(..self.before.len().saturating_sub(length - 1));
+        self.recent_bytes.drain(..self.recent_bytes.len().saturating_sub(length - 1));
         if matches > lose.skip {
             rules.lose = None;
             return true;

@@ -16,15 +16,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The time limit for connecting to the server, and for a port to become free again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The state of one direction.
+/// What the proxy does with the traffic in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Flow {
     /// Bytes are forwarded.
     #[default]
     Pass,
-    /// Data and closes are held back until the state changes, as in a short network outage.
+    /// Data and the end of the stream are held back until the flow changes, as in a short network outage.
     Hold,
-    /// Data is discarded, and closes are held back.
+    /// Data is discarded, and the end of the stream is held back.
     Drop,
 }
 
@@ -68,7 +68,7 @@ struct State {
     stop: AtomicBool,
     accepted: AtomicUsize,
     open: AtomicUsize,
-    passed: [AtomicUsize; 2],
+    forwarded_bytes: [AtomicUsize; 2],
     lost_replies: AtomicUsize,
 }
 
@@ -117,7 +117,7 @@ impl Proxy {
     ///
     /// # Errors
     ///
-    /// Fails if new connections were refused, and another process has taken the port since.
+    /// Fails if [`Self::refuse`] closed the port, and another process has taken it since.
     pub fn pass(&self) -> io::Result<()> {
         *self.state.rules() = Rules::default();
         self.accept_again()
@@ -159,7 +159,7 @@ impl Proxy {
 
     /// Waits until [`Self::lose_reply`] has dropped this many replies. Returns `false` on timeout.
     pub fn wait_lost_replies(&self, count: usize, within: Duration) -> bool {
-        wait(within, || self.lost_replies() >= count)
+        wait_until(within, || self.lost_replies() >= count)
     }
 
     /// Cuts all existing connections, and returns when they are cut.
@@ -174,7 +174,7 @@ impl Proxy {
             connection.cut(how);
         }
         assert!(
-            wait(TIMEOUT, || self.open_connections() == 0),
+            wait_until(TIMEOUT, || self.open_connections() == 0),
             "timed out waiting for the proxy's connections to close"
         );
     }
@@ -202,14 +202,14 @@ impl Proxy {
     ///
     /// # Errors
     ///
-    /// Fails if another process has taken the port since.
+    /// Fails if another process has taken the port since [`Self::refuse`] closed it.
     pub fn accept_again(&self) -> io::Result<()> {
         let mut listener = lock(&self.state.listener);
         let start = Instant::now();
         while listener.is_none() {
             match listen(self.port) {
                 Ok(again) => *listener = Some(again),
-                // A client socket may be using this port, but most are short-lived.
+                // Retry, because a short-lived client socket may have been assigned this port.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && start.elapsed() < TIMEOUT => {
                     thread::sleep(POLL_INTERVAL);
                 }
@@ -231,12 +231,12 @@ impl Proxy {
 
     /// Returns the number of bytes forwarded to the server.
     pub fn request_bytes(&self) -> usize {
-        self.state.passed[Direction::Requests as usize].load(Ordering::SeqCst)
+        self.state.forwarded_bytes[Direction::Requests as usize].load(Ordering::SeqCst)
     }
 
     /// Returns the number of bytes forwarded to clients.
     pub fn reply_bytes(&self) -> usize {
-        self.state.passed[Direction::Replies as usize].load(Ordering::SeqCst)
+        self.state.forwarded_bytes[Direction::Replies as usize].load(Ordering::SeqCst)
     }
 }
 
@@ -251,7 +251,7 @@ impl Drop for Proxy {
         for connection in lock(&self.state.connections).drain(..).filter_map(|connection| connection.upgrade()) {
             connection.cut(Cut::Close);
         }
-        if !wait(TIMEOUT, || self.open_connections() == 0) {
+        if !wait_until(TIMEOUT, || self.open_connections() == 0) {
             eprintln!("{} proxy connections failed to close", self.open_connections());
         }
     }
@@ -268,7 +268,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn wait(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
+fn wait_until(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while !condition() {
         if start.elapsed() > within {
@@ -293,7 +293,7 @@ fn accept(state: &Arc<State>, target: SocketAddr) {
     }
 }
 
-/// Returns `false` if there was no connection.
+/// Accepts one client, and connects it to the server. Returns `false` if no client was waiting.
 fn accept_one(state: &Arc<State>, target: SocketAddr) -> bool {
     let listener = lock(&state.listener);
     let Some(Ok((client, _))) = listener.as_ref().map(TcpListener::accept) else { return false };

@@ -29,7 +29,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
 
-pub(super) const ONE: ServerKind = ServerKind {
+pub(super) const DEFAULT: ServerKind = ServerKind {
     name: "azurite",
     about: "Azurite 3.35, an emulator of Azure Blob Storage",
     programs: &[NODE, PROGRAM],
@@ -43,9 +43,9 @@ pub(super) const ONE: ServerKind = ServerKind {
 /// How clients connect to Azurite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// With `http`, and the account key or a SAS.
+    /// With `http`, and the account key or a shared access signature.
     Plain,
-    /// With `https`, and also with bearer tokens. It checks their claims, but not their signatures.
+    /// With `https`, and also with bearer tokens. Azurite checks their claims, but not their signatures.
     Tokens,
 }
 
@@ -58,7 +58,7 @@ pub struct Azurite {
     programs: [std::path::PathBuf; 2],
     mode: Mode,
     port: u16,
-    home: Option<Arc<TempDir>>,
+    temp_dir: Option<Arc<TempDir>>,
 }
 
 impl Azurite {
@@ -68,23 +68,23 @@ impl Azurite {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start(mode: Mode) -> io::Result<Self> {
-        let home = servers::home("azurite")?;
+        let temp_dir = servers::temp_dir("azurite")?;
         let programs = [servers::program(&NODE)?, servers::program(&PROGRAM)?];
-        Self::launch(programs, mode, home.path(), Some(home.clone()))
+        Self::launch(programs, mode, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     fn launch(
         programs: [std::path::PathBuf; 2],
         mode: Mode,
         directory: &Path,
-        home: Option<Arc<TempDir>>,
+        temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
         if mode == Mode::Tokens {
             user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
-        let (process, port) = port::on_free(|port| run(&programs, mode, directory, port))?;
-        Ok(Self { process, programs, mode, port, home })
+        let (process, port) = port::start_on_free(|port| run(&programs, mode, directory, port))?;
+        Ok(Self { process, programs, mode, port, temp_dir })
     }
 
     /// `azblob://locks?account=…&account-key=…&endpoint=…&create-container=true`.
@@ -108,8 +108,8 @@ impl Azurite {
 
     /// Returns the server's certificates, and the CA that a client must trust. `None` if TLS is off.
     pub fn certificates(&self) -> Option<Certificates> {
-        let home = self.home.as_ref().filter(|_| self.mode == Mode::Tokens)?;
-        Some(Certificates::of(home.path()))
+        let temp_dir = self.temp_dir.as_ref().filter(|_| self.mode == Mode::Tokens)?;
+        Some(Certificates::of(temp_dir.path()))
     }
 
     /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
@@ -146,10 +146,10 @@ impl Azurite {
     /// Fails if the server doesn't start.
     pub fn restart(&mut self) -> io::Result<()> {
         self.process.kill()?;
-        let Some(home) = self.home.clone() else {
+        let Some(temp_dir) = self.temp_dir.clone() else {
             return Err(io::Error::other("only a server that a test owns can be restarted"));
         };
-        self.process = port::on_same(|| run(&self.programs, self.mode, home.path(), self.port))?;
+        self.process = port::start_on_same(|| run(&self.programs, self.mode, temp_dir.path(), self.port))?;
         Ok(())
     }
 }
@@ -187,8 +187,8 @@ fn run(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path, port: u
 }
 
 /// Writes a preload script that disables Azurite's garbage collection. Every ten minutes, Azurite searches for
-/// unreferenced data, and doesn't respond meanwhile. After many tests, that took more than a minute. No test lasts long
-/// enough to need it.
+/// unreferenced data, and doesn't respond meanwhile. After many tests, that took more than a minute. No test runs long
+/// enough to need garbage collection.
 fn write_no_gc_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
     let constants = program.with_file_name("utils").join("constants.js");
     if !constants.exists() {

@@ -34,7 +34,7 @@ pub use shared::{
 /// All known servers.
 pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
-    redis::ONE,
+    redis::DEFAULT,
     #[cfg(unix)]
     redis::TLS,
     #[cfg(unix)]
@@ -50,13 +50,13 @@ pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
     redis::QUORUM,
     #[cfg(unix)]
-    postgres::ONE,
+    postgres::DEFAULT,
     #[cfg(unix)]
     postgres::OLDEST,
     #[cfg(unix)]
     postgres::NEWEST,
     #[cfg(unix)]
-    postgres::POOLED,
+    postgres::WITH_PGBOUNCER,
     #[cfg(unix)]
     mysql::MARIADB,
     #[cfg(unix)]
@@ -64,15 +64,15 @@ pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
     mysql::OLDEST,
     #[cfg(unix)]
-    zookeeper::ONE,
+    zookeeper::DEFAULT,
     #[cfg(unix)]
-    zookeeper::THREE,
+    zookeeper::ENSEMBLE,
     #[cfg(unix)]
     zookeeper::OLDEST,
     #[cfg(unix)]
     zookeeper::NEWEST,
     #[cfg(unix)]
-    azurite::ONE,
+    azurite::DEFAULT,
 ];
 
 /// A kind of server: its programs, and how to start a temporary one.
@@ -103,7 +103,7 @@ pub struct Started {
     pub urls: Vec<String>,
 }
 
-/// The data directory and the programs of a server.
+/// A server's temporary data directory, and the directories in which to look for its programs.
 #[derive(Debug)]
 pub struct Scratch {
     directory: TempDir,
@@ -141,8 +141,8 @@ pub fn program(program: &Program) -> io::Result<PathBuf> {
 
 /// Creates a directory for a server that a test owns.
 #[cfg(unix)]
-fn home(what: &str) -> io::Result<std::sync::Arc<TempDir>> {
-    Ok(std::sync::Arc::new(tempfile::Builder::new().prefix(&format!("pilotman-{what}-")).tempdir()?))
+fn temp_dir(server_name: &str) -> io::Result<std::sync::Arc<TempDir>> {
+    Ok(std::sync::Arc::new(tempfile::Builder::new().prefix(&format!("pilotman-{server_name}-")).tempdir()?))
 }
 
 fn not_installed(program: &Program) -> io::Error {
@@ -177,7 +177,7 @@ impl Running {
         self.scratch.path()
     }
 
-    /// Makes the watchdog remove the data if this process exits without running destructors.
+    /// Makes the watchdog (a helper process) remove the data if this process exits without running destructors.
     fn remove_at_exit(&self) -> io::Result<()> {
         #[cfg(unix)]
         crate::watchdog::remove(self.directory())?;

@@ -1,4 +1,4 @@
-//! Starts servers on ports that another process may take first.
+//! Retries the start of a server if another process has taken its port.
 
 use std::io;
 use std::thread;
@@ -12,7 +12,7 @@ const MAX_TRIES: usize = 5;
 const PORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a server on a free port, and tries another one if another process takes it first.
-pub(super) fn on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Result<(T, u16)> {
+pub(super) fn start_on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Result<(T, u16)> {
     let mut tries = 1;
     loop {
         let port = net::free_ports(1)?[0];
@@ -24,15 +24,16 @@ pub(super) fn on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Res
     }
 }
 
-/// Starts a server on its previous port. A client socket may be using that port, but most are short-lived.
-pub(super) fn on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+/// Starts a server on its previous port. Retries while the port is in use, because a short-lived client socket may have
+/// been assigned it.
+pub(super) fn start_on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begin = Instant::now();
     loop {
         match start() {
             Err(error) if is_taken(&error) && begin.elapsed() < PORT_TIMEOUT => {
                 thread::sleep(Duration::from_millis(50))
             }
-            done => return done,
+            result => return result,
         }
     }
 }
@@ -48,7 +49,7 @@ mod tests {
     #[test]
     fn only_port_conflicts_are_retried() {
         let mut ports = Vec::new();
-        let (count, port) = on_free(|port| {
+        let (count, port) = start_on_free(|port| {
             ports.push(port);
             if ports.len() < 3 { Err(io::Error::other("bind: Address already in use")) } else { Ok(ports.len()) }
         })
@@ -56,7 +57,7 @@ mod tests {
         assert_eq!((count, port), (3, ports[2]));
 
         let mut calls = 0;
-        let error = on_same::<()>(|| {
+        let error = start_on_same::<()>(|| {
             calls += 1;
             Err(io::Error::other("no disk left"))
         });

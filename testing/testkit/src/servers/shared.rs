@@ -1,5 +1,5 @@
-//! A server that many test processes share. `cargo xtask test` starts it once. Otherwise, each test process starts its
-//! own.
+//! A server that many test processes share. `cargo xtask test` starts it once. Without that command, each test process
+//! starts its own.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -51,7 +51,7 @@ impl Shared {
 /// # Errors
 ///
 /// Returns [`Unsupported`](io::ErrorKind::Unsupported) if its tests are skipped, because it is not installed and
-/// `skips.toml` allows that. Returns other kinds if it is unknown, not installed, or doesn't start.
+/// `skips.toml` allows that. Returns another kind of error if the server is unknown, not installed, or doesn't start.
 pub fn shared(name: &str) -> io::Result<Shared> {
     let kind =
         find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;
@@ -67,7 +67,7 @@ pub fn shared(name: &str) -> io::Result<Shared> {
         }
         return Ok(Shared { urls, directory: directory.into() });
     }
-    // Never dropped: the watchdog kills the servers and removes their data when this process exits.
+    // Never dropped: the watchdog (a helper process) kills the servers and removes their data when this process exits.
     static STARTED: Mutex<BTreeMap<&str, Arc<Mutex<Option<Running>>>>> = Mutex::new(BTreeMap::new());
     // The outer lock isn't held while a server starts, so that other servers can start concurrently.
     let slot = STARTED.lock().unwrap_or_else(PoisonError::into_inner).entry(kind.name).or_default().clone();

@@ -9,7 +9,8 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::{process, watchdog};
 
-/// Creates `data` for the server `program`. The first call runs `initialize`; later calls copy what it wrote.
+/// Creates the data directory `data` for the server `program`. The first call runs `initialize`; later calls copy what
+/// it wrote.
 pub(super) fn create(program: &Path, data: &Path, initialize: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     static TEMPLATES: Mutex<BTreeMap<PathBuf, PathBuf>> = Mutex::new(BTreeMap::new());
     let templates = || TEMPLATES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -18,10 +19,10 @@ pub(super) fn create(program: &Path, data: &Path, initialize: impl FnOnce() -> i
         return copy(&template, data);
     }
     initialize()?;
-    let home = tempfile::Builder::new().prefix("pilotman-template-").tempdir()?.keep();
-    watchdog::remove(&home)?;
-    copy(data, &home.join("data"))?;
-    templates().insert(program.to_owned(), home.join("data"));
+    let temp_dir = tempfile::Builder::new().prefix("pilotman-template-").tempdir()?.keep();
+    watchdog::remove(&temp_dir)?;
+    copy(data, &temp_dir.join("data"))?;
+    templates().insert(program.to_owned(), temp_dir.join("data"));
     Ok(())
 }
 

@@ -50,11 +50,11 @@ fn as_locker(server: &MySql, arguments: &[&str], text: &str) -> Result<String, S
 fn lock_user_has_restricted_privileges_with_and_without_tls() {
     for flavour in flavours() {
         let server = MySql::start(flavour, &["--wait-timeout=77"]).unwrap();
-        let ask = |text| as_locker(&server, &["--ssl"][..usize::from(flavour == Flavour::MariaDb)], text);
-        assert_eq!(ask("SELECT GET_LOCK('a', 0), DATABASE(), @@global.wait_timeout").unwrap(), "1\tlocks\t77");
-        ask("CREATE TABLE t (a INT PRIMARY KEY); INSERT INTO t VALUES (1); DROP TABLE t").unwrap();
-        assert!(ask("SELECT * FROM mysql.user").unwrap_err().contains("denied"));
-        let killed = ask("KILL QUERY CONNECTION_ID()").unwrap_err();
+        let query = |text| as_locker(&server, &["--ssl"][..usize::from(flavour == Flavour::MariaDb)], text);
+        assert_eq!(query("SELECT GET_LOCK('a', 0), DATABASE(), @@global.wait_timeout").unwrap(), "1\tlocks\t77");
+        query("CREATE TABLE t (a INT PRIMARY KEY); INSERT INTO t VALUES (1); DROP TABLE t").unwrap();
+        assert!(query("SELECT * FROM mysql.user").unwrap_err().contains("denied"));
+        let killed = query("KILL QUERY CONNECTION_ID()").unwrap_err();
         assert!(killed.contains("interrupted"), "the locker may kill queries, and this query kills itself: {killed}");
         let locks = "SELECT GET_LOCK('seen', 0); SELECT object_name, lock_status FROM performance_schema.metadata_locks \
                      WHERE object_type = 'USER LEVEL LOCK'";
@@ -101,18 +101,18 @@ fn a_server_can_be_frozen_killed_restarted_and_stopped() {
 fn check_tls(server: &MySql, encryption: Encryption) {
     let ca = server.certificates().map_or_else(|| "/nowhere".into(), |certificates| certificates.ca);
     let ca = format!("--ssl-ca={}", ca.display());
-    let (with, without): (&[&str], &[&str]) = match server.flavour() {
+    let (with_tls, without_tls): (&[&str], &[&str]) = match server.flavour() {
         Flavour::MariaDb => (&[&ca, "--ssl-verify-server-cert"], &["--skip-ssl"]),
         Flavour::MySql => (&[&ca, "--ssl-mode=VERIFY_CA"], &["--ssl-mode=DISABLED", "--get-server-public-key"]),
     };
     let cipher =
         "SELECT variable_value <> '' FROM performance_schema.session_status WHERE variable_name = 'Ssl_cipher'";
-    let (with, without) = (as_locker(server, with, cipher), as_locker(server, without, cipher));
-    let case = format!("{:?} {encryption:?}: {with:?} {without:?}", server.flavour());
-    assert_eq!(with.is_ok(), encryption != Encryption::Off, "{case}");
-    assert_eq!(without.is_ok(), encryption != Encryption::Demanded, "{case}");
-    assert!(with.is_err() || with == Ok("1".to_owned()), "{case}");
-    assert!(without.is_err() || without == Ok("0".to_owned()), "{case}");
+    let (with_tls, without_tls) = (as_locker(server, with_tls, cipher), as_locker(server, without_tls, cipher));
+    let case = format!("{:?} {encryption:?}: {with_tls:?} {without_tls:?}", server.flavour());
+    assert_eq!(with_tls.is_ok(), encryption != Encryption::Off, "{case}");
+    assert_eq!(without_tls.is_ok(), encryption != Encryption::Demanded, "{case}");
+    assert!(with_tls.is_err() || with_tls == Ok("1".to_owned()), "{case}");
+    assert!(without_tls.is_err() || without_tls == Ok("0".to_owned()), "{case}");
     assert_eq!(server.sql("SELECT 1").unwrap(), "1", "admin connections must work without TLS");
 }
 

@@ -65,8 +65,8 @@ impl Drop for Session {
     }
 }
 
-/// Returns the states of a server and its child processes, which include all connections.
-fn states(server: &mut Postgres) -> Vec<char> {
+/// Returns the one-letter kernel states of a server and its child processes. Each connection has such a child.
+fn process_states(server: &mut Postgres) -> Vec<char> {
     let pid = server.process().id().to_string();
     let entries = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path().join("stat"));
     let fields = entries.filter_map(|stat: PathBuf| {
@@ -166,14 +166,14 @@ fn freeze_stops_all_connections() {
     let mut server = Postgres::start(&[]).unwrap();
     let mut session = Session::open(&server.url());
     assert_eq!(session.query("SELECT 1"), "1");
-    assert!(states(&mut server).len() > 2);
+    assert!(process_states(&mut server).len() > 2);
     server.freeze().unwrap();
-    assert!(states(&mut server).iter().all(|state| *state == 'T'), "{:?}", states(&mut server));
+    assert!(process_states(&mut server).iter().all(|state| *state == 'T'), "{:?}", process_states(&mut server));
     // The kernel still accepts connections for the server.
     TcpStream::connect(("127.0.0.1", server.port())).unwrap();
     server.freeze().unwrap();
     server.thaw().unwrap();
-    eventually("all processes run again", || states(&mut server).iter().all(|state| *state != 'T'));
+    eventually("all processes run again", || process_states(&mut server).iter().all(|state| *state != 'T'));
     assert_eq!(session.query("SELECT 2"), "2");
 
     server.freeze().unwrap();
@@ -195,13 +195,13 @@ fn memory_id(directory: &Path) -> String {
 fn a_killed_server_leaves_no_shared_memory() {
     let mut server = Postgres::start(&[]).unwrap();
     let id = memory_id(server.directory());
-    let is_there = || {
+    let segment_exists = || {
         let text = fs::read_to_string("/proc/sysvipc/shm").unwrap();
         text.lines().any(|line| line.split_whitespace().nth(1) == Some(&id[..]))
     };
-    assert!(is_there());
+    assert!(segment_exists());
     server.kill().unwrap();
-    assert!(!is_there());
+    assert!(!segment_exists());
 }
 
 #[test]
@@ -225,8 +225,8 @@ fn tls_is_required_offered_or_refused() {
         let ca = server.certificates().map(|certificates: Certificates| certificates.ca);
         assert_eq!(ca.is_some(), *encryption != Encryption::Off);
         let plain = query(&format!("{}?sslmode=disable", server.url()), "SELECT 1");
-        let speaks_plain = !matches!(encryption, Encryption::Demanded);
-        assert_eq!(plain.is_ok(), speaks_plain, "{encryption:?}: {plain:?}");
+        let accepts_plaintext = !matches!(encryption, Encryption::Demanded);
+        assert_eq!(plain.is_ok(), accepts_plaintext, "{encryption:?}: {plain:?}");
         let ca = ca.unwrap_or_else(|| "/nowhere".into());
         let url = format!("{}?sslmode=verify-full&sslrootcert={}", server.url_by_name(), ca.display());
         let encrypted = query(&url, "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()");
@@ -238,8 +238,8 @@ fn tls_is_required_offered_or_refused() {
         assert_eq!(server.sql("SELECT 1").unwrap(), "1", "admin connections must work without TLS");
     }
     let [_, (_, offered), (_, demanded), _] = &servers;
-    let foreign = offered.certificates().unwrap().ca;
-    let url = format!("{}?sslmode=verify-full&sslrootcert={}", demanded.url_by_name(), foreign.display());
+    let other_ca = offered.certificates().unwrap().ca;
+    let url = format!("{}?sslmode=verify-full&sslrootcert={}", demanded.url_by_name(), other_ca.display());
     let refusal = query(&url, "SELECT 1").unwrap_err();
     assert!(refusal.contains("SSL error"), "{refusal}");
 }

@@ -157,7 +157,7 @@ fn children_are_killed_with_the_test_process() {
     eventually("the child test has spawned its process", || log_contains(&pid_file, " "));
     let pid: u32 = fs::read_to_string(pid_file).unwrap().trim().parse().unwrap();
     assert!(state(pid).is_some_and(|state| state != 'Z'));
-    // Its children are in groups of their own, so this signal doesn't reach them.
+    // The child test's own children are in separate process groups, so this signal doesn't reach them.
     test.kill().unwrap();
     eventually("the process has ended", || matches!(state(pid), None | Some('Z')));
 }
@@ -186,13 +186,14 @@ fn dropping_a_server_removes_its_data() {
 
 #[test]
 fn missing_program_error_names_the_package() {
-    const GHOST: Program = Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
-    fn start_ghost(scratch: &Scratch) -> std::io::Result<Started> {
-        scratch.program(&GHOST)?;
+    const MISSING_PROGRAM: Program =
+        Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
+    fn start_missing(scratch: &Scratch) -> std::io::Result<Started> {
+        scratch.program(&MISSING_PROGRAM)?;
         Ok(Started { processes: Vec::new(), urls: Vec::new() })
     }
-    let kind = ServerKind { name: "ghost", about: "for this test", programs: &[GHOST], start: start_ghost };
-    assert_eq!(servers::missing(&kind, &[]), [GHOST]);
+    let kind = ServerKind { name: "ghost", about: "for this test", programs: &[MISSING_PROGRAM], start: start_missing };
+    assert_eq!(servers::missing(&kind, &[]), [MISSING_PROGRAM]);
     let error = servers::start(&kind, &[]).unwrap_err();
     assert!(error.to_string().contains("ghost-server") && error.to_string().contains("ghostd"), "{error}");
 }

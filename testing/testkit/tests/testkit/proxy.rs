@@ -17,21 +17,21 @@ const SILENCE: Duration = Duration::from_millis(150);
 struct Server {
     port: u16,
     lines: Arc<Mutex<Vec<String>>>,
-    ended: Arc<AtomicUsize>,
+    closed_connections: Arc<AtomicUsize>,
 }
 
 impl Server {
     fn start() -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        let server = Self { port, lines: Arc::default(), ended: Arc::default() };
-        let (lines, ended) = (server.lines.clone(), server.ended.clone());
+        let server = Self { port, lines: Arc::default(), closed_connections: Arc::default() };
+        let (lines, closed_connections) = (server.lines.clone(), server.closed_connections.clone());
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let (stream, lines, ended) = (stream.unwrap(), lines.clone(), ended.clone());
+                let (stream, lines, closed_connections) = (stream.unwrap(), lines.clone(), closed_connections.clone());
                 thread::spawn(move || {
                     serve(stream, &lines);
-                    ended.fetch_add(1, Ordering::SeqCst);
+                    closed_connections.fetch_add(1, Ordering::SeqCst);
                 });
             }
         });
@@ -120,7 +120,7 @@ fn traffic_is_forwarded_and_counted() {
     assert_eq!((proxy.request_bytes(), proxy.reply_bytes()), (12, 12));
     assert_eq!(server.lines(), ["hello", "hello"]);
     drop(clients);
-    eventually("the server sees both connections close", || server.ended.load(Ordering::SeqCst) == 2);
+    eventually("the server sees both connections close", || server.closed_connections.load(Ordering::SeqCst) == 2);
     eventually("nothing is open", || proxy.open_connections() == 0);
     assert_eq!(proxy.connections(), 2);
 }
@@ -184,11 +184,11 @@ fn held_data_arrives_later() {
 fn a_delay_does_not_limit_throughput() {
     let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
-    let (there, back) = (Duration::from_millis(60), Duration::from_millis(90));
-    proxy.delay(there, back);
+    let (request_delay, reply_delay) = (Duration::from_millis(60), Duration::from_millis(90));
+    proxy.delay(request_delay, reply_delay);
     let start = Instant::now();
     client.request("one");
-    assert!(start.elapsed() >= there + back, "{:?}", start.elapsed());
+    assert!(start.elapsed() >= request_delay + reply_delay, "{:?}", start.elapsed());
 
     let start = Instant::now();
     for _ in 0..100 {
@@ -203,19 +203,19 @@ fn a_delay_does_not_limit_throughput() {
 #[test]
 fn cut_closes_only_existing_connections() {
     let (server, proxy) = server_and_proxy();
-    for (how, seen) in [(Cut::Close, ErrorKind::UnexpectedEof), (Cut::Reset, ErrorKind::ConnectionReset)] {
+    for (how, expected) in [(Cut::Close, ErrorKind::UnexpectedEof), (Cut::Reset, ErrorKind::ConnectionReset)] {
         let mut clients = [Client::connect(&proxy), Client::connect(&proxy)];
         for client in &mut clients {
             client.request("hello");
         }
-        let before = server.ended.load(Ordering::SeqCst);
+        let before = server.closed_connections.load(Ordering::SeqCst);
         proxy.cut(how);
         assert_eq!(proxy.open_connections(), 0);
         for client in &mut clients {
             let end = client.end();
-            assert!(end == seen || (cfg!(not(unix)) && how == Cut::Reset), "{how:?}: {end:?}");
+            assert!(end == expected || (cfg!(not(unix)) && how == Cut::Reset), "{how:?}: {end:?}");
         }
-        eventually("the server side is closed", || server.ended.load(Ordering::SeqCst) == before + 2);
+        eventually("the server side is closed", || server.closed_connections.load(Ordering::SeqCst) == before + 2);
         Client::connect(&proxy).request("again");
         eventually("no connection is open", || proxy.open_connections() == 0);
     }
@@ -253,7 +253,7 @@ fn lose_reply_drops_one_reply_and_its_connection() {
     proxy.lose_reply("acquire", 1);
     client.request("acquire first");
     client.request("renew");
-    // Split the needle across two writes, as a network might.
+    // Split the word that the proxy looks for across two writes, as a network might.
     let sent = proxy.request_bytes();
     client.send("acq");
     eventually("the first piece has passed", || proxy.request_bytes() == sent + 3);
@@ -283,7 +283,7 @@ fn a_dropped_proxy_closes_its_port_and_connections() {
     let port = proxy.port();
     drop(proxy);
     assert!(matches!(client.end(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset));
-    eventually("the server side is closed", || server.ended.load(Ordering::SeqCst) == 1);
+    eventually("the server side is closed", || server.closed_connections.load(Ordering::SeqCst) == 1);
     let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, port));
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
     assert_eq!(server.lines(), ["one"]);

@@ -93,18 +93,18 @@ fn redis_cli(port: u16, certificates: &Certificates, user: &str, password: &str,
 #[test]
 fn lock_user_connects_over_tls_with_restricted_permissions() {
     let server = Tls::start(&[]).unwrap();
-    let ask = |command: &[&str]| {
+    let as_locker = |command: &[&str]| {
         redis_cli(server.node.port(), &server.certificates, LOCKER, LOCKER_PASSWORD, command).trim().to_owned()
     };
-    assert_eq!(ask(&["SET", "lock:a", "1", "NX", "PX", "60000"]), "OK");
+    assert_eq!(as_locker(&["SET", "lock:a", "1", "NX", "PX", "60000"]), "OK");
     let script = "redis.call('TIME') redis.call('PUBLISH', 'lock:push:a', 'x') return redis.call('GET', KEYS[1])";
-    assert_eq!(ask(&["EVAL", script, "1", "lock:a"]), "1");
-    assert_eq!(ask(&["WAIT", "0", "10"]), "0");
-    assert!(ask(&["ROLE"]).starts_with("master"), "{}", ask(&["ROLE"]));
-    assert!(ask(&["INFO", "server"]).contains("redis_version:"));
-    assert!(ask(&["-3", "HELLO", "3"]).contains("proto"));
+    assert_eq!(as_locker(&["EVAL", script, "1", "lock:a"]), "1");
+    assert_eq!(as_locker(&["WAIT", "0", "10"]), "0");
+    assert!(as_locker(&["ROLE"]).starts_with("master"), "{}", as_locker(&["ROLE"]));
+    assert!(as_locker(&["INFO", "server"]).contains("redis_version:"));
+    assert!(as_locker(&["-3", "HELLO", "3"]).contains("proto"));
     for refused in [&["GET", "other"][..], &["FLUSHALL"], &["KEYS", "*"], &["PUBLISH", "other", "x"], &["SHUTDOWN"]] {
-        assert!(ask(refused).starts_with("NOPERM"), "{refused:?}: {}", ask(refused));
+        assert!(as_locker(refused).starts_with("NOPERM"), "{refused:?}: {}", as_locker(refused));
     }
     let wrong = redis_cli(server.node.port(), &server.certificates, LOCKER, "guess", &["PING"]);
     assert!(wrong.contains("WRONGPASS"), "{wrong}");
@@ -228,11 +228,11 @@ fn the_clock_of_a_running_server_can_be_set() {
     let own_seconds = || i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
     assert!((seconds(&node) - own_seconds()).abs() <= 2);
     node.cli(&["SET", "key", "value", "PX", "60000"]).unwrap();
-    let up = node.info("uptime_in_seconds").unwrap();
+    let uptime = node.info("uptime_in_seconds").unwrap();
     node.step_clock(120).unwrap();
     assert!((seconds(&node) - own_seconds() - 120).abs() <= 2);
     assert_eq!(node.cli(&["GET", "key"]).unwrap(), Reply::Nil, "the key has expired");
-    assert!(node.info("uptime_in_seconds").unwrap() >= up);
+    assert!(node.info("uptime_in_seconds").unwrap() >= uptime);
     node.cli(&["SET", "key", "value", "PX", "60000"]).unwrap();
     node.step_clock(-240).unwrap();
     assert!((seconds(&node) - own_seconds() + 120).abs() <= 2);
@@ -244,7 +244,7 @@ fn the_clock_of_a_running_server_can_be_set() {
 
 #[test]
 fn newest_releases_report_newer_versions() {
-    for (name, field, oldest) in [("redis-newest", "redis_version:", 8), ("valkey-newest", "valkey_version:", 8)] {
+    for (name, field, min_major) in [("redis-newest", "redis_version:", 8), ("valkey-newest", "valkey_version:", 8)] {
         if servers::is_skipped(name) {
             continue;
         }
@@ -252,7 +252,7 @@ fn newest_releases_report_newer_versions() {
         let info = Client::connect(server.ports()[0]).unwrap().call(&["INFO", "server"]).unwrap().to_string();
         let version = info.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         let major: u32 = version.split('.').next().unwrap().parse().unwrap();
-        assert!(major >= oldest, "{name}: {version}");
+        assert!(major >= min_major, "{name}: {version}");
     }
 }
 

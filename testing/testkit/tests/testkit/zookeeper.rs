@@ -56,7 +56,7 @@ fn a_server_with_tls_has_a_second_port() {
 }
 
 #[test]
-fn an_ensemble_survives_its_leader() {
+fn an_ensemble_survives_the_loss_of_its_leader() {
     if is_skipped("zookeeper") {
         return;
     }

@@ -79,9 +79,9 @@ impl Programs {
         // On start, a server removes temporary tables, even those of other servers in a shared directory.
         command.arg("--no-defaults").env("TMPDIR", directory);
         if self.flavour == Flavour::MySql {
-            // Otherwise MySQL requires a system directory to exist.
+            // This option defaults to a system directory, which MySQL would require to exist.
             command.arg("--secure-file-priv=");
-            // MySQL 5.7 from conda-forge doesn't find its messages, including the one that says it is ready.
+            // MySQL 5.7 from conda-forge needs this to find its log messages, including the one that says it is ready.
             command.arg("--lc-messages-dir").arg(self.server.with_file_name("../share/mysql"));
         }
         command
@@ -95,9 +95,9 @@ impl Programs {
     }
 
     /// Returns a command that runs statements as the administrator through the socket.
-    pub(super) fn client(&self, socket: &Path, password: Option<&str>, text: &str) -> Command {
+    pub(super) fn client(&self, socket: &Path, password: Option<&str>, sql: &str) -> Command {
         let mut command = self.bare_client();
-        command.args(["--batch", "--skip-column-names", "--raw", "--user", ADMIN, "--execute", text]);
+        command.args(["--batch", "--skip-column-names", "--raw", "--user", ADMIN, "--execute", sql]);
         command.arg("--socket").arg(socket);
         if let Some(password) = password {
             command.env("MYSQL_PWD", password);
@@ -106,7 +106,7 @@ impl Programs {
     }
 
     /// Returns the client command for use once the administrator's password is set.
-    pub(super) fn admin(&self, socket: &Path, text: &str) -> Command {
-        self.client(socket, Some(ADMIN_PASSWORD), text)
+    pub(super) fn admin(&self, socket: &Path, sql: &str) -> Command {
+        self.client(socket, Some(ADMIN_PASSWORD), sql)
     }
 }

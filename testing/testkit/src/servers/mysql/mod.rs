@@ -1,6 +1,6 @@
 //! Starts MariaDB and MySQL. Most tests share one server; fault tests start their own.
 //!
-//! If the tests run as root, the servers run as nobody, because they refuse to run as root.
+//! If the tests run as root, the servers run as the user `nobody`, because they refuse to run as root.
 
 mod flavour;
 mod server;
@@ -18,13 +18,13 @@ use flavour::Programs;
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const PASSWORD: &str = "pw-locker";
-/// The database in all URLs, which is empty.
+/// The database in all URLs. It starts empty.
 pub const DATABASE: &str = "locks";
 /// The user with all permissions, who can also connect from 127.0.0.1.
 pub const ADMIN: &str = "root";
 /// The password of [`ADMIN`].
 pub const ADMIN_PASSWORD: &str = "pw-admin";
-/// Set to `mysql-oldest`, this variable makes [`MySql`] start that release for [`Flavour::MySql`].
+/// Set this environment variable to `mysql-oldest` to make [`MySql`] start MySQL 5.7 for [`Flavour::MySql`].
 pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_MYSQL_RELEASE";
 
 const MARIADBD: Program =

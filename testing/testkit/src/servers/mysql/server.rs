@@ -37,11 +37,11 @@ pub struct MySql {
     // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     programs: Programs,
-    extra: Vec<String>,
+    extra_args: Vec<String>,
     encryption: Encryption,
     directory: PathBuf,
     port: u16,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl MySql {
@@ -50,8 +50,8 @@ impl MySql {
     /// # Errors
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
-    pub fn start(flavour: Flavour, extra: &[&str]) -> io::Result<Self> {
-        Self::start_with(flavour, Encryption::Offered, extra)
+    pub fn start(flavour: Flavour, extra_args: &[&str]) -> io::Result<Self> {
+        Self::start_with(flavour, Encryption::Offered, extra_args)
     }
 
     /// Starts a server with this TLS mode, and a certificate from a new CA if it uses TLS.
@@ -59,35 +59,35 @@ impl MySql {
     /// # Errors
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
-    pub fn start_with(flavour: Flavour, encryption: Encryption, extra: &[&str]) -> io::Result<Self> {
-        let home = servers::home("mysql")?;
+    pub fn start_with(flavour: Flavour, encryption: Encryption, extra_args: &[&str]) -> io::Result<Self> {
+        let temp_dir = servers::temp_dir("mysql")?;
         let is_oldest = std::env::var(super::RELEASE_VARIABLE).is_ok_and(|release| release == super::OLDEST.name);
         let programs = Programs::new(flavour, is_oldest, servers::program)?;
-        Self::launch(programs, encryption, extra, home.path(), Some(home.clone()))
+        Self::launch(programs, encryption, extra_args, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Starts a server with its files in `directory`, on a free port.
     pub(super) fn launch(
         programs: Programs,
         encryption: Encryption,
-        extra: &[&str],
+        extra_args: &[&str],
         directory: &Path,
-        home: Option<Arc<TempDir>>,
+        temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
         if encryption != Encryption::Off {
             user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
-        programs.initialize(directory, &data(directory))?;
-        let extra: Vec<String> = extra.iter().map(|&argument| argument.to_owned()).collect();
-        let (process, port) = port::on_free(|port| run(&programs, encryption, &extra, directory, port))?;
+        programs.initialize(directory, &data_directory(directory))?;
+        let extra_args: Vec<String> = extra_args.iter().map(|&argument| argument.to_owned()).collect();
+        let (process, port) = port::start_on_free(|port| run(&programs, encryption, &extra_args, directory, port))?;
         let directory = directory.to_owned();
-        let server = Self { process, programs, extra, encryption, directory, port, _home: home };
+        let server = Self { process, programs, extra_args, encryption, directory, port, _temp_dir: temp_dir };
         process::output(&mut server.programs.client(&socket(&server.directory), None, &setup_statements()))?;
         Ok(server)
     }
 
-    /// Returns `mysql://locker:pw-locker@127.0.0.1:PORT/locks`, for both servers.
+    /// Returns `mysql://locker:pw-locker@127.0.0.1:PORT/locks`. MariaDB uses the same scheme.
     pub fn url(&self) -> String {
         format!("mysql://{LOCKER}:{PASSWORD}@127.0.0.1:{}/{DATABASE}", self.port)
     }
@@ -191,7 +191,7 @@ impl MySql {
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (programs, directory) = (&self.programs, &self.directory);
-        self.process = port::on_same(|| run(programs, self.encryption, &self.extra, directory, self.port))?;
+        self.process = port::start_on_same(|| run(programs, self.encryption, &self.extra_args, directory, self.port))?;
         Ok(())
     }
 
@@ -205,7 +205,7 @@ impl MySql {
     }
 }
 
-fn data(directory: &Path) -> PathBuf {
+fn data_directory(directory: &Path) -> PathBuf {
     directory.join("data")
 }
 
@@ -229,14 +229,16 @@ fn setup_statements() -> String {
 fn run(
     programs: &Programs,
     encryption: Encryption,
-    extra: &[String],
+    extra_args: &[String],
     directory: &Path,
     port: u16,
 ) -> io::Result<Process> {
     let mut command = programs.server(directory);
-    for (option, path) in
-        [("--datadir", data(directory)), ("--socket", socket(directory)), ("--pid-file", directory.join("pid"))]
-    {
+    for (option, path) in [
+        ("--datadir", data_directory(directory)),
+        ("--socket", socket(directory)),
+        ("--pid-file", directory.join("pid")),
+    ] {
         command.arg(format!("{option}={}", path.display()));
     }
     command.arg(format!("--port={port}")).args([
@@ -271,7 +273,7 @@ fn run(
     if encryption == Encryption::Demanded {
         command.arg("--require-secure-transport=ON");
     }
-    command.args(extra);
+    command.args(extra_args);
     let name = match programs.flavour {
         Flavour::MariaDb => "mariadbd",
         Flavour::MySql => "mysqld",

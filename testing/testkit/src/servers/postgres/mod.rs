@@ -1,6 +1,6 @@
 //! Starts PostgreSQL and PgBouncer. Most tests share one server; fault tests start their own.
 //!
-//! If the tests run as root, the servers run as nobody, because PostgreSQL refuses to run as root.
+//! If the tests run as root, the servers run as the user `nobody`, because PostgreSQL refuses to run as root.
 
 mod pgbouncer;
 mod release;
@@ -26,7 +26,7 @@ pub const DATABASE: &str = "postgres";
 pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_POSTGRES_RELEASE";
 
 /// PostgreSQL's binary directories on Debian 12, followed by those on related distributions.
-const DEBIAN: &[&str] = &[
+const DEBIAN_BIN_DIRECTORIES: &[&str] = &[
     "/usr/lib/postgresql/15/bin",
     "/usr/lib/postgresql/16/bin",
     "/usr/lib/postgresql/17/bin",
@@ -35,11 +35,15 @@ const DEBIAN: &[&str] = &[
 
 /// A metapackage for the distribution's default PostgreSQL version.
 const SERVER_PACKAGE: Package = Package::Debian("postgresql");
-const INITDB: Program = Program { command: "initdb", package: SERVER_PACKAGE, also_in: DEBIAN };
-const SERVER: Program = Program { command: "postgres", package: SERVER_PACKAGE, also_in: DEBIAN };
-const BASEBACKUP: Program =
-    Program { command: "pg_basebackup", package: Package::Debian("postgresql-client"), also_in: DEBIAN };
-const PSQL: Program = Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN };
+const INITDB: Program = Program { command: "initdb", package: SERVER_PACKAGE, also_in: DEBIAN_BIN_DIRECTORIES };
+const SERVER: Program = Program { command: "postgres", package: SERVER_PACKAGE, also_in: DEBIAN_BIN_DIRECTORIES };
+const BASEBACKUP: Program = Program {
+    command: "pg_basebackup",
+    package: Package::Debian("postgresql-client"),
+    also_in: DEBIAN_BIN_DIRECTORIES,
+};
+const PSQL: Program =
+    Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN_BIN_DIRECTORIES };
 
 /// The programs of another release, from conda-forge.
 struct ReleasePrograms {
@@ -56,7 +60,7 @@ const NEWEST_RELEASE: ReleasePrograms = ReleasePrograms {
     server: Program::of_conda("postgresql=18", "postgresql-18/bin/postgres"),
 };
 
-pub(super) const ONE: ServerKind = ServerKind {
+pub(super) const DEFAULT: ServerKind = ServerKind {
     name: "postgres",
     about: "PostgreSQL 15, one server",
     programs: &[INITDB, SERVER, BASEBACKUP, PSQL],
@@ -74,7 +78,7 @@ pub(super) const NEWEST: ServerKind = ServerKind {
     programs: &[NEWEST_RELEASE.initdb, NEWEST_RELEASE.server, PSQL],
     start: |scratch| start_one(scratch, &NEWEST_RELEASE.initdb, &NEWEST_RELEASE.server),
 };
-pub(super) const POOLED: ServerKind = ServerKind {
+pub(super) const WITH_PGBOUNCER: ServerKind = ServerKind {
     name: "pgbouncer",
     about: "PgBouncer in transaction mode, and the PostgreSQL 15 behind it",
     programs: &[INITDB, SERVER, PSQL, PGBOUNCER],

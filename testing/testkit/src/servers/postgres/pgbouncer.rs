@@ -25,7 +25,7 @@ pub enum Pooling {
     Transaction,
 }
 
-/// PgBouncer on a loopback port, for a [`Postgres`]. Dropping it stops the server. It can be killed, frozen and
+/// PgBouncer on a loopback port, for a [`Postgres`]. Dropping it stops PgBouncer. It can be killed, frozen and
 /// restarted on the same port.
 #[derive(Debug)]
 pub struct PgBouncer {
@@ -36,7 +36,7 @@ pub struct PgBouncer {
     pooling: Pooling,
     server_port: u16,
     port: u16,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl PgBouncer {
@@ -44,11 +44,11 @@ impl PgBouncer {
     ///
     /// # Errors
     ///
-    /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
+    /// Fails if PgBouncer is not installed or doesn't start. The error contains the end of its log.
     pub fn start(pooling: Pooling, server: &Postgres) -> io::Result<Self> {
-        let home = servers::home("pgbouncer")?;
+        let temp_dir = servers::temp_dir("pgbouncer")?;
         let program = servers::program(&PGBOUNCER)?;
-        Self::launch(program, pooling, server.port(), home.path(), Some(home.clone()))
+        Self::launch(program, pooling, server.port(), temp_dir.path(), Some(temp_dir.clone()))
     }
 
     fn launch(
@@ -56,11 +56,11 @@ impl PgBouncer {
         pooling: Pooling,
         server_port: u16,
         directory: &Path,
-        home: Option<Arc<TempDir>>,
+        temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
-        let (process, port) = port::on_free(|port| run(&program, pooling, server_port, directory, port))?;
-        Ok(Self { process, program, directory: directory.to_owned(), pooling, server_port, port, _home: home })
+        let (process, port) = port::start_on_free(|port| run(&program, pooling, server_port, directory, port))?;
+        Ok(Self { process, program, directory: directory.to_owned(), pooling, server_port, port, _temp_dir: temp_dir })
     }
 
     /// Returns `postgres://locker:pw-locker@127.0.0.1:PORT/postgres`.
@@ -73,7 +73,7 @@ impl PgBouncer {
         self.port
     }
 
-    /// Returns the directory that holds the server's files.
+    /// Returns the directory that holds PgBouncer's files.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -83,25 +83,25 @@ impl PgBouncer {
         self.process.log()
     }
 
-    /// Freezes the server with `SIGSTOP`: its sockets stay open, but it doesn't respond.
+    /// Freezes PgBouncer with `SIGSTOP`: its sockets stay open, but it doesn't respond.
     ///
     /// # Errors
     ///
-    /// Fails if the server has exited.
+    /// Fails if PgBouncer has exited.
     pub fn freeze(&mut self) -> io::Result<()> {
         self.process.freeze()
     }
 
-    /// Resumes the server after a freeze.
+    /// Resumes PgBouncer after a freeze.
     ///
     /// # Errors
     ///
-    /// Fails if the server has exited.
+    /// Fails if PgBouncer has exited.
     pub fn thaw(&mut self) -> io::Result<()> {
         self.process.thaw()
     }
 
-    /// Kills the server with `SIGKILL`.
+    /// Kills PgBouncer with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -110,15 +110,15 @@ impl PgBouncer {
         self.process.kill()
     }
 
-    /// Kills the server if it is running, and restarts it on the same port.
+    /// Kills PgBouncer if it is running, and restarts it on the same port.
     ///
     /// # Errors
     ///
-    /// Fails if the server doesn't start, or another process holds the port.
+    /// Fails if PgBouncer doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         self.process =
-            port::on_same(|| run(&self.program, self.pooling, self.server_port, &self.directory, self.port))?;
+            port::start_on_same(|| run(&self.program, self.pooling, self.server_port, &self.directory, self.port))?;
         Ok(())
     }
 

@@ -4,12 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{DATABASE, DEBIAN, LOCKER, PASSWORD, PSQL};
+use super::{DATABASE, DEBIAN_BIN_DIRECTORIES, LOCKER, PASSWORD, PSQL};
 use crate::needs::Program;
 use crate::servers::template;
 use crate::{process, user};
 
-/// The paths of the programs, and their environment.
+/// The paths of one release's programs.
 #[derive(Debug, Clone)]
 pub(super) struct Release {
     initdb: PathBuf,
@@ -25,8 +25,11 @@ impl Release {
     ) -> io::Result<Self> {
         // Debian's `psql` in PATH is a script that searches for clusters first, which takes much longer than a
         // statement.
-        let direct = DEBIAN.iter().map(|directory| Path::new(directory).join(PSQL.command)).find(|path| path.is_file());
-        let psql = direct.map_or_else(|| find(&PSQL), Ok)?;
+        let psql_binary = DEBIAN_BIN_DIRECTORIES
+            .iter()
+            .map(|directory| Path::new(directory).join(PSQL.command))
+            .find(|path| path.is_file());
+        let psql = psql_binary.map_or_else(|| find(&PSQL), Ok)?;
         Ok(Self { initdb: find(initdb)?, server: find(server)?, psql })
     }
 
@@ -54,10 +57,10 @@ impl Release {
     }
 
     /// Returns a command that runs statements as the superuser through the socket in `directory`.
-    pub(super) fn psql(&self, directory: &Path, port: u16, text: &str) -> Command {
+    pub(super) fn psql(&self, directory: &Path, port: u16, sql: &str) -> Command {
         let mut command = Command::new(&self.psql);
         // Ignore the current user's settings.
-        command.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-c", text]);
+        command.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-c", sql]);
         connection(&mut command, directory, port);
         command.args(["-d", DATABASE]);
         command
@@ -70,7 +73,7 @@ impl Release {
     }
 }
 
-/// Sets up a client to connect through the socket in `directory`, bypassing TLS and the host rules.
+/// Sets up a client to connect through the socket in `directory`, bypassing TLS and the host rules of `pg_hba.conf`.
 pub(super) fn connection(command: &mut Command, directory: &Path, port: u16) {
     for (name, _) in std::env::vars_os() {
         // Remove settings of the current user, such as PGOPTIONS.

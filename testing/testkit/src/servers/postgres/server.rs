@@ -20,7 +20,7 @@ use crate::{servers, user};
 pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The connection limit. A standby's limit must be at least its primary's.
-const CONNECTIONS: &str = "max_connections=1500";
+const MAX_CONNECTIONS_SETTING: &str = "max_connections=1500";
 
 /// The TLS mode of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct Postgres {
     encryption: Encryption,
     directory: PathBuf,
     port: u16,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl Postgres {
@@ -66,14 +66,14 @@ impl Postgres {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(encryption: Encryption, settings: &[&str]) -> io::Result<Self> {
-        let home = servers::home("postgres")?;
+        let temp_dir = servers::temp_dir("postgres")?;
         let super::ReleasePrograms { initdb, server } = match std::env::var(super::RELEASE_VARIABLE).as_deref() {
             Ok("postgres-oldest") => super::OLDEST_RELEASE,
             Ok("postgres-newest") => super::NEWEST_RELEASE,
             _ => super::ReleasePrograms { initdb: super::INITDB, server: super::SERVER },
         };
         let release = Release::new(servers::program, &initdb, &server)?;
-        Self::launch(release, encryption, settings, home.path(), Some(home.clone()))
+        Self::launch(release, encryption, settings, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Starts the newest release that the tests support.
@@ -82,9 +82,9 @@ impl Postgres {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_newest(settings: &[&str]) -> io::Result<Self> {
-        let home = servers::home("postgres")?;
+        let temp_dir = servers::temp_dir("postgres")?;
         let release = Release::new(servers::program, &super::NEWEST_RELEASE.initdb, &super::NEWEST_RELEASE.server)?;
-        Self::launch(release, Encryption::Off, settings, home.path(), Some(home.clone()))
+        Self::launch(release, Encryption::Off, settings, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Starts a read-only replica of this server. It has the same TLS mode and certificates, and keeps running if this
@@ -94,12 +94,12 @@ impl Postgres {
     ///
     /// Fails if this is not Debian's server, or the replica can't be created or doesn't start.
     pub fn standby(&self, settings: &[&str]) -> io::Result<Self> {
-        let home = servers::home("postgres")?;
-        let directory = home.path();
+        let temp_dir = servers::temp_dir("postgres")?;
+        let directory = temp_dir.path();
         user::make_directory(directory)?;
         let mut copy = Command::new(servers::program(&super::BASEBACKUP)?);
         user::drop_privileges(&mut copy, directory);
-        copy.arg("-D").arg(data(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
+        copy.arg("-D").arg(data_directory(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
         release::connection(&mut copy, &self.directory, self.port);
         process::output(&mut copy)?;
         if self.encryption != Encryption::Off {
@@ -111,7 +111,7 @@ impl Postgres {
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
         let release = self.release.clone();
-        Self::run_in(directory.to_owned(), release, self.encryption, settings, Some(home.clone()))
+        Self::run_in(directory.to_owned(), release, self.encryption, settings, Some(temp_dir.clone()))
     }
 
     /// Starts a server with its files in `directory`, on a free port.
@@ -120,16 +120,16 @@ impl Postgres {
         encryption: Encryption,
         settings: &[&str],
         directory: &Path,
-        home: Option<Arc<TempDir>>,
+        temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
-        release.initialize(directory, &data(directory))?;
-        fs::write(data(directory).join("pg_hba.conf"), rules(encryption))?;
+        release.initialize(directory, &data_directory(directory))?;
+        fs::write(data_directory(directory).join("pg_hba.conf"), hba_rules(encryption))?;
         if encryption != Encryption::Off {
             user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
-        Self::run_in(directory.to_owned(), release, encryption, settings, home)
+        Self::run_in(directory.to_owned(), release, encryption, settings, temp_dir)
     }
 
     fn run_in(
@@ -137,10 +137,10 @@ impl Postgres {
         release: Release,
         encryption: Encryption,
         settings: Vec<String>,
-        home: Option<Arc<TempDir>>,
+        temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
-        let (process, port) = port::on_free(|port| run(&release, encryption, &settings, &directory, port))?;
-        Ok(Self { process, release, settings, encryption, directory, port, _home: home })
+        let (process, port) = port::start_on_free(|port| run(&release, encryption, &settings, &directory, port))?;
+        Ok(Self { process, release, settings, encryption, directory, port, _temp_dir: temp_dir })
     }
 
     /// Returns `postgres://locker:pw-locker@127.0.0.1:PORT/postgres`.
@@ -208,7 +208,7 @@ impl Postgres {
     /// Fails if the signal can't be sent.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
         let status = self.process.kill()?;
-        remove_shared_memory(&data(&self.directory));
+        remove_shared_memory(&data_directory(&self.directory));
         Ok(status)
     }
 
@@ -229,7 +229,7 @@ impl Postgres {
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         let (release, directory) = (&self.release, &self.directory);
-        self.process = port::on_same(|| run(release, self.encryption, &self.settings, directory, self.port))?;
+        self.process = port::start_on_same(|| run(release, self.encryption, &self.settings, directory, self.port))?;
         Ok(())
     }
 
@@ -243,12 +243,12 @@ impl Postgres {
     }
 }
 
-fn data(directory: &Path) -> PathBuf {
+fn data_directory(directory: &Path) -> PathBuf {
     directory.join("data")
 }
 
 /// Returns the `pg_hba.conf` rules: administration uses the Unix socket, and TCP clients use this TLS mode.
-fn rules(encryption: Encryption) -> String {
+fn hba_rules(encryption: Encryption) -> String {
     let kind = match encryption {
         Encryption::Off | Encryption::Offered => "host",
         Encryption::Demanded => "hostssl",
@@ -269,10 +269,15 @@ fn run(
     port: u16,
 ) -> io::Result<Process> {
     let mut command = release.server(directory);
-    command.arg("-D").arg(data(directory)).args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"]);
+    command.arg("-D").arg(data_directory(directory)).args([
+        "-p",
+        &port.to_string(),
+        "-c",
+        "listen_addresses=127.0.0.1",
+    ]);
     command.arg("-c").arg(format!("unix_socket_directories={}", directory.display()));
-    let fixed = [
-        CONNECTIONS,
+    let common_settings = [
+        MAX_CONNECTIONS_SETTING,
         "shared_buffers=16MB",
         // The data need not survive a machine crash.
         "fsync=off",
@@ -281,7 +286,7 @@ fn run(
         "dynamic_shared_memory_type=mmap",
         "logging_collector=off",
     ];
-    for setting in fixed {
+    for setting in common_settings {
         command.args(["-c", setting]);
     }
     if encryption != Encryption::Off {
@@ -297,7 +302,7 @@ fn run(
         command.args(["-c", setting]);
     }
     let mut process = Process::spawn("postgres", command, &directory.join("log"))?.with_children(Signal::QUIT);
-    // No other server has a socket in this directory.
+    // Probe the Unix socket, which only this server can own. The TCP port could belong to another process.
     process.wait_ready(STARTUP_TIMEOUT, || {
         directory.join(format!(".s.PGSQL.{port}")).exists()
             && process::output(&mut release.psql(directory, port, "SELECT 1")).is_ok()
@@ -307,8 +312,8 @@ fn run(
 
 /// Removes the shared memory segment that guards the data directory against a second server. A killed server leaves it
 /// behind, and it would outlive the directory.
-fn remove_shared_memory(data: &Path) {
-    let text = fs::read_to_string(data.join("postmaster.pid")).unwrap_or_default();
+fn remove_shared_memory(data_directory: &Path) {
+    let text = fs::read_to_string(data_directory.join("postmaster.pid")).unwrap_or_default();
     // The key and the id are in the seventh line.
     if let Some(id) = text.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
         // Ignore a failure: a new server on the same data also removes the segment.

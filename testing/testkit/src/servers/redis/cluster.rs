@@ -25,7 +25,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     setup: Setup,
     directory: PathBuf,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl Cluster {
@@ -35,9 +35,9 @@ impl Cluster {
     ///
     /// Fails if Redis is not installed or the cluster doesn't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
+        let temp_dir = super::temp_dir()?;
         let setup = Setup::new(super::program(&super::REDIS)?).args(extra.iter().copied());
-        launch(setup, home.path(), Some(home.clone()))
+        launch(setup, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Returns `redis-cluster://h:p,h:p,h:p`.
@@ -205,12 +205,12 @@ impl Cluster {
     ///
     /// Fails if that takes more than 30 seconds.
     pub fn wait_ok(&self) -> io::Result<()> {
-        let living: Vec<&Node> = self.nodes.iter().filter(|node| node.cli(&["PING"]).is_ok()).collect();
+        let responding: Vec<&Node> = self.nodes.iter().filter(|node| node.cli(&["PING"]).is_ok()).collect();
         let mut ids = Vec::new();
-        for node in &living {
+        for node in &responding {
             ids.push(node.cli(&["CLUSTER", "MYID"])?.to_string());
         }
-        for node in &living {
+        for node in &responding {
             eventually("the cluster is complete", || {
                 let mut client = node.connect()?;
                 let info = client.call(&["CLUSTER", "INFO"])?.to_string();
@@ -246,7 +246,7 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     Ok(Started { processes, urls })
 }
 
-fn launch(setup: Setup, directory: &Path, home: Option<Arc<TempDir>>) -> io::Result<Cluster> {
+fn launch(setup: Setup, directory: &Path, temp_dir: Option<Arc<TempDir>>) -> io::Result<Cluster> {
     let setup = Setup { cluster: true, ..setup };
     let mut nodes = Vec::new();
     for i in 0..PRIMARIES {
@@ -254,14 +254,14 @@ fn launch(setup: Setup, directory: &Path, home: Option<Arc<TempDir>>) -> io::Res
         let first = u32::from(SLOTS) * u32::from(i) / u32::from(PRIMARIES);
         let last = u32::from(SLOTS) * u32::from(i + 1) / u32::from(PRIMARIES) - 1;
         node.cli(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()])?;
-        // Set different epochs, or the nodes would first have to resolve a conflict.
+        // Give each node its own configuration epoch, or the nodes would first have to resolve a conflict.
         node.cli(&["CLUSTER", "SET-CONFIG-EPOCH", &(i + 1).to_string()])?;
         nodes.push(node);
     }
     for node in &nodes[1..] {
         meet(node, &nodes[0])?;
     }
-    let cluster = Cluster { nodes, setup, directory: directory.to_owned(), _home: home };
+    let cluster = Cluster { nodes, setup, directory: directory.to_owned(), _temp_dir: temp_dir };
     cluster.wait_ok()?;
     Ok(cluster)
 }

@@ -70,7 +70,7 @@ impl ServerRelease {
     }
 }
 
-pub(super) const ONE: ServerKind =
+pub(super) const DEFAULT: ServerKind =
     ServerKind { name: "redis", about: "Redis 7.0, one node", programs: &[REDIS], start: start_one };
 pub(super) const TLS: ServerKind =
     ServerKind { name: "redis-tls", about: "Redis 7.0 with TLS and users", programs: &[REDIS], start: tls::start };
@@ -131,8 +131,8 @@ fn start_node(scratch: &Scratch, program: &Program) -> io::Result<Started> {
 }
 
 /// Creates a directory for servers that a test owns.
-fn home() -> io::Result<Arc<TempDir>> {
-    super::home("redis")
+fn temp_dir() -> io::Result<Arc<TempDir>> {
+    super::temp_dir("redis")
 }
 
 fn program(program: &Program) -> io::Result<PathBuf> {
@@ -143,12 +143,12 @@ fn program(program: &Program) -> io::Result<PathBuf> {
 fn eventually(what: &str, mut check: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let start = Instant::now();
     loop {
-        let found = check();
-        if let Ok(true) = found {
+        let result = check();
+        if let Ok(true) = result {
             return Ok(());
         }
         if start.elapsed() > STARTUP_TIMEOUT {
-            let last = found.err().map_or_else(|| "the check returned false".to_owned(), |error| error.to_string());
+            let last = result.err().map_or_else(|| "the check returned false".to_owned(), |error| error.to_string());
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 format!("timed out after {STARTUP_TIMEOUT:?} waiting until {what}: {last}"),

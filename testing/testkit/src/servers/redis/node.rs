@@ -27,7 +27,7 @@ const PORT_TRIES: usize = 5;
 pub(super) struct Setup {
     pub(super) program: PathBuf,
     pub(super) extra: Vec<OsString>,
-    /// The configuration file. Sentinels need one, because they write to it.
+    /// If the node is a sentinel, its configuration file. Sentinels need one, because they write to it.
     pub(super) sentinel: Option<PathBuf>,
     /// Whether it is part of a cluster. If so, it has a second port for the other nodes.
     pub(super) cluster: bool,
@@ -60,7 +60,7 @@ pub struct Node {
     directory: PathBuf,
     port: u16,
     bus_port: u16,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl Node {
@@ -79,8 +79,8 @@ impl Node {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_release(release: ServerRelease, extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
-        Self::launch(release.setup(extra)?, &home.path().join("node"), Some(home.clone()))
+        let temp_dir = super::temp_dir()?;
+        Self::launch(release.setup(extra)?, &temp_dir.path().join("node"), Some(temp_dir.clone()))
     }
 
     /// Starts Debian's Redis with a wall clock that [`Self::step_clock`] can set. The clock starts with no offset.
@@ -90,14 +90,14 @@ impl Node {
     /// Fails if Redis or libfaketime is not installed, or the server doesn't start. The error contains the end of its
     /// log.
     pub fn start_with_clock(extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
+        let temp_dir = super::temp_dir()?;
         let mut setup = Setup::new(super::program(&super::REDIS)?).args(extra.iter().copied());
-        setup.clock = Some(Clock::new(home.path())?);
-        Self::launch(setup, &home.path().join("node"), Some(home.clone()))
+        setup.clock = Some(Clock::new(temp_dir.path())?);
+        Self::launch(setup, &temp_dir.path().join("node"), Some(temp_dir.clone()))
     }
 
     /// Starts a node with its files in `directory`, on a free port.
-    pub(super) fn launch(setup: Setup, directory: &Path, home: Option<Arc<TempDir>>) -> io::Result<Self> {
+    pub(super) fn launch(setup: Setup, directory: &Path, temp_dir: Option<Arc<TempDir>>) -> io::Result<Self> {
         std::fs::create_dir_all(directory)?;
         let mut tries = 1;
         loop {
@@ -105,7 +105,14 @@ impl Node {
             match run(&setup, directory, ports[0], ports[1]) {
                 Ok(process) => {
                     let directory = directory.to_owned();
-                    return Ok(Self { process, setup, directory, port: ports[0], bus_port: ports[1], _home: home });
+                    return Ok(Self {
+                        process,
+                        setup,
+                        directory,
+                        port: ports[0],
+                        bus_port: ports[1],
+                        _temp_dir: temp_dir,
+                    });
                 }
                 Err(error) if tries < PORT_TRIES && port_taken(&error) => tries += 1,
                 Err(error) => return Err(error),
@@ -180,7 +187,7 @@ impl Node {
         self.process.terminate()
     }
 
-    /// Advances its wall clock by this number of seconds, even while it runs. A negative number sets it back.
+    /// Advances the server's wall clock by this number of seconds, even while it runs. A negative number sets it back.
     ///
     /// # Errors
     ///
@@ -225,7 +232,7 @@ impl Node {
                     self.process = process;
                     return Ok(());
                 }
-                // A client socket may be using this port, but most are short-lived.
+                // Retry, because a short-lived client socket may have been assigned this port.
                 Err(error) if port_taken(&error) && start.elapsed() < STARTUP_TIMEOUT => {
                     thread::sleep(Duration::from_millis(50))
                 }

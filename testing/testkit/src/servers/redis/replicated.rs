@@ -14,7 +14,7 @@ pub struct Replicated {
     pub primary: Node,
     /// The replicas.
     pub replicas: Vec<Node>,
-    _home: Arc<TempDir>,
+    _temp_dir: Arc<TempDir>,
 }
 
 impl Replicated {
@@ -34,17 +34,17 @@ impl Replicated {
     ///
     /// Fails if the servers are not installed or don't start.
     pub fn start_release(release: ServerRelease, replicas: usize, extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
+        let temp_dir = super::temp_dir()?;
         let setup = release.setup(extra)?;
-        let primary = Node::launch(setup.clone(), &home.path().join("primary"), None)?;
+        let primary = Node::launch(setup.clone(), &temp_dir.path().join("primary"), None)?;
         let replicas = (0..replicas)
             .map(|i| {
                 // Start them as replicas, so that they remain replicas after a restart.
                 let setup = setup.clone().args(["--replicaof", "127.0.0.1", &primary.port().to_string()]);
-                Node::launch(setup, &home.path().join(format!("replica-{i}")), None)
+                Node::launch(setup, &temp_dir.path().join(format!("replica-{i}")), None)
             })
             .collect::<io::Result<Vec<_>>>()?;
-        let this = Self { primary, replicas, _home: home };
+        let this = Self { primary, replicas, _temp_dir: temp_dir };
         this.wait_synced()?;
         Ok(this)
     }
@@ -58,9 +58,9 @@ impl Replicated {
         self.replicas.iter().try_for_each(|replica| eventually("the replica is in sync", || is_synced(replica)))
     }
 
-    /// Makes replica `i` the primary, like a failover, and makes the other replicas replicate from it. It moves to
-    /// `primary`, and the old primary takes its place among the replicas. The old primary is not contacted, and may be
-    /// dead.
+    /// Makes replica `i` the primary, like a failover, and makes the other replicas replicate from it. The promoted
+    /// node moves to the field `primary`, and the old primary takes its place among the replicas. The old primary is
+    /// not contacted, and may be dead.
     ///
     /// # Errors
     ///

@@ -125,7 +125,7 @@ impl Client {
             "-" => return Ok(Err(rest.to_owned())),
             ":" => Reply::Integer(number()?),
             "$" => match usize::try_from(number()?) {
-                Ok(length) => Reply::Text(self.bulk(length)?),
+                Ok(length) => Reply::Text(self.read_bulk_string(length)?),
                 Err(_) => Reply::Nil,
             },
             "*" => match usize::try_from(number()?) {
@@ -153,7 +153,7 @@ impl Client {
         }
     }
 
-    fn bulk(&mut self, length: usize) -> io::Result<String> {
+    fn read_bulk_string(&mut self, length: usize) -> io::Result<String> {
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
         bytes.truncate(length);

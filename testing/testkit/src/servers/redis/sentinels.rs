@@ -22,7 +22,7 @@ pub struct Sentinels {
     pub nodes: Vec<Node>,
     /// The sentinels.
     pub sentinels: Vec<Node>,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 impl Sentinels {
@@ -42,8 +42,8 @@ impl Sentinels {
     ///
     /// Fails if the servers are not installed or don't start.
     pub fn start_release(release: ServerRelease, extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
-        launch(release.setup(&[])?, extra, home.path(), Some(home.clone()))
+        let temp_dir = super::temp_dir()?;
+        launch(release.setup(&[])?, extra, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Returns `redis-sentinel://h:p,h:p,h:p/SERVICE`.
@@ -58,14 +58,14 @@ impl Sentinels {
     ///
     /// Fails if no sentinel responds.
     pub fn primary_port(&self) -> io::Result<u16> {
-        let mut last = io::Error::other("there are no sentinels");
+        let mut last_error = io::Error::other("there are no sentinels");
         for sentinel in &self.sentinels {
             match primary_of(sentinel) {
                 Ok(port) => return Ok(port),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Returns the primary, as the sentinels see it.
@@ -137,8 +137,8 @@ impl Sentinels {
 fn knows_topology(sentinel: &Node) -> io::Result<bool> {
     let mut client = sentinel.connect()?;
     client.call(&["SENTINEL", "CKQUORUM", SERVICE])?;
-    let known = client.call(&["SENTINEL", "MASTER", SERVICE])?;
-    let others = known.field("num-other-sentinels").and_then(Reply::integer);
+    let primary_info = client.call(&["SENTINEL", "MASTER", SERVICE])?;
+    let others = primary_info.field("num-other-sentinels").and_then(Reply::integer);
     let replicas = client.call(&["SENTINEL", "REPLICAS", SERVICE])?;
     let online = |replica: &Reply| replica.field("master-link-status").and_then(Reply::text) == Some("ok");
     Ok(others == Some(SENTINELS as i64 - 1) && replicas.items().iter().any(online))
@@ -161,11 +161,12 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     Ok(Started { processes, urls })
 }
 
-fn launch(setup: Setup, extra: &[&str], directory: &Path, home: Option<Arc<TempDir>>) -> io::Result<Sentinels> {
-    let data = setup.clone().args(extra.iter().copied());
-    let primary = Node::launch(data.clone(), &directory.join("node-0"), None)?;
+fn launch(setup: Setup, extra: &[&str], directory: &Path, temp_dir: Option<Arc<TempDir>>) -> io::Result<Sentinels> {
+    let data_server_setup = setup.clone().args(extra.iter().copied());
+    let primary = Node::launch(data_server_setup.clone(), &directory.join("node-0"), None)?;
     let port = primary.port().to_string();
-    let replica = Node::launch(data.args(["--replicaof", "127.0.0.1", &port]), &directory.join("node-1"), None)?;
+    let replica =
+        Node::launch(data_server_setup.args(["--replicaof", "127.0.0.1", &port]), &directory.join("node-1"), None)?;
     let sentinels = (0..SENTINELS)
         .map(|i| {
             let directory = directory.join(format!("sentinel-{i}"));
@@ -180,7 +181,7 @@ fn launch(setup: Setup, extra: &[&str], directory: &Path, home: Option<Arc<TempD
             Node::launch(Setup { sentinel: Some(configuration), ..setup.clone() }, &directory, None)
         })
         .collect::<io::Result<Vec<_>>>()?;
-    let mut all = Sentinels { nodes: vec![primary, replica], sentinels, _home: home };
+    let mut all = Sentinels { nodes: vec![primary, replica], sentinels, _temp_dir: temp_dir };
     all.wait_ready()?;
     Ok(all)
 }

@@ -37,9 +37,9 @@ impl Tls {
     ///
     /// Fails if the server is not installed or doesn't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
-        let home = super::home()?;
+        let temp_dir = super::temp_dir()?;
         let setup = Setup::new(super::program(&super::REDIS)?);
-        launch(setup, extra, &home.path().join("node"), Some(home.clone()))
+        launch(setup, extra, &temp_dir.path().join("node"), Some(temp_dir.clone()))
     }
 
     /// Returns `rediss://USER:PASSWORD@127.0.0.1:PORT` for the user that has only locking permissions.
@@ -54,11 +54,11 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     Ok(Started { urls: vec![server.url()], processes: vec![server.node.into_process()] })
 }
 
-fn launch(setup: Setup, extra: &[&str], directory: &Path, home: Option<Arc<TempDir>>) -> io::Result<Tls> {
+fn launch(setup: Setup, extra: &[&str], directory: &Path, temp_dir: Option<Arc<TempDir>>) -> io::Result<Tls> {
     fs::create_dir_all(directory)?;
     let certificates = Certificates::make(directory)?;
     let users = directory.join("users.acl");
-    fs::write(&users, rules())?;
+    fs::write(&users, acl_rules())?;
     let mut setup = Setup { tls: true, password: Some(ADMIN_PASSWORD), ..setup };
     let files = [
         ("--tls-cert-file", &certificates.server),
@@ -70,11 +70,11 @@ fn launch(setup: Setup, extra: &[&str], directory: &Path, home: Option<Arc<TempD
         setup = setup.args([option.into(), file.clone().into_os_string()]);
     }
     setup = setup.args(["--tls-auth-clients", "optional"]).args(extra.iter().copied());
-    Ok(Tls { node: Node::launch(setup, directory, home)?, certificates })
+    Ok(Tls { node: Node::launch(setup, directory, temp_dir)?, certificates })
 }
 
-/// `+info` and `+role` come last, because `-@dangerous` includes both.
-fn rules() -> String {
+/// Returns the ACL file. `+info` and `+role` come last, because `-@dangerous` would revoke both.
+fn acl_rules() -> String {
     format!(
         "user default on >{ADMIN_PASSWORD} ~* &* +@all\n\
          user {LOCKER} on >{LOCKER_PASSWORD} ~lock:* resetchannels &lock:* -@all +@read +@write +@scripting \

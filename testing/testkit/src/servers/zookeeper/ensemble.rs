@@ -24,7 +24,7 @@ const MAX_TRIES: usize = 4;
 pub struct Ensemble {
     /// The members, in the order of their ids.
     pub members: Vec<ZooKeeper>,
-    _home: Arc<TempDir>,
+    _temp_dir: Arc<TempDir>,
 }
 
 impl Ensemble {
@@ -37,9 +37,8 @@ impl Ensemble {
         Self::start_with(|_, _, port| port)
     }
 
-    /// Starts an ensemble with proxies between its members. `quorum_port` returns the port through which the first
-    /// member reaches the second one when the second is the leader. Its arguments are the two members and the real
-    /// port.
+    /// Starts an ensemble with proxies between its members. `quorum_port(follower, leader, real_port)` returns the port
+    /// through which one member reaches the other. The first two arguments are indexes into `members`.
     ///
     /// # Errors
     ///
@@ -55,15 +54,15 @@ impl Ensemble {
     /// Fails if ZooKeeper is not installed, or the members elect no leader.
     pub fn start_configured(lines: &[&str], mut quorum_port: impl FnMut(usize, usize, u16) -> u16) -> io::Result<Self> {
         let java = java(&selected(), servers::program)?;
-        let mut last = None;
+        let mut last_error = None;
         for _ in 0..MAX_TRIES {
-            let home = servers::home("zookeeper")?;
-            match launch(&java, home.path(), lines, &mut quorum_port) {
-                Ok(members) => return Ok(Self { members, _home: home }),
-                Err(error) => last = Some(error),
+            let temp_dir = servers::temp_dir("zookeeper")?;
+            match launch(&java, temp_dir.path(), lines, &mut quorum_port) {
+                Ok(members) => return Ok(Self { members, _temp_dir: temp_dir }),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(last.unwrap_or_else(|| io::Error::other("no ensemble was started")))
+        Err(last_error.unwrap_or_else(|| io::Error::other("no ensemble was started")))
     }
 
     /// Returns `zookeeper://h:p,h:p,h:p`.
@@ -95,10 +94,10 @@ impl Ensemble {
     }
 }
 
-/// Starts three servers with their files in `home`. Fails if another process took a port in between.
+/// Starts three servers with their files in `temp_dir`. Fails if another process takes one of the chosen ports first.
 pub(super) fn launch(
     java: &Java,
-    home: &Path,
+    temp_dir: &Path,
     extra_lines: &[&str],
     quorum_port: &mut impl FnMut(usize, usize, u16) -> u16,
 ) -> io::Result<Vec<ZooKeeper>> {
@@ -106,7 +105,7 @@ pub(super) fn launch(
     let ports = net::free_ports(9)?;
     let mut members = Vec::new();
     for own in 0..3 {
-        let directory = home.join(format!("member-{own}"));
+        let directory = temp_dir.join(format!("member-{own}"));
         crate::user::make_directory(&directory)?;
         crate::user::make_directory(&directory.join("data"))?;
         crate::user::write_secret(&directory.join("data/myid"), &(own + 1).to_string())?;

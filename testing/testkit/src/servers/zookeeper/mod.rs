@@ -1,5 +1,5 @@
 //! Starts Debian's ZooKeeper 3.8, standalone or as an ensemble of three. Most tests share servers; fault tests start
-//! their own. The full tier also runs the oldest and the newest version.
+//! their own. The full test suite also runs the oldest and the newest version.
 
 mod ensemble;
 mod server;
@@ -20,9 +20,9 @@ const JAVA: Program =
 /// Only used to detect that the package with ZooKeeper's JARs is installed.
 const SERVER: Program =
     Program { command: "zkServer.sh", package: Package::Debian("zookeeper"), also_in: &["/usr/share/zookeeper/bin"] };
-/// The main JAR on Debian. Its manifest names the others, except for those for logs and a part of TLS.
-const CLASSES: &str = "/usr/share/java/zookeeper.jar";
-const MORE_CLASSES: [&str; 2] = ["/usr/share/java/slf4j-simple.jar", "/usr/share/java/netty-codec.jar"];
+/// The main JAR on Debian. Its manifest lists its dependencies, except [`EXTRA_JARS`], which logging and TLS need.
+const MAIN_JAR: &str = "/usr/share/java/zookeeper.jar";
+const EXTRA_JARS: [&str; 2] = ["/usr/share/java/slf4j-simple.jar", "/usr/share/java/netty-codec.jar"];
 
 const OLDEST_JAR: Program = Program {
     command: "zookeeper-oldest/zookeeper.jar",
@@ -38,7 +38,7 @@ const NEWEST_JAR: Program = Program {
 /// The environment variable that selects another version for all tests: `zookeeper-oldest` or `zookeeper-newest`.
 pub const VERSION_VARIABLE: &str = "PILOTMAN_TEST_ZOOKEEPER";
 
-pub(super) const ONE: ServerKind = ServerKind {
+pub(super) const DEFAULT: ServerKind = ServerKind {
     name: "zookeeper",
     about: "ZooKeeper 3.8, one server",
     programs: &[JAVA, SERVER],
@@ -59,7 +59,7 @@ pub(super) const NEWEST: ServerKind = ServerKind {
     start: |scratch| start(scratch, "zookeeper-newest"),
 };
 
-pub(super) const THREE: ServerKind = ServerKind {
+pub(super) const ENSEMBLE: ServerKind = ServerKind {
     name: "zookeeper-ensemble",
     about: "ZooKeeper 3.8, an ensemble of three",
     programs: &[JAVA, SERVER],
@@ -76,7 +76,7 @@ pub(super) const THREE: ServerKind = ServerKind {
     },
 };
 
-/// Returns the name of the server whose version the tests use.
+/// Returns the server name that [`VERSION_VARIABLE`] selects, or `zookeeper` (Debian's version) by default.
 pub fn selected() -> String {
     std::env::var(VERSION_VARIABLE).unwrap_or_else(|_| "zookeeper".to_owned())
 }
@@ -98,27 +98,27 @@ struct Java {
 /// Returns how to run the server with this name, after checking that it is installed.
 fn java(name: &str, find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<Java> {
     find(&SERVER)?;
-    if !Path::new(CLASSES).exists() {
+    if !Path::new(MAIN_JAR).exists() {
         return Err(io::Error::new(
             io::ErrorKind::NotFound,
-            format!("{CLASSES} is missing; install the package zookeeper"),
+            format!("{MAIN_JAR} is missing; install the package zookeeper"),
         ));
     }
     let (jars, prefix) = match name {
-        "zookeeper" => (CLASSES.to_owned(), ""),
+        "zookeeper" => (MAIN_JAR.to_owned(), ""),
         "zookeeper-oldest" => {
-            (format!("{}:{CLASSES}", find(&OLDEST_JAR)?.display()), "org.apache.flink.shaded.zookeeper3.")
+            (format!("{}:{MAIN_JAR}", find(&OLDEST_JAR)?.display()), "org.apache.flink.shaded.zookeeper3.")
         }
         "zookeeper-newest" => {
             let jar = find(&NEWEST_JAR)?;
-            // The manifest names the system's older JAR of the protocol, so the right one must come first.
-            (format!("{}:{}:{CLASSES}", jar.with_file_name("zookeeper-jute.jar").display(), jar.display()), "")
+            // The manifest refers to the system's older `zookeeper-jute.jar`, so the matching one must come first.
+            (format!("{}:{}:{MAIN_JAR}", jar.with_file_name("zookeeper-jute.jar").display(), jar.display()), "")
         }
         _ => return Err(io::Error::other(format!("{VERSION_VARIABLE} names the unknown server {name}"))),
     };
     Ok(Java {
         program: find(&JAVA)?,
-        class_path: format!("{jars}:{}", MORE_CLASSES.join(":")),
+        class_path: format!("{jars}:{}", EXTRA_JARS.join(":")),
         main_class: format!("{prefix}org.apache.zookeeper.server.quorum.QuorumPeerMain"),
     })
 }

@@ -33,7 +33,7 @@ pub const SASL_USER: &str = "locker";
 /// The password of [`SASL_USER`].
 pub const SASL_PASSWORD: &str = "pg-locker-pw";
 /// The file with the SASL users of a server.
-const JAAS: &str = "jaas.conf";
+const JAAS_FILE: &str = "jaas.conf";
 
 /// How clients connect and log in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub struct ZooKeeper {
     // The order matters: the process must end before its directory is removed.
     process: Process,
     setup: Setup,
-    _home: Option<Arc<TempDir>>,
+    _temp_dir: Option<Arc<TempDir>>,
 }
 
 /// The configuration used to start and restart a server.
@@ -84,9 +84,9 @@ impl ZooKeeper {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(security: Security, lines: &[&str]) -> io::Result<Self> {
-        let home = servers::home("zookeeper")?;
-        let mut server = Self::launch(java(&selected(), servers::program)?, lines, security, home.path())?;
-        server._home = Some(home);
+        let temp_dir = servers::temp_dir("zookeeper")?;
+        let mut server = Self::launch(java(&selected(), servers::program)?, lines, security, temp_dir.path())?;
+        server._temp_dir = Some(temp_dir);
         Ok(server)
     }
 
@@ -100,18 +100,18 @@ impl ZooKeeper {
         };
         // If a key appears twice, the last line wins.
         all.extend(lines.iter().map(|&line| line.to_owned()));
-        let (started, _) = port::on_free(|port| {
+        let (started, _) = port::start_on_free(|port| {
             let secure_port = if security == Security::Tls { Some(net::free_ports(1)?[0]) } else { None };
             let setup =
                 Setup { java: java.clone(), directory: directory.to_owned(), port, secure_port, lines: all.clone() };
             Ok((setup.run(|mode| mode == Mode::Standalone)?, setup))
         })?;
-        Ok(Self { process: started.0, setup: started.1, _home: None })
+        Ok(Self { process: started.0, setup: started.1, _temp_dir: None })
     }
 
     /// Wraps an ensemble member that is already running.
     pub(super) fn member(process: Process, setup: Setup) -> Self {
-        Self { process, setup, _home: None }
+        Self { process, setup, _temp_dir: None }
     }
 
     /// Returns `zookeeper://127.0.0.1:PORT`.
@@ -149,7 +149,7 @@ impl ZooKeeper {
         words::mode(self.port())
     }
 
-    /// Returns the number of packets that it has received from clients since its start, including this request.
+    /// Returns the number of packets that the server has received from clients since its start, including this request.
     ///
     /// # Errors
     ///
@@ -194,7 +194,7 @@ impl ZooKeeper {
     /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
-        self.process = port::on_same(|| self.setup.run(|_| true))?;
+        self.process = port::start_on_same(|| self.setup.run(|_| true))?;
         Ok(())
     }
 
@@ -205,12 +205,12 @@ impl ZooKeeper {
 
 impl Setup {
     /// Starts the process, and returns when it serves clients in the right role.
-    fn run(&self, wanted: impl Fn(Mode) -> bool) -> io::Result<Process> {
+    fn run(&self, is_expected_role: impl Fn(Mode) -> bool) -> io::Result<Process> {
         let mut process = self.spawn()?;
-        // The server opens the port for TLS after the other one.
-        let is_secure = || self.secure_port.is_none_or(net::is_listening);
+        // The server opens its TLS port after its plaintext port.
+        let is_tls_port_ready = || self.secure_port.is_none_or(net::is_listening);
         process.wait_ready(STARTUP_TIMEOUT, || {
-            self.is_up() && words::mode(self.port).is_some_and(&wanted) && is_secure()
+            self.is_up() && words::mode(self.port).is_some_and(&is_expected_role) && is_tls_port_ready()
         })?;
         Ok(process)
     }
@@ -246,7 +246,7 @@ impl Setup {
             "-cp",
         ]);
         command.arg(&self.java.class_path);
-        let jaas = self.directory.join(JAAS);
+        let jaas = self.directory.join(JAAS_FILE);
         if jaas.exists() {
             command.arg(format!("-Djava.security.auth.login.config={}", jaas.display()));
         }
@@ -262,16 +262,16 @@ impl Setup {
 
     /// Returns whether the server on the port is this one, because another process may have taken it.
     pub(super) fn is_up(&self) -> bool {
-        let ours = format!("dataDir={}", self.directory.join("data").display());
-        words::ask(self.port, "conf").is_ok_and(|answer| answer.contains(&ours))
+        let own_data_dir = format!("dataDir={}", self.directory.join("data").display());
+        words::ask(self.port, "conf").is_ok_and(|answer| answer.contains(&own_data_dir))
     }
 }
 
-/// Accepts only clients that log in with SASL.
+/// Writes the user file, and returns the configuration lines that make clients log in with SASL.
 fn sasl_lines(directory: &Path) -> io::Result<Vec<String>> {
     let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
     let text = format!("Server {{\n  {module} required user_{SASL_USER}=\"{SASL_PASSWORD}\";\n}};\n");
-    user::write_secret(&directory.join(JAAS), &text)?;
+    user::write_secret(&directory.join(JAAS_FILE), &text)?;
     let provider = "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider";
     Ok([provider, "sessionRequireClientSASLAuth=true"].map(str::to_owned).into())
 }
