@@ -17,8 +17,8 @@ mod hold;
 pub(crate) use hold::Hold;
 use hold::Inner;
 
-/// How late a timeout may fire on a busy machine. Must be below the 2 s operation timeout. Tests with simulated time
-/// check the exact bound.
+/// How late a timeout may fire on a busy machine. It must be below the engine's 2 s operation timeout. Tests with
+/// simulated time check the exact bound.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(1500);
 
 /// The API that a case uses.
@@ -119,7 +119,7 @@ macro_rules! call_acquire {
     };
 }
 
-/// Generates the same functions for both APIs, one with `async` and `await`.
+/// Generates the module for one API. The async API passes `async` and `.await`; the blocking API passes nothing.
 macro_rules! form {
     ($module:ident, [$($root:tt)*], [$($async:ident)?], [$($await:tt)*], $cancellable:ident) => {
         mod $module {
@@ -224,7 +224,7 @@ macro_rules! form {
                 }
 
                 /// Returns the guard, or the first of several.
-                pub(super) fn plain(&self) -> &pilotman_core::Guard {
+                pub(super) fn guard(&self) -> &pilotman_core::Guard {
                     match self {
                         Self::Plain(guard) => guard,
                         Self::Fenced(guard) => guard,
@@ -237,7 +237,7 @@ macro_rules! form {
                     match self {
                         Self::Multi(guard) => guard.state(),
                         Self::Upgradeable(guard) => guard.state(),
-                        other => other.plain().state(),
+                        other => other.guard().state(),
                     }
                 }
             }
@@ -416,7 +416,7 @@ impl Lock {
     pub(crate) fn take(&self) -> Hold {
         match self.get(Wait::For(Duration::from_secs(20))) {
             Ok(Some(hold)) => hold,
-            Ok(None) => panic!("can't acquire the lock {:?} within 20 s", shown(self.name())),
+            Ok(None) => panic!("can't acquire the lock {:?} within 20 s", truncated(self.name())),
             Err(error) => panic!("acquiring failed: {error}"),
         }
     }
@@ -428,7 +428,7 @@ impl Lock {
             self.try_once().is_none(),
             "{:?} of {:?} was free, but others should hold it",
             self.kind(),
-            shown(self.name())
+            truncated(self.name())
         );
     }
 
@@ -469,7 +469,7 @@ impl Lock {
                 start.elapsed() < Duration::from_secs(20),
                 "{:?} of {:?} stays free, but others should get it",
                 self.kind(),
-                shown(self.name())
+                truncated(self.name())
             );
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -483,7 +483,7 @@ impl Lock {
         pending
     }
 
-    /// Starts an acquire without waiting for its task or thread, which calls `on_start` first.
+    /// Acquires on a new task or thread, and returns at once. That task or thread first calls `on_start`.
     pub(crate) fn spawn(&self, wait: Wait, on_start: impl FnOnce() + Send + 'static) -> Pending {
         let (sender, results) = mpsc::channel();
         let Self { client: Client { locks, api }, mut plan } = self.clone();
@@ -525,7 +525,7 @@ impl Lock {
     }
 }
 
-/// The settle time in milliseconds: the maximum over all backends in this program.
+/// The value of [`settle_time`] in milliseconds: the maximum over all backends in this program.
 static SETTLE_MILLIS: AtomicU64 = AtomicU64::new(120);
 
 /// Returns the time after which a started wait has certainly joined the queue.
@@ -537,7 +537,7 @@ pub(crate) fn raise_settle_time(time: Duration) {
     SETTLE_MILLIS.fetch_max(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
-pub(crate) fn shown(name: &str) -> String {
+pub(crate) fn truncated(name: &str) -> String {
     name.chars().take(60).collect()
 }
 
@@ -568,7 +568,7 @@ impl Pending {
         matches!(self.results.try_recv(), Err(mpsc::TryRecvError::Empty))
     }
 
-    /// Returns the hold, and panics if it doesn't arrive within this time.
+    /// Returns the hold and the time at which it was acquired. Panics if it doesn't arrive within `limit`.
     #[track_caller]
     pub(crate) fn hold_within(&self, limit: Duration) -> (Hold, Instant) {
         let Some(AcquireResult { at, result }) = self.within(limit) else {

@@ -1,4 +1,6 @@
 //! Defines test cases and their variants, and selects those that apply to a backend.
+//!
+//! A *form* is the async or the blocking API. A *claim* is a feature that the backend's [`Capabilities`] report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +86,7 @@ impl Exclusive {
         }
     }
 
-    /// Returns a new name that is ready for use.
+    /// Returns a new lock name, after passing it to [`Self::prepare_name`].
     pub(crate) fn name(self, ctx: &Ctx) -> String {
         let name = ctx.name();
         self.prepare_name(ctx, &name);
@@ -109,7 +111,7 @@ impl Exclusive {
 pub(crate) struct Variant {
     pub(crate) name: String,
     /// The index of the case that this variant belongs to.
-    number: usize,
+    case_index: usize,
     pub(crate) form: Form,
     exclusive: Option<Exclusive>,
     pub(crate) needs: Vec<&'static str>,
@@ -130,7 +132,7 @@ impl Variant {
 
 impl Case {
     /// Returns all variants, whatever the backend claims.
-    fn variants(&self, number: usize) -> Vec<Variant> {
+    fn variants(&self, case_index: usize) -> Vec<Variant> {
         let forms: &[Form] = match self.forms {
             Forms::Both => &[Form::Async, Form::Blocking],
             Forms::Async => &[Form::Async],
@@ -150,7 +152,7 @@ impl Case {
             needs.extend(exclusive.map(Exclusive::needs).unwrap_or_default());
             Variant {
                 name: format!("{}::{group}::{}", form.as_str(), self.name),
-                number,
+                case_index,
                 form,
                 exclusive,
                 needs,
@@ -165,7 +167,7 @@ impl Case {
 
 /// Returns all variants of all cases.
 pub(crate) fn all_variants() -> Vec<Variant> {
-    crate::cases::all().iter().enumerate().flat_map(|(number, case)| case.variants(number)).collect()
+    crate::cases::all().iter().enumerate().flat_map(|(case_index, case)| case.variants(case_index)).collect()
 }
 
 /// Returns whether the backend meets a requirement, which is a capability name or one of the conditions below.
@@ -197,7 +199,7 @@ pub(crate) const KNOWN_CLAIMS: [&str; 15] = [
     "physical_names",
 ];
 
-/// Returns the variants for a backend.
+/// Returns the variants that this backend's claims and options allow.
 pub(crate) fn chosen(under_test: &UnderTest, capabilities: &Capabilities) -> Vec<Variant> {
     let wanted = |variant: &Variant| {
         let is_async = variant.form == Form::Async;
@@ -214,14 +216,14 @@ pub(crate) fn chosen(under_test: &UnderTest, capabilities: &Capabilities) -> Vec
     all_variants().into_iter().filter(met).collect()
 }
 
-/// Selects the quick tier: one variant of each case. APIs and primitives alternate between cases. The `seed` changes
-/// where they start, so that backends with different seeds cover different variants.
+/// Selects the variants of a default run (the *quick tier*): one variant of each case. APIs and primitives alternate
+/// between cases. The `seed` changes where they start, so that backends with different seeds cover different variants.
 pub(crate) fn quick_tier(chosen: &[Variant], seed: usize) -> BTreeSet<String> {
     let mut by_case = BTreeMap::<usize, Vec<&Variant>>::new();
     for variant in chosen {
-        by_case.entry(variant.number).or_default().push(variant);
+        by_case.entry(variant.case_index).or_default().push(variant);
     }
-    by_case.iter().map(|(number, variants)| variants[(number + seed) % variants.len()].name.clone()).collect()
+    by_case.iter().map(|(case_index, variants)| variants[(case_index + seed) % variants.len()].name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -238,12 +240,12 @@ mod tests {
     #[test]
     fn quick_tier_has_each_case_once() {
         let all = memory();
-        let cases: BTreeSet<usize> = all.iter().map(|variant| variant.number).collect();
+        let cases: BTreeSet<usize> = all.iter().map(|variant| variant.case_index).collect();
         let quick = quick_tier(&all, 3);
         assert_eq!(quick.len(), cases.len());
-        let numbers: BTreeSet<usize> =
-            all.iter().filter(|variant| quick.contains(&variant.name)).map(|variant| variant.number).collect();
-        assert_eq!(numbers, cases);
+        let quick_cases: BTreeSet<usize> =
+            all.iter().filter(|variant| quick.contains(&variant.name)).map(|variant| variant.case_index).collect();
+        assert_eq!(quick_cases, cases);
     }
 
     #[test]

@@ -30,7 +30,7 @@ pub(crate) enum Task<'a> {
 }
 
 impl ChildProcess {
-    /// Starts a process that acquires `name`, with a token if the backend has them.
+    /// Starts a process that acquires `name`, with a token if the backend supports tokens.
     pub(crate) fn start(ctx: &Ctx, kind: &Kind, name: &str, task: &Task<'_>) -> Self {
         let (kind_name, permits) = match kind {
             Kind::Mutex => ("mutex", 0),
@@ -78,13 +78,13 @@ impl ChildProcess {
 
     /// Waits for a line with this prefix, and returns the rest of it.
     #[track_caller]
-    fn expect(&self, what: &str) -> String {
+    fn expect(&self, prefix: &str) -> String {
         match self.lines.recv_timeout(STEP_TIMEOUT * 2) {
-            Ok(line) => match line.strip_prefix(what) {
+            Ok(line) => match line.strip_prefix(prefix) {
                 Some(rest) => rest.trim().to_owned(),
-                None => panic!("the child process printed {line:?} instead of {what:?}"),
+                None => panic!("the child process printed {line:?} instead of {prefix:?}"),
             },
-            Err(error) => panic!("the child process did not print {what:?}: {error}"),
+            Err(error) => panic!("the child process did not print {prefix:?}: {error}"),
         }
     }
 
@@ -141,9 +141,9 @@ impl Drop for ChildProcess {
 /// If this is a child process, performs its task.
 pub(crate) fn run_if_child(backends: &[UnderTest]) -> Option<ExitCode> {
     let command = std::env::var(TASK_VARIABLE).ok()?;
-    let done =
+    let result =
         serde_json::from_str(&command).map_err(|error| error.to_string()).and_then(|command| run(backends, &command));
-    Some(match done {
+    Some(match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("child process: {error}");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{Capabilities, LockOptions, Locks};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::api::{Api, Client, Form, Hold, Kind, Lock, Wait, shown};
+use crate::api::{Api, Client, Form, Hold, Kind, Lock, Wait, truncated};
 use crate::faults::{Faults, Faulty};
 use crate::under_test::{LoseHold, UnderTest};
 
@@ -18,6 +18,7 @@ pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Gives a case its clients and unique names, and checks for leftover holds when the case ends.
 pub(crate) struct Ctx {
     pub(crate) under_test: Arc<UnderTest>,
+    /// The namespace of this case's locks.
     pub(crate) place: String,
     pub(crate) capabilities: Capabilities,
     pub(crate) form: Form,
@@ -26,9 +27,9 @@ pub(crate) struct Ctx {
     prefix: String,
     names: AtomicUsize,
     /// The locks to check after the case.
-    used: Mutex<BTreeSet<(Kind, String)>>,
+    tracked_locks: Mutex<BTreeSet<(Kind, String)>>,
     /// Holds that last until the end of the case.
-    kept: Mutex<Vec<Hold>>,
+    kept_holds: Mutex<Vec<Hold>>,
     skipped: Mutex<Option<String>>,
 }
 
@@ -47,8 +48,8 @@ impl Ctx {
             runtime,
             prefix,
             names: AtomicUsize::new(0),
-            used: Mutex::default(),
-            kept: Mutex::default(),
+            tracked_locks: Mutex::default(),
+            kept_holds: Mutex::default(),
             skipped: Mutex::default(),
         }
     }
@@ -77,7 +78,8 @@ impl Ctx {
     }
 
     fn client_with(&self, mut options: LockOptions) -> Client {
-        // If waiters poll, cases with many clients would take minutes with the default interval, and prove no more.
+        // If waiters poll, cases with many clients would take minutes with the default interval, without testing any
+        // more.
         options.retry = Some(Duration::from_millis(50));
         let locks = Locks::builder_shared(self.under_test.backend(&self.place)).options(options).build();
         // Connect up front, so that a slow connection doesn't count against a case's timeouts. Any error will recur in
@@ -98,7 +100,7 @@ impl Ctx {
         format!("{}-{}", self.prefix, self.names.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Registers a lock for the check after the case.
+    /// Registers a lock for the leak check, which verifies after the case that the lock is free.
     pub(crate) fn track(&self, kind: Kind, name: &str) {
         if let Kind::All(others) = &kind {
             for other in others.iter().map(String::as_str).chain([name]) {
@@ -106,15 +108,15 @@ impl Ctx {
             }
             return;
         }
-        self.used.lock().unwrap().insert((kind, name.to_owned()));
+        self.tracked_locks.lock().unwrap().insert((kind, name.to_owned()));
     }
 
-    /// Returns a new name for a mutex, which is checked after the case.
+    /// Returns a new name for a mutex, and registers it for the leak check.
     pub(crate) fn mutex_name(&self) -> String {
         self.name_for(Kind::Mutex)
     }
 
-    /// Returns a new name for a lock of this kind, which is checked after the case.
+    /// Returns a new name for a lock of this kind, and registers it for the leak check.
     pub(crate) fn name_for(&self, kind: Kind) -> String {
         let name = self.name();
         self.track(kind, &name);
@@ -123,7 +125,7 @@ impl Ctx {
 
     /// Keeps a hold until the end of the case.
     pub(crate) fn keep(&self, hold: Hold) {
-        self.kept.lock().unwrap().push(hold);
+        self.kept_holds.lock().unwrap().push(hold);
     }
 
     /// Marks the case as skipped, for a reason that is not a defect of the backend.
@@ -177,18 +179,18 @@ impl Ctx {
 
     /// Drops the kept holds, and checks that the case leaked no locks.
     pub(crate) fn finish(self) {
-        for hold in self.kept.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner()) {
+        for hold in self.kept_holds.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner()) {
             // Drop, because a lost hold can't be released.
             drop(hold);
         }
-        // A task that still runs and holds a lock counts as left behind.
+        // The case's runtime is still running, so a lock that one of its tasks holds is reported as a leak.
         let api = Api::Blocking;
         let locks = Locks::builder_shared(self.under_test.backend(&self.place)).build();
         let client = Client { locks, api };
-        let used = self.used.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let tracked_locks = self.tracked_locks.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
         // If there are thousands of names, check some of them.
-        let step = (used.len() / 50).max(1);
-        for (kind, name) in used.iter().step_by(step) {
+        let step = (tracked_locks.len() / 50).max(1);
+        for (kind, name) in tracked_locks.iter().step_by(step) {
             check_free(&client, &self.capabilities, kind, name);
         }
         client.close();
@@ -209,7 +211,7 @@ fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &
             Ok(Some(hold)) => hold,
             Ok(None) => panic!(
                 "left behind: {exclusive:?} of {:?} is still held after {STEP_TIMEOUT:?} ({taken} permits free): {:?}",
-                shown(name),
+                truncated(name),
                 client.inspect(&exclusive, name)
             ),
             Err(error) => panic!("left behind: {exclusive:?} can't be acquired after the case: {error}"),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NAMES: &str = include_str!("../dotnet-names.txt");
 const MAP: &str = include_str!("../dotnet-tests.toml");
 
-/// Returns all names with their sections.
+/// Returns the section and the name of each .NET test.
 fn names() -> BTreeSet<(String, String)> {
     let mut section = String::new();
     let mut names = BTreeSet::new();

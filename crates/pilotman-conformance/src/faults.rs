@@ -109,7 +109,7 @@ pub struct Call {
     pub at: Time,
     /// The operation.
     pub operation: Operation,
-    /// The attempts or holds of the call.
+    /// The ids of the attempts or holds that the call concerns.
     pub ids: Vec<AttemptId>,
 }
 
@@ -291,7 +291,7 @@ impl Faults {
         }
     }
 
-    /// Makes a call with one result.
+    /// Logs a call that has a single result, and runs it under the operation's fault.
     async fn call<T>(
         &self,
         operation: Operation,
@@ -310,12 +310,12 @@ impl Faults {
                 }
             }
         };
-        let done = first(pin!(work), pin!(interrupted)).await;
+        let result = race(pin!(work), pin!(interrupted)).await;
         self.reply_after(delay).await;
-        done
+        result
     }
 
-    /// Makes a call with one result for each id.
+    /// Logs a call that has one result for each id, and runs it under the operation's fault.
     async fn batch<T>(
         &self,
         operation: Operation,
@@ -327,9 +327,9 @@ impl Faults {
         match self.apply_fault(operation).await {
             Err(error) => (0..count).map(|_| Err(error.clone())).collect(),
             Ok(delay) => {
-                let done = work.await;
+                let result = work.await;
                 self.reply_after(delay).await;
-                done
+                result
             }
         }
     }
@@ -395,9 +395,9 @@ fn ids(holds: &[Arc<Holding>]) -> Vec<AttemptId> {
 }
 
 /// Returns the result of the future that ends first.
-async fn first<T>(mut one: Pin<&mut impl Future<Output = T>>, mut other: Pin<&mut impl Future<Output = T>>) -> T {
+async fn race<T>(mut one: Pin<&mut impl Future<Output = T>>, mut other: Pin<&mut impl Future<Output = T>>) -> T {
     std::future::poll_fn(|cx| match one.as_mut().poll(cx) {
-        Poll::Ready(done) => Poll::Ready(done),
+        Poll::Ready(result) => Poll::Ready(result),
         Poll::Pending => other.as_mut().poll(cx),
     })
     .await
@@ -407,13 +407,13 @@ async fn first<T>(mut one: Pin<&mut impl Future<Output = T>>, mut other: Pin<&mu
 static RELEASED: Notify = Notify::const_new();
 
 /// Waits for a release. A timer covers releases that don't pass through a [`Faulty`].
-struct Releases(Faults);
+struct ReleaseWatch(Faults);
 
-impl Watch for Releases {
+impl Watch for ReleaseWatch {
     fn changed(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let timer = Sleep::new(self.0.clock(), Duration::from_millis(20));
-            first(pin!(RELEASED.notified()), pin!(timer)).await;
+            race(pin!(RELEASED.notified()), pin!(timer)).await;
         })
     }
 }
@@ -427,7 +427,7 @@ impl Backend for Faulty {
         let mut capabilities = self.inner.capabilities();
         if let Some(waiting) = self.waiting.filter(|waiting| *waiting != capabilities.waiting) {
             capabilities.waiting = waiting;
-            // Both need the queue of the inner backend.
+            // FIFO order and writer preference need the inner backend's queue.
             capabilities.fifo = false;
             capabilities.writer_preference = false;
         }
@@ -435,7 +435,7 @@ impl Backend for Faulty {
     }
 
     fn start(&self, environment: Environment) {
-        // A backend belongs to one engine. Ignore a second one.
+        // A backend belongs to one engine. If a second engine starts it, keep the first one's environment.
         let _ = self.faults.0.environment.set(environment.clone());
         self.inner.start(environment);
     }
@@ -481,7 +481,7 @@ impl Backend for Faulty {
         Box::pin(self.faults.call(Operation::Watch, vec![attempt.id], async move {
             match self.inner.capabilities().waiting {
                 Waiting::Watch => self.inner.watch(attempt).await,
-                _ => Ok(Box::new(Releases(self.faults.clone())) as Box<dyn Watch>),
+                _ => Ok(Box::new(ReleaseWatch(self.faults.clone())) as Box<dyn Watch>),
             }
         }))
     }
@@ -489,9 +489,9 @@ impl Backend for Faulty {
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         let ids = attempts.iter().map(|attempt| attempt.id).collect();
         Box::pin(async move {
-            let done = self.faults.batch(Operation::Abandon, ids, self.inner.abandon(attempts)).await;
+            let result = self.faults.batch(Operation::Abandon, ids, self.inner.abandon(attempts)).await;
             RELEASED.notify_waiters();
-            done
+            result
         })
     }
 
@@ -507,17 +507,17 @@ impl Backend for Faulty {
                     None => self.inner.release(holds).await,
                 }
             };
-            let mut done = self.faults.batch(Operation::Release, ids(holds), release).await;
+            let mut result = self.faults.batch(Operation::Release, ids(holds), release).await;
             if self.waiting.is_some_and(|waiting| waiting != Waiting::Queue) {
                 // Without a queue at the backend, this process must let others try first.
-                for released in done.iter_mut().flatten() {
+                for released in result.iter_mut().flatten() {
                     if let Released::Free { others_wait } = released {
                         *others_wait = true;
                     }
                 }
             }
             RELEASED.notify_waiters();
-            done
+            result
         })
     }
 

@@ -17,7 +17,7 @@ use crate::under_test::UnderTest;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Defect {
-    /// No defect: the control.
+    /// No defect. Every case must pass with this.
     None,
     /// Every attempt gets the lock.
     NoExclusion,
@@ -42,15 +42,15 @@ enum Defect {
 }
 
 #[derive(Debug)]
-struct Broken {
+struct BrokenBackend {
     inner: MemoryBackend,
     defect: Defect,
     /// Counts attempts across all backends in one case.
     count: Arc<AtomicU64>,
 }
 
-impl Broken {
-    /// Returns the attempt for the inner backend.
+impl BrokenBackend {
+    /// Returns the attempt to pass to the inner backend, with its name mangled if that is the defect.
     fn map_attempt(&self, attempt: &Attempt) -> Attempt {
         let name = attempt.spec.target.name.as_str();
         let name = match self.defect {
@@ -86,7 +86,7 @@ impl Broken {
     }
 }
 
-impl Backend for Broken {
+impl Backend for BrokenBackend {
     fn kind(&self) -> &'static str {
         "broken"
     }
@@ -217,7 +217,8 @@ fn fails(defect: Defect, name: &str) -> bool {
     let variant = case::all_variants().into_iter().find(|variant| variant.name == name);
     let variant = variant.unwrap_or_else(|| panic!("there is no case {name}"));
     let count = Arc::new(AtomicU64::new(0));
-    let connect = move |place: &str| Broken { inner: MemoryBackend::shared(place), defect, count: count.clone() };
+    let connect =
+        move |place: &str| BrokenBackend { inner: MemoryBackend::shared(place), defect, count: count.clone() };
     let under_test = Arc::new(UnderTest::new("broken", connect).short_lease(Duration::from_millis(500)));
     let (sender, passed) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -231,6 +232,7 @@ fn fails(defect: Defect, name: &str) -> bool {
     passed.recv_timeout(limit).is_err()
 }
 
+/// Asserts that each case passes without the defect and fails with it.
 #[track_caller]
 fn check(defect: Defect, cases: &[&str]) {
     for case in cases {

@@ -1,4 +1,7 @@
 //! Runs the cases as a test target with `harness = false`.
+//!
+//! The *full tier* runs each case with every API and primitive; the *quick tier* runs each case once. A *place* is a
+//! lock namespace. A *trial* is libtest-mimic's term for a test.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -21,7 +24,7 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 const QUICK_NAMES: usize = 1000;
 
 /// A placeholder namespace, used when a backend is created only to read its capabilities.
-const LISTING: &str = "listing";
+const PLACEHOLDER_PLACE: &str = "listing";
 
 /// Runs the suite. Call this from the `main` of a test target with `harness = false`. It supports the arguments of
 /// `cargo test`.
@@ -29,7 +32,7 @@ const LISTING: &str = "listing";
 /// The suite starts the same program again as child processes, so do nothing with side effects before this call.
 #[must_use = "it is the exit code of the test target"]
 pub fn main(under_test: UnderTest) -> ExitCode {
-    run(vec![under_test], Tiers::One)
+    run(vec![under_test], Tiers::FullOnly)
 }
 
 /// Runs the suite on several backends, in a quick tier or a full tier. Case names are prefixed with the backend's name.
@@ -41,13 +44,13 @@ pub fn main(under_test: UnderTest) -> ExitCode {
 /// Do nothing with side effects before this call, as with [`main`].
 #[must_use = "it is the exit code of the test target"]
 pub fn main_all(backends: impl IntoIterator<Item = UnderTest>) -> ExitCode {
-    run(backends.into_iter().collect(), Tiers::Two)
+    run(backends.into_iter().collect(), Tiers::QuickAndFull)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tiers {
-    One,
-    Two,
+    FullOnly,
+    QuickAndFull,
 }
 
 fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
@@ -57,7 +60,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
     let mut arguments = Arguments::from_args();
     // Cases mostly wait, so more can run at once than there are processors.
     arguments.test_threads.get_or_insert(4);
-    let is_full = tiers == Tiers::One || arguments.include_ignored || arguments.ignored;
+    let is_full = tiers == Tiers::FullOnly || arguments.include_ignored || arguments.ignored;
     let mut shared = Vec::new();
     let mut trials = Vec::new();
     for mut under_test in backends {
@@ -100,10 +103,10 @@ enum Place {
 }
 
 impl Place {
-    /// Returns the place, and a value to keep until the cases end.
+    /// Returns the place, and a value (such as a running server) that must stay alive until the cases end.
     fn for_backend(under_test: &UnderTest, only_list: bool) -> (Self, Option<Box<dyn Any>>) {
         match (under_test.take_set_up(), under_test.fixed_place()) {
-            (Some(_), _) if only_list => (Self::Shared(LISTING.to_owned()), None),
+            (Some(_), _) if only_list => (Self::Shared(PLACEHOLDER_PLACE.to_owned()), None),
             (Some(set_up), _) => {
                 let (place, kept) = set_up();
                 (Self::Shared(place), Some(kept))
@@ -126,7 +129,7 @@ fn new_place(under_test: &UnderTest) -> (String, Option<Box<dyn Any>>) {
 fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (Vec<Trial>, BTreeSet<String>) {
     let listing = match place {
         Place::Shared(place) => place.clone(),
-        Place::PerCase if under_test.has_each_case() => LISTING.to_owned(),
+        Place::PerCase if under_test.has_each_case() => PLACEHOLDER_PLACE.to_owned(),
         Place::PerCase => new_place(under_test).0,
     };
     let capabilities = under_test.backend(&listing).capabilities();
@@ -134,13 +137,13 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
     // Start the slow cases first, so that others run in the meantime.
     chosen.sort_by_key(|variant| !variant.waits_for_leases);
     let prefix = match tiers {
-        Tiers::One => String::new(),
-        Tiers::Two => format!("{}::", under_test.name),
+        Tiers::FullOnly => String::new(),
+        Tiers::QuickAndFull => format!("{}::", under_test.name),
     };
     let quick = match tiers {
         _ if under_test.in_full_only => BTreeSet::new(),
-        Tiers::One => chosen.iter().map(|variant| variant.name.clone()).collect(),
-        Tiers::Two => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
+        Tiers::FullOnly => chosen.iter().map(|variant| variant.name.clone()).collect(),
+        Tiers::QuickAndFull => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
     };
     let mut names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
@@ -171,7 +174,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
     let name = format!("{prefix}{}", variant.name);
     Trial::ignorable_test(name.clone(), move || {
         let is_heavy = HEAVY_CASES.iter().any(|case| variant.name.ends_with(case));
-        let _turn = is_heavy.then(|| HEAVY_CASE_MUTEX.lock().unwrap_or_else(PoisonError::into_inner));
+        let _heavy_case_guard = is_heavy.then(|| HEAVY_CASE_MUTEX.lock().unwrap_or_else(PoisonError::into_inner));
         // Run the case on its own thread, to detect a hang.
         let (sender, done) = std::sync::mpsc::channel();
         let case = std::thread::Builder::new().name(name).spawn(move || {
@@ -189,7 +192,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
             }
             Err(std::sync::mpsc::RecvTimeoutError::Disconnected) => match case.join() {
                 Ok(()) => Err(Failed::from("the case ended without a result")),
-                Err(panic) => Err(Failed::from(message(&*panic))),
+                Err(panic) => Err(Failed::from(panic_message(&*panic))),
             },
         }
     })
@@ -197,7 +200,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
 
 /// Runs a case. Returns the reason if it was skipped.
 fn run_case(under_test: &Arc<UnderTest>, place: Place, variant: &Variant) -> Option<String> {
-    let (place, is_own, _kept) = match place {
+    let (place, has_own_place, _kept) = match place {
         Place::Shared(place) => (place, false, None),
         Place::PerCase => {
             let (place, kept) = new_place(under_test);
@@ -208,19 +211,19 @@ fn run_case(under_test: &Arc<UnderTest>, place: Place, variant: &Variant) -> Opt
     variant.run(&ctx);
     let skipped = ctx.skipped();
     ctx.finish();
-    if is_own {
+    if has_own_place {
         under_test.check_leaks(&place);
         under_test.clean(&place);
     }
     skipped
 }
 
-fn message(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
     text.unwrap_or("the case panicked").to_owned()
 }
 
-/// Returns the trials that check the claims themselves.
+/// Returns the trials that check that the suite knows and tests each capability that the backend claims.
 fn claims(under_test: &Arc<UnderTest>, prefix: &str, capabilities: &Capabilities, chosen: &[Variant]) -> Vec<Trial> {
     let claimed: Vec<_> =
         capabilities.claims().into_iter().filter_map(|(name, claimed)| claimed.then_some(name)).collect();
@@ -233,13 +236,13 @@ fn claims(under_test: &Arc<UnderTest>, prefix: &str, capabilities: &Capabilities
         .filter(|name| !case::KNOWN_CLAIMS.contains(name))
         .collect();
     let cant_lose = capabilities.loss && !Ctx::can_lose(under_test, capabilities);
-    let nothing = claimed.is_empty();
+    let claims_nothing = claimed.is_empty();
     vec![
         Trial::test(format!("{prefix}claims::each_claim_has_cases"), move || {
             if cant_lose {
                 return Err("`loss` is claimed, but the suite can't cause one: set the `lose` hook".into());
             }
-            if nothing {
+            if claims_nothing {
                 return Err("the backend claims nothing, so nothing would be tested".into());
             }
             match untested.is_empty() {
@@ -281,7 +284,7 @@ mod tests {
     fn list_runs_no_set_up() {
         let calls = Arc::default();
         let (place, kept) = Place::for_backend(&counted(&calls), true);
-        assert_eq!((place, kept.is_none()), (Place::Shared(LISTING.to_owned()), true));
+        assert_eq!((place, kept.is_none()), (Place::Shared(PLACEHOLDER_PLACE.to_owned()), true));
         assert_eq!(calls.load(Ordering::SeqCst), 0);
     }
 
@@ -296,8 +299,8 @@ mod tests {
 
     #[test]
     fn case_runs_at_its_prepared_place() {
-        let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
-        let (checked, cleaned) = (seen.clone(), seen.clone());
+        let events = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let (checked, cleaned) = (events.clone(), events.clone());
         let count = AtomicUsize::new(0);
         let under_test = UnderTest::new("prepared", MemoryBackend::shared)
             .each_case(move || (format!("place-{}", count.fetch_add(1, Ordering::SeqCst)), Box::new(())))
@@ -308,6 +311,9 @@ mod tests {
             let variant = case::all_variants().into_iter().find(|variant| variant.name == basic).unwrap();
             assert_eq!(run_case(&under_test, Place::PerCase, &variant), None);
         }
-        assert_eq!(*seen.lock().unwrap(), ["checked place-0", "cleaned place-0", "checked place-1", "cleaned place-1"]);
+        assert_eq!(
+            *events.lock().unwrap(),
+            ["checked place-0", "cleaned place-0", "checked place-1", "cleaned place-1"]
+        );
     }
 }

@@ -69,7 +69,7 @@ impl UnderTest {
     /// the same place must see each other's holds, including instances in the suite's child processes.
     ///
     /// A place is a short string of letters, digits and dashes, and new for each case. It can be the name of a
-    /// directory, a key prefix or the name of a shared space. With [`set_up`](Self::set_up), it can also contain the
+    /// directory, a key prefix or a database schema. With [`set_up`](Self::set_up), it can also contain the
     /// address of the server, as in `p40001-3fa2`.
     pub fn new<B: Backend>(name: impl Into<String>, connect: impl Fn(&str) -> B + Send + Sync + 'static) -> Self {
         Self {
@@ -104,10 +104,10 @@ impl UnderTest {
 
     /// Sets a function that prepares the run, such as by starting a server. It returns the place, and a value that is
     /// dropped at the end of the run. It is called once before the first case. It is not called for `--list`, nor in
-    /// child processes, which get the place.
+    /// child processes, which are passed the place.
     ///
-    /// Before that, the suite calls `connect` with the place `listing`, but only reads the capabilities. So `connect`
-    /// must accept any place, and must not connect yet. A fixed [`place`](Self::place) is ignored.
+    /// For `--list`, the suite instead calls `connect` with the place `listing`, only to read the capabilities. So
+    /// `connect` must accept any place, and must not connect yet. A fixed [`place`](Self::place) is ignored.
     ///
     /// All cases share that place, so [`leak_check`](Self::leak_check) runs once, after the last one. Use
     /// [`each_case`](Self::each_case) to give each case its own place.
@@ -117,7 +117,8 @@ impl UnderTest {
     }
 
     /// Sets a function that prepares a place for each case. It returns the place, and a value that is dropped after the
-    /// case, on the same thread. It replaces [`set_up`](Self::set_up), and is also not called when no case runs.
+    /// case, on the same thread. Use it instead of [`set_up`](Self::set_up). It is not called for `--list`, nor in
+    /// child processes.
     pub fn each_case(mut self, prepare: impl Fn() -> (String, Box<dyn Any>) + Send + Sync + 'static) -> Self {
         self.each_case = Some(Box::new(prepare));
         self
@@ -152,13 +153,13 @@ impl UnderTest {
         self
     }
 
-    /// Sets how many waiters one name has at once. Default: 1 000.
+    /// Sets how many waiters queue for one lock in the load test. Default: 1 000.
     pub fn waiters(mut self, waiters: usize) -> Self {
         self.waiters = waiters;
         self
     }
 
-    /// Sets how many names are held at once. Default: 10 000.
+    /// Sets how many different locks the load test holds at once. Default: 10 000.
     pub fn names(mut self, names: usize) -> Self {
         self.names = names;
         self
@@ -171,8 +172,8 @@ impl UnderTest {
         self
     }
 
-    /// Omits the blocking API, which uses the same engine. Use this for additional configurations of a backend whose
-    /// main one runs all cases.
+    /// Omits the blocking API, which uses the same engine. Use this for additional configurations of a backend, if its
+    /// main configuration runs all cases.
     pub fn async_only(mut self) -> Self {
         self.async_only = true;
         self
@@ -185,8 +186,8 @@ impl UnderTest {
         self
     }
 
-    /// Runs this backend only in the full tier. Use this for additional configurations of a backend whose main one runs
-    /// in both tiers; see [`main_all`](crate::main_all).
+    /// Runs this backend only in the full tier (`--include-ignored`). Use this for additional configurations of a
+    /// backend, if its main configuration also runs by default; see [`main_all`](crate::main_all).
     pub fn in_full_only(mut self) -> Self {
         self.in_full_only = true;
         self
@@ -200,7 +201,7 @@ impl UnderTest {
         self.place.as_deref()
     }
 
-    /// Takes the function of [`Self::set_up`], which runs only once.
+    /// Removes and returns the function passed to [`Self::set_up`], so that it runs only once.
     pub(crate) fn take_set_up(&self) -> Option<Box<SetUp>> {
         self.set_up.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take()
     }

@@ -1,5 +1,5 @@
 //! Runs the suite on the memory backend, once for each engine path: local, remote with a queue, remote with watches,
-//! remote with polling, and direct.
+//! remote with polling, and remote with requests that run in the caller's task (*direct*).
 
 use pilotman_conformance::UnderTest;
 use pilotman_conformance::faults::Faulty;

@@ -11,11 +11,11 @@ pub(super) enum Inner {
 }
 
 impl Hold {
-    /// Returns the guard, or the first of several.
+    /// Returns the guard. For a hold of several mutexes, returns the first one's guard.
     pub(crate) fn guard(&self) -> &pilotman_core::Guard {
         match &self.0 {
-            Inner::Async(hold, _) => hold.plain(),
-            Inner::Blocking(hold) => hold.plain(),
+            Inner::Async(hold, _) => hold.guard(),
+            Inner::Blocking(hold) => hold.guard(),
         }
     }
 
@@ -64,7 +64,7 @@ impl Hold {
                 handle.block_on(async { tokio::time::timeout(limit, lost).await.ok().map(|(_, reason)| reason) })
             }
             Inner::Async(hold, handle) => {
-                let lost = hold.plain().lost();
+                let lost = hold.guard().lost();
                 handle.block_on(async { tokio::time::timeout(limit, lost).await.ok() })
             }
             Inner::Blocking(hold) => match hold {

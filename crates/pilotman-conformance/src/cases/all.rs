@@ -23,33 +23,33 @@ pub(super) const CASES: &[Case] = &[
 fn sorted_and_without_duplicates(ctx: &Ctx) {
     let (client, base) = (ctx.client(), ctx.name());
     let name = |suffix: &str| format!("{base}{suffix}");
-    let given = [name("b"), name("é"), name("B"), name("a"), name("b")];
+    let unsorted = [name("b"), name("é"), name("B"), name("a"), name("b")];
     let mut sorted = vec![name("B"), name("a"), name("b"), name("é")];
     sorted.sort_unstable();
-    let all = ctx.handle().block_on(client.locks.acquire_all(&given)).unwrap();
+    let all = ctx.handle().block_on(client.locks.acquire_all(&unsorted)).unwrap();
     assert_eq!(all.names().collect::<Vec<_>>(), sorted, "names should be sorted bytewise");
     assert_eq!(all.state(), HoldState::Held);
     sorted.iter().for_each(|name| client.mutex(name).assert_contended());
     assert_eq!(ctx.handle().block_on(all.release()).unwrap(), Release::Released);
-    let given: Vec<_> = given.iter().map(String::as_str).collect();
-    let lock = client.all(&given);
+    let unsorted: Vec<_> = unsorted.iter().map(String::as_str).collect();
+    let lock = client.all(&unsorted);
     ctx.track(lock.kind().clone(), lock.name());
     let hold = lock.take();
-    assert!(ctx.client().all(&given).try_once().is_none());
+    assert!(ctx.client().all(&unsorted).try_once().is_none());
     hold.release();
 }
 
 fn all_or_nothing(ctx: &Ctx) {
     let (one, other) = (ctx.client(), ctx.client());
     let (a, b, c) = (ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name());
-    let taken = other.mutex(&c).take();
+    let blocker = other.mutex(&c).take();
     let all = one.all(&[&a, &b, &c]);
     for attempt in [&|| all.assert_contended(), &|| all.assert_times_out(Duration::from_millis(50))] as [&dyn Fn(); 2] {
         attempt();
         other.mutex(&a).take().release();
         other.mutex(&b).take().release();
     }
-    taken.release();
+    blocker.release();
     one.all(&[&a, &b, &c]).take().release();
 }
 
@@ -58,7 +58,8 @@ fn one_deadline_for_all(ctx: &Ctx) {
     let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
     let (first, second) = (other.mutex(&a).take(), other.mutex(&b).take());
     std::thread::scope(|scope| {
-        // The second lock is held. Tests with simulated time check the exact limit.
+        // The first lock is released during the wait, but the second stays held. Tests with simulated time check the
+        // exact limit.
         scope.spawn(|| one.all(&[&a, &b]).assert_times_out(Duration::from_millis(400)));
         std::thread::sleep(Duration::from_millis(250));
         first.release();
@@ -102,10 +103,10 @@ fn loss_of_one_is_told(ctx: &Ctx) {
 fn a_dropped_wait_gives_back_what_it_had(ctx: &Ctx) {
     let (one, other) = (ctx.client(), ctx.client());
     let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
-    let taken = other.mutex(&b).take();
+    let blocker = other.mutex(&b).take();
     let waiter = one.all(&[&a, &b]).start_waiting();
     other.mutex(&a).wait_until_contended();
     waiter.cancel();
     other.mutex(&a).take().release();
-    taken.release();
+    blocker.release();
 }

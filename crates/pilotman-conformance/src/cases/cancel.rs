@@ -1,4 +1,4 @@
-//! Tests cancel safety by dropping acquires at every await point.
+//! Tests cancel safety by dropping acquires at every await point. A *storm* is a series of such cancellations.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,9 +18,9 @@ pub(super) const CASES: &[Case] = &[
     test_case("cancel", "storm_of_waiters", &["mutex"], storm_of_waiters),
 ];
 
-type Boxed<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+type BoxedFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-fn acquire<'a>(client: &Client, kind: &Kind, name: &str, wait: Wait) -> Boxed<'a> {
+fn acquire<'a>(client: &Client, kind: &Kind, name: &str, wait: Wait) -> BoxedFuture<'a> {
     let locks = client.locks.clone();
     let name = name.to_owned();
     let kind = kind.clone();
@@ -58,7 +58,7 @@ impl Wake for Unpark {
 }
 
 /// Polls a future at most `polls` times, each time after a wake, and drops it. Returns whether it completed.
-fn poll_and_drop(mut future: Boxed<'_>, polls: usize) -> bool {
+fn poll_and_drop(mut future: BoxedFuture<'_>, polls: usize) -> bool {
     let waker = Waker::from(std::sync::Arc::new(Unpark(std::thread::current())));
     let mut context = Context::from_waker(&waker);
     for polled in 1..=polls {
@@ -76,29 +76,29 @@ fn poll_and_drop(mut future: Boxed<'_>, polls: usize) -> bool {
 /// An acquire that is still pending after this many polls must be waiting for a holder.
 const MAX_POLLS: usize = 12;
 
-fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client) -> crate::api::Hold) {
+fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, take_blocker: &dyn Fn(&Client) -> crate::api::Hold) {
     let (one, other) = (ctx.client(), ctx.client());
     let _runtime_guard = ctx.handle().enter();
     for wait in [Wait::Forever, Wait::Try, Wait::For(STEP_TIMEOUT)] {
-        // Without contention: more polls each time, until it completes.
+        // Without contention: drop the acquire after one poll, then after two, and so on until it completes.
         let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls));
         assert!(completed || matches!(wait, Wait::Try), "acquiring a free lock should take at most {MAX_POLLS} polls");
         // With contention, by the same client and by another one. The holder releases at different points.
         for holding in [&one, &other] {
             for polls in 1..=MAX_POLLS / 2 {
-                let hold = holder(holding);
+                let hold = take_blocker(holding);
                 let releases_first = polls % 2 == 0;
                 let mut future = acquire(&one, kind, name, wait);
                 let waker = Waker::from(std::sync::Arc::new(Unpark(std::thread::current())));
-                let begun = future.as_mut().poll(&mut Context::from_waker(&waker));
+                let first_poll = future.as_mut().poll(&mut Context::from_waker(&waker));
                 if releases_first {
                     // The grant may be at any stage when the future is dropped.
                     drop(hold);
-                    if begun.is_pending() {
+                    if first_poll.is_pending() {
                         poll_and_drop(future, polls / 2);
                     }
                 } else {
-                    if begun.is_pending() {
+                    if first_poll.is_pending() {
                         poll_and_drop(future, polls);
                     }
                     drop(hold);
@@ -106,8 +106,8 @@ fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, holder: &dyn Fn(&Client)
             }
         }
     }
-    drop(holder(&other));
-    drop(holder(&one));
+    drop(take_blocker(&other));
+    drop(take_blocker(&one));
 }
 
 fn storm(ctx: &Ctx, primitive: Exclusive) {
@@ -128,7 +128,7 @@ fn storm_of_upgrades(ctx: &Ctx) {
         let reader = other.reader(&name).take();
         let locks = one.locks.clone();
         let mut upgradeable = ctx.handle().block_on(locks.rw_lock(&name).upgradeable_read()).unwrap();
-        let upgrade: Boxed<'_> = Box::pin(async { upgradeable.upgrade().await.expect("upgrade failed") });
+        let upgrade: BoxedFuture<'_> = Box::pin(async { upgradeable.upgrade().await.expect("upgrade failed") });
         let done = poll_and_drop(upgrade, polls);
         assert!(!done, "a reader should block the upgrade");
         drop(reader);
@@ -157,11 +157,11 @@ fn storm_of_waiters(ctx: &Ctx) {
     // Cancel waiters at the front, middle and back while the queue advances.
     let mut hold = Some(hold);
     for round in 0..30 {
-        let at = [0, waiters.len() / 2, waiters.len() - 1][round % 3];
+        let index = [0, waiters.len() / 2, waiters.len() - 1][round % 3];
         if round == 10 {
             drop(hold.take());
         }
-        if let Some(outcome) = waiters.remove(at).cancel() {
+        if let Some(outcome) = waiters.remove(index).cancel() {
             drop(outcome.result);
         }
     }

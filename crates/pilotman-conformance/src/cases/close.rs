@@ -17,8 +17,8 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn refuses_new_acquires(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name, held) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
-    let guard = primitive.lock(&client, &held).take();
+    let (client, name, held_name) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let guard = primitive.lock(&client, &held_name).take();
     client.close();
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
         let error = primitive.lock(&client, &name).get(wait).unwrap_err();
@@ -27,15 +27,15 @@ fn refuses_new_acquires(ctx: &Ctx, primitive: Exclusive) {
     }
     // Existing guards remain valid.
     assert_eq!(guard.state(), HoldState::Held);
-    primitive.lock(&ctx.client(), &held).assert_contended();
+    primitive.lock(&ctx.client(), &held_name).assert_contended();
     guard.release();
-    primitive.lock(&ctx.client(), &held).take().release();
+    primitive.lock(&ctx.client(), &held_name).take().release();
     client.close();
 }
 
 fn ends_waits(ctx: &Ctx, primitive: Exclusive) {
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
-    let outside = primitive.lock(&other, &name).take();
+    let blocker = primitive.lock(&other, &name).take();
     let waiters = [primitive.lock(&client, &name).start_waiting(), primitive.lock(&client, &name).start_waiting()];
     let start = Instant::now();
     client.close();
@@ -44,7 +44,7 @@ fn ends_waits(ctx: &Ctx, primitive: Exclusive) {
         assert_eq!(outcome.result.unwrap_err().kind(), ErrorKind::Closed);
     }
     assert!(start.elapsed() < STEP_TIMEOUT);
-    outside.release();
+    blocker.release();
     primitive.lock(&other, &name).take().release();
 }
 

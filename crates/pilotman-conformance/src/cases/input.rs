@@ -19,7 +19,7 @@ pub(super) const CASES: &[Case] = &[
     test_case("input", "what_is_not_claimed_is_refused", &[], what_is_not_claimed_is_refused),
 ];
 
-/// Checks that all four methods fail in the same way and have no effect.
+/// Checks that all four acquire methods fail in the same way and have no effect.
 #[track_caller]
 fn assert_rejected(lock: &Lock, kind: ErrorKind) -> Error {
     let mut last = None;
@@ -34,7 +34,7 @@ fn assert_rejected(lock: &Lock, kind: ErrorKind) -> Error {
     last.expect("there are four methods")
 }
 
-fn kinds(ctx: &Ctx) -> Vec<Kind> {
+fn supported_kinds(ctx: &Ctx) -> Vec<Kind> {
     let capabilities = &ctx.capabilities;
     [
         (capabilities.mutex, Kind::Mutex),
@@ -53,7 +53,7 @@ fn bad_names(ctx: &Ctx) {
     let client = ctx.client();
     let huge = "x".repeat(1 << 20);
     for name in ["", "\0", "a\0b", &format!("{}\0", ctx.name()), &huge] {
-        for kind in kinds(ctx) {
+        for kind in supported_kinds(ctx) {
             assert_rejected(&client.lock(kind, name), ErrorKind::InvalidName);
         }
     }
@@ -67,9 +67,9 @@ fn no_permits(ctx: &Ctx) {
 fn lease_out_of_bounds(ctx: &Ctx) {
     let bounds = ctx.capabilities.lease.expect("this case requires leases");
     let (client, name) = (ctx.client(), ctx.mutex_name());
-    let short = bounds.min.saturating_sub(Duration::from_nanos(1));
-    if short < bounds.min {
-        assert_rejected(&client.mutex(&name).lease(short), ErrorKind::Misconfigured);
+    let too_short = bounds.min.saturating_sub(Duration::from_nanos(1));
+    if too_short < bounds.min {
+        assert_rejected(&client.mutex(&name).lease(too_short), ErrorKind::Misconfigured);
         assert_rejected(&client.mutex(&name).lease(Duration::ZERO), ErrorKind::Misconfigured);
     }
     if bounds.max < Duration::MAX {
@@ -100,10 +100,10 @@ fn no_names_at_once(ctx: &Ctx) {
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.has_no_effect(), "{error:?}");
     // With one invalid name, none of the others is locked.
-    let good = ctx.mutex_name();
-    let error = client.all(&[&good, ""]).get(Wait::Try).unwrap_err();
+    let valid_name = ctx.mutex_name();
+    let error = client.all(&[&valid_name, ""]).get(Wait::Try).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
-    ctx.client().mutex(&good).try_once().expect("the lock should still be free").release();
+    ctx.client().mutex(&valid_name).try_once().expect("the lock should still be free").release();
 }
 
 fn what_is_not_claimed_is_refused(ctx: &Ctx) {

@@ -44,11 +44,11 @@ fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
         Kind::All(_) => Kind::Mutex,
         kind => kind,
     };
-    let others = if primitive == Exclusive::Semaphore5 { 4 } else { 0 };
-    wait_for_holders(&other, &kind, &name, others);
+    let background_holders = if primitive == Exclusive::Semaphore5 { 4 } else { 0 };
+    wait_for_holders(&other, &kind, &name, background_holders);
     let hold = primitive.lock(&client, &name).take();
     for inspector in [&client, &other] {
-        wait_for_holders(inspector, &kind, &name, others + 1);
+        wait_for_holders(inspector, &kind, &name, background_holders + 1);
     }
     let found = other.inspect(&kind, &name).unwrap();
     assert!(!found.physical.is_empty());
@@ -59,7 +59,7 @@ fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
         assert!(tokens.is_empty() || tokens.contains(&token), "{found:?} doesn't contain the token {token}");
     }
     hold.release();
-    wait_for_holders(&other, &kind, &name, others);
+    wait_for_holders(&other, &kind, &name, background_holders);
 }
 
 fn shows_readers(ctx: &Ctx) {
@@ -87,17 +87,17 @@ fn a_free_name_has_no_holder(ctx: &Ctx) {
 fn list_has_what_is_held(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
     let physical = client.locks.physical_name(&name, Kind::Mutex.primitive()).unwrap();
-    let held = |client: &Client| {
+    let listed_holders = |client: &Client| {
         let listed = client.list().unwrap_or_else(|error| panic!("list: {error}"));
         listed.into_iter().filter(|found| found.physical == physical).map(|found| found.holders.len()).sum::<usize>()
     };
     let hold = client.mutex(&name).take();
-    eventually(STEP_TIMEOUT, "held locks are listed", || match held(&other) {
+    eventually(STEP_TIMEOUT, "held locks are listed", || match listed_holders(&other) {
         1 => Ok(()),
         found => Err(format!("{found} holders")),
     });
     hold.release();
-    eventually(STEP_TIMEOUT, "released locks are not listed as held", || match held(&other) {
+    eventually(STEP_TIMEOUT, "released locks are not listed as held", || match listed_holders(&other) {
         0 => Ok(()),
         found => Err(format!("{found} holders")),
     });

@@ -34,7 +34,7 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 /// Applies the short test lease, except to multi-mutex locks, which take no options.
-fn leased(ctx: &Ctx, lock: Lock) -> Lock {
+fn with_short_lease(ctx: &Ctx, lock: Lock) -> Lock {
     match lock.kind() {
         crate::api::Kind::All(_) => lock,
         _ => lock.lease(ctx.lease()),
@@ -46,7 +46,7 @@ fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
         return ctx.skip("a list of mutexes has no lease option");
     }
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
-    let hold = leased(ctx, primitive.lock(&client, &name)).take();
+    let hold = with_short_lease(ctx, primitive.lock(&client, &name)).take();
     let start = Instant::now();
     while start.elapsed() < ctx.lease() * 3 / 2 {
         assert_ne!(hold.state(), HoldState::Lost, "lost after {:?}", start.elapsed());
@@ -70,12 +70,12 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     let reason = hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss should be reported");
     let reported_at = Instant::now();
     assert_eq!(reason, LossReason::Expired);
-    let (next, got) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
+    let (next, acquired_at) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
     // Different threads measured the two times, so allow a small difference.
     assert!(
-        reported_at <= got + Duration::from_millis(20),
+        reported_at <= acquired_at + Duration::from_millis(20),
         "reported {:?} after another holder had the lock",
-        reported_at - got
+        reported_at - acquired_at
     );
     assert_eq!(hold.guard().remaining(), Some(Duration::ZERO));
     faults.heal();
@@ -115,7 +115,7 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
     let next = other.mutex(&name).take();
     hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("a notification or a renewal should reveal the loss");
     let before = faults.calls(Operation::Renew);
-    // Two renewals would be due by then. One may have been running already.
+    // Two renewals would fall due during this sleep. Allow for one that had already started before the loss.
     std::thread::sleep(ctx.lease() * 3 / 4);
     assert!(faults.calls(Operation::Renew) <= before + 1, "a lost hold must not be renewed");
     assert_eq!(next.state(), HoldState::Held);

@@ -52,6 +52,7 @@ fn is_told(ctx: &Ctx, primitive: Exclusive) {
     primitive.lock(&other, &name).take().release();
 }
 
+/// A loss is reported even if it happened before the holder began to watch for one.
 fn before_anybody_listened_is_told(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.short_lease_client(), primitive.name(ctx));
     let lock = primitive.lock(&client, &name);
@@ -94,14 +95,14 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
     let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
     for dropped in [true, false] {
         let lock = client.mutex(&name);
-        let late = lock.take();
-        assert!(ctx.lose(&lock, &late));
-        late.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
+        let lost_hold = lock.take();
+        assert!(ctx.lose(&lock, &lost_hold));
+        lost_hold.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
         let next = other.mutex(&name).take();
         if dropped {
-            drop(late);
+            drop(lost_hold);
         } else {
-            assert!(matches!(late.try_release().unwrap(), Release::AlreadyLost(_)));
+            assert!(matches!(lost_hold.try_release().unwrap(), Release::AlreadyLost(_)));
         }
         // Whatever the late release does in the background, the holder keeps the lock.
         std::thread::sleep(Duration::from_millis(100));
@@ -111,6 +112,7 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
     }
 }
 
+/// A loss cancels the future that `run` executes under the lock.
 fn ends_the_work(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let lock = client.mutex(&name);
@@ -140,6 +142,7 @@ fn ends_the_work(ctx: &Ctx) {
     assert!(error.loss().is_some(), "{error:?}");
 }
 
+/// The blocking `run` can't cancel its closure, so it reports the loss when the closure returns.
 fn is_told_after_the_work(ctx: &Ctx) {
     if !ctx.capabilities.force_release {
         return ctx.skip("the lock can't be broken from outside while the work has the guard");
@@ -163,11 +166,11 @@ fn work_without_loss_returns(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let async_mutex = client.locks.mutex(&name);
     let blocking = pilotman_core::blocking::Locks::from(client.locks.clone()).mutex(&name);
-    let done = match ctx.form {
+    let result = match ctx.form {
         crate::api::Form::Async => ctx.handle().block_on(async_mutex.run(|held| async move { held.name().len() })),
         crate::api::Form::Blocking => blocking.run(|held| held.name().len()),
     };
-    assert_eq!(done.unwrap(), name.len());
+    assert_eq!(result.unwrap(), name.len());
     client.mutex(&name).take().release();
 }
 

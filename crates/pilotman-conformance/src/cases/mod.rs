@@ -47,10 +47,12 @@ pub(crate) fn all() -> Vec<Case> {
     .concat()
 }
 
+/// Defines a case that runs with both APIs, on backends that have the capabilities in `needs`.
 const fn test_case(group: &'static str, name: &'static str, needs: &'static [&'static str], run: fn(&Ctx)) -> Case {
     Case { group, name, needs, forms: Forms::Both, run: Run::Plain(run) }
 }
 
+/// Defines a case that runs with both APIs, once for each primitive that can serve as a mutex.
 const fn exclusive(
     group: &'static str,
     name: &'static str,
@@ -60,6 +62,7 @@ const fn exclusive(
     Case { group, name, needs, forms: Forms::Both, run: Run::Exclusive(run) }
 }
 
+/// Restricts a case to the async or the blocking API.
 const fn only(forms: Forms, case: Case) -> Case {
     Case { forms, ..case }
 }

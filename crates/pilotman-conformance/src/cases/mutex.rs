@@ -84,6 +84,7 @@ fn a_waiter_gets_it(ctx: &Ctx, primitive: Exclusive) {
     }
 }
 
+/// A `Held` handle (the *witness*) that outlives its hold neither follows nor affects the next hold.
 fn an_old_witness_is_harmless(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
     let lock = primitive.lock(&client, &name);
@@ -113,6 +114,7 @@ fn timeouts(ctx: &Ctx, primitive: Exclusive) {
     primitive.lock(&other, &name).take().release();
 }
 
+/// Timeouts of a few milliseconds don't fire early.
 fn milliseconds_count(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
     let hold = primitive.lock(&client, &name).take();
@@ -171,19 +173,19 @@ fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = primitive.name(ctx);
-    let (inside, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (holders, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let start = Instant::now();
     std::thread::scope(|scope| {
-        // Each waiter has its own lock object. A few threads use the holds.
+        // Each waiter has its own lock object, and its own thread that uses the hold.
         let waiters: Vec<_> =
             (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever)).collect();
         for waiter in waiters {
-            let (inside, done) = (inside.clone(), done.clone());
+            let (holders, done) = (holders.clone(), done.clone());
             scope.spawn(move || {
                 let (hold, _) = waiter.hold_within(Duration::from_secs(60));
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
+                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
                 std::thread::sleep(Duration::from_millis(1));
-                inside.fetch_sub(1, Ordering::SeqCst);
+                holders.fetch_sub(1, Ordering::SeqCst);
                 done.fetch_add(1, Ordering::SeqCst);
                 hold.release();
             });

@@ -3,7 +3,7 @@
 use pilotman_core::ErrorKind;
 
 use super::{exclusive, test_case};
-use crate::api::{Hold, Kind, shown};
+use crate::api::{Hold, Kind, truncated};
 use crate::case::{Case, Exclusive};
 use crate::context::Ctx;
 
@@ -22,7 +22,10 @@ fn assert_distinct_locks(ctx: &Ctx, primitive: Exclusive, names: &[String]) {
     let (one, other) = (ctx.client(), ctx.client());
     let hold = |name: &String| {
         primitive.prepare_name(ctx, name);
-        primitive.lock(&one, name).try_once().unwrap_or_else(|| panic!("{:?} collides with another name", shown(name)))
+        primitive
+            .lock(&one, name)
+            .try_once()
+            .unwrap_or_else(|| panic!("{:?} collides with another name", truncated(name)))
     };
     let holds: Vec<Hold> = names.iter().map(hold).collect();
     for name in names {
@@ -56,7 +59,7 @@ fn ten_thousand_characters(ctx: &Ctx, primitive: Exclusive) {
 
 fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
     let (one, other, base) = (ctx.client(), ctx.client(), ctx.name());
-    const ODD: &[&str] = &[
+    const UNUSUAL_PARTS: &[&str] = &[
         "",
         " ",
         ".",
@@ -130,8 +133,11 @@ fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
         "^",
         "😀\u{200d}",
     ];
-    let names: Vec<_> =
-        ODD.iter().map(|odd| format!("{base}{odd}")).chain(ODD[1..].iter().map(|odd| format!("{odd}{base}"))).collect();
+    let names: Vec<_> = UNUSUAL_PARTS
+        .iter()
+        .map(|part| format!("{base}{part}"))
+        .chain(UNUSUAL_PARTS[1..].iter().map(|part| format!("{part}{base}")))
+        .collect();
     let holds: Vec<_> = names
         .iter()
         .map(|name| {

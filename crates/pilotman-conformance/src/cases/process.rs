@@ -58,8 +58,8 @@ fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.abandon();
-    let (hold, at) = waiter.hold_within(freed_within(ctx));
-    println!("free {:?} after the exit", at - start);
+    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx));
+    println!("free {:?} after the exit", acquired_at - start);
     hold.release();
     child.wait_for_exit();
 }
@@ -69,8 +69,8 @@ fn kill(ctx: &Ctx, primitive: Exclusive) {
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.kill();
-    let (hold, at) = waiter.hold_within(freed_within(ctx));
-    println!("free {:?} after the kill", at - start);
+    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx));
+    println!("free {:?} after the kill", acquired_at - start);
     hold.release();
 }
 

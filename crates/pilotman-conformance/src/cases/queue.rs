@@ -110,9 +110,9 @@ fn others_get_a_turn(ctx: &Ctx) {
             });
         }
         std::thread::sleep(settle_time());
-        // Connect before the wait.
+        // Acquire an unrelated lock first, so that connecting isn't part of the measured waits.
         drop(other.mutex(&ctx.mutex_name()).get(Wait::For(STEP_TIMEOUT * 2)));
-        let mut passed_over = Vec::new();
+        let mut hand_offs_waited = Vec::new();
         for _ in 0..5 {
             let (before, start) = (rounds.load(Ordering::SeqCst), Instant::now());
             let got = other.mutex(&name).get(Wait::For(STEP_TIMEOUT * 2));
@@ -124,19 +124,19 @@ fn others_get_a_turn(ctx: &Ctx) {
                     start.elapsed()
                 );
             }
-            passed_over.push(waited);
+            hand_offs_waited.push(waited);
             drop(got);
             std::thread::sleep(Duration::from_millis(10));
         }
         stop.store(true, Ordering::SeqCst);
-        passed_over.sort_unstable();
-        println!("the other client waited {passed_over:?} hand-offs");
+        hand_offs_waited.sort_unstable();
+        println!("the other client waited {hand_offs_waited:?} hand-offs");
         // After 16 local hand-offs, the lock is offered to all clients. Without a queue at the backend, the other
         // client may miss a few offers. Check the median, because a busy machine causes outliers.
-        let (median, bound) = (passed_over[2], if ctx.capabilities.fifo { 40 } else { 600 });
+        let (median, bound) = (hand_offs_waited[2], if ctx.capabilities.fifo { 40 } else { 600 });
         assert!(
             median <= bound,
-            "another client waited for {passed_over:?} hand-offs; the median must be at most {bound}"
+            "another client waited for {hand_offs_waited:?} hand-offs; the median must be at most {bound}"
         );
     });
 }
@@ -157,11 +157,11 @@ fn many_waiters_on_one_name(ctx: &Ctx) {
         .collect();
     std::thread::sleep(settle_time());
     hold.release();
-    let mut left: HashMap<usize, _> = waiters.into_iter().enumerate().collect();
+    let mut pending: HashMap<usize, _> = waiters.into_iter().enumerate().collect();
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !left.is_empty() {
-        assert!(Instant::now() < deadline, "{} of {count} waiters were never served", left.len());
-        left.retain(|_, waiter| match waiter.within(Duration::ZERO) {
+    while !pending.is_empty() {
+        assert!(Instant::now() < deadline, "{} of {count} waiters were never served", pending.len());
+        pending.retain(|_, waiter| match waiter.within(Duration::ZERO) {
             Some(outcome) => {
                 drop(outcome.result.expect("acquire failed").expect("a wait with no timeout gave up"));
                 false
@@ -237,15 +237,15 @@ fn options_do_not_mix(ctx: &Ctx) {
     let long = Duration::from_secs(3600);
     let hold = client.mutex(&name).take();
     let limited = client.mutex(&name).hold_at_most(long).start_waiting();
-    let plain = client.mutex(&name).start_waiting();
-    assert!(limited.is_waiting() && plain.is_waiting());
+    let unlimited = client.mutex(&name).start_waiting();
+    assert!(limited.is_waiting() && unlimited.is_waiting());
     hold.release();
     // Either can be first. Each gets a hold with its own options, one after the other.
     let deadline = Instant::now() + STEP_TIMEOUT;
-    let mut left = vec![limited, plain];
-    while !left.is_empty() {
-        assert!(Instant::now() < deadline, "{} of two waiters with different options starved", left.len());
-        left.retain(|waiter| match waiter.within(Duration::from_millis(5)) {
+    let mut pending = vec![limited, unlimited];
+    while !pending.is_empty() {
+        assert!(Instant::now() < deadline, "{} of two waiters with different options starved", pending.len());
+        pending.retain(|waiter| match waiter.within(Duration::from_millis(5)) {
             Some(outcome) => {
                 outcome.result.expect("acquire failed").expect("a wait with no timeout gave up").release();
                 false

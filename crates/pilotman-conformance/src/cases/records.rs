@@ -1,4 +1,4 @@
-//! Elections and scheduled jobs, which use records.
+//! Tests elections and scheduled jobs. Both store a *record* at the backend: the current leader, or the last run.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -62,6 +62,7 @@ fn has_one_leader(ctx: &Ctx) {
     });
 }
 
+/// Another candidate becomes the leader after a force release.
 fn takes_over_after_break(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let (locks, other) = (locks(ctx), locks(ctx));
@@ -87,20 +88,21 @@ fn observer_sees_terms_in_order(ctx: &Ctx) {
         let mut last = 0;
         for value in ["a", "b", "c"] {
             let leadership = locks.election(&name).campaign(value).await.unwrap();
-            let seen = loop {
+            let observed = loop {
                 // The observer may see the gap between two terms.
                 if let Some(leader) = observer.next().await.unwrap() {
                     break leader;
                 }
             };
-            assert_eq!((seen.value(), seen.token()), (value, leadership.token()));
-            assert!(seen.token() > last && seen.age() < STEP_TIMEOUT);
-            last = seen.token();
+            assert_eq!((observed.value(), observed.token()), (value, leadership.token()));
+            assert!(observed.token() > last && observed.age() < STEP_TIMEOUT);
+            last = observed.token();
             leadership.resign().await.unwrap();
         }
     });
 }
 
+/// `run` campaigns again after each term, until its closure returns `ControlFlow::Break`.
 fn run_leads_until_break(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let election = locks(ctx).election(&name).pause(Duration::from_millis(1));
@@ -121,8 +123,8 @@ fn value_may_be_any_text(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let election = locks(ctx).election(&name);
     ctx.handle().block_on(async {
-        for bad in [String::new(), "x".repeat(2049), "a\0b".into()] {
-            assert_eq!(election.campaign(bad).await.unwrap_err().kind(), ErrorKind::Misconfigured);
+        for invalid in [String::new(), "x".repeat(2049), "a\0b".into()] {
+            assert_eq!(election.campaign(invalid).await.unwrap_err().kind(), ErrorKind::Misconfigured);
         }
         for value in ["'; drop table x; --", "\\ \" % _ {}\r\n\u{1b}", "zwölf €𝄞", &"é".repeat(1024), " "] {
             let leadership = election.campaign(value).await.unwrap();
@@ -139,14 +141,14 @@ fn blocking_form_leads(ctx: &Ctx) {
     let other = pilotman_core::blocking::Locks::from(other).election(&name);
     let mut observer = other.observe();
     assert!(observer.next().unwrap().is_none());
-    let led = election.run("worker", |term| {
+    let first_token = election.run("worker", |term| {
         term.proclaim("busy").unwrap();
         assert_eq!(other.leader().unwrap().expect("there should be a leader").value(), "busy");
         assert_eq!(observer.next().unwrap().expect("there should be a leader").token(), term.token());
         ControlFlow::Break(term.token())
     });
     let leadership = other.campaign("other").unwrap();
-    assert!(leadership.token() > led.unwrap());
+    assert!(leadership.token() > first_token.unwrap());
     leadership.resign().unwrap();
 }
 

@@ -46,7 +46,7 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
     let other = ctx.client();
     for background in [true, false] {
         let (client, held, awaited) = (ctx.client(), ctx.mutex_name(), ctx.mutex_name());
-        let outside = other.mutex(&awaited).take();
+        let blocker = other.mutex(&awaited).take();
         let runtime =
             Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime");
         let mutex = client.locks.mutex(&held);
@@ -66,7 +66,7 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
         }
         // Dropping the tasks must release the hold and cancel the wait.
         other.mutex(&held).take().release();
-        outside.release();
+        blocker.release();
         other.mutex(&awaited).take().release();
     }
 }
@@ -86,9 +86,9 @@ fn two_runtimes_share_locks(ctx: &Ctx) {
         })
         .collect();
     for task in tasks {
-        let done = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
+        let result = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
         assert_eq!(
-            done.expect("every task should get the lock").expect("the task panicked"),
+            result.expect("every task should get the lock").expect("the task panicked"),
             pilotman_core::Release::Released
         );
     }
@@ -113,7 +113,7 @@ fn a_runtime_without_timers_or_io(ctx: &Ctx) {
     });
     runtime.block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
     releaser.join().expect("the task panicked");
-    // The same without any runtime.
+    // Acquiring and releasing also work without any runtime.
     pollster::block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
 }
 
@@ -143,9 +143,9 @@ fn blocking_calls_inside_a_runtime(ctx: &Ctx) {
     });
     std::thread::sleep(settle_time());
     hold.release();
-    let done = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
+    let result = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT * 2, task).await });
     assert_eq!(
-        done.expect("the task should get the lock").expect("the task panicked"),
+        result.expect("the task should get the lock").expect("the task panicked"),
         pilotman_core::Release::Released
     );
 }
@@ -172,7 +172,7 @@ fn drop_while_panicking(ctx: &Ctx) {
     let hold = client.mutex(&name).take();
     let unwound = std::thread::spawn(move || {
         let _hold = hold;
-        // Skip the panic message, which would look like a failure.
+        // Unlike `panic!`, this prints no message that would look like a test failure.
         std::panic::resume_unwind(Box::new("on purpose"));
     });
     assert!(unwound.join().is_err());

@@ -69,7 +69,7 @@ fn a_waiting_writer_goes_first(ctx: &Ctx) {
         let reader = one.reader(&name).take();
         let writer = client.writer(&name).start_waiting();
         for reading in [&one, &other] {
-            // Retry until the writer is in the queue.
+            // New readers still succeed until the writer has joined the queue.
             reading.reader(&name).wait_until_contended();
             reading.reader(&name).assert_times_out(Duration::from_millis(50));
         }

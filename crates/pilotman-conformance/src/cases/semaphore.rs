@@ -17,6 +17,7 @@ pub(super) const CASES: &[Case] = &[
     test_case("semaphore", "each_release_lets_one_in", &["semaphore"], each_release_lets_one_in),
 ];
 
+/// A semaphore reports the permit count that it was created with.
 fn tells_its_permits(ctx: &Ctx) {
     let client = ctx.client();
     for permits in [1, 5, u32::MAX] {
@@ -85,7 +86,7 @@ fn parallelism(ctx: &Ctx) {
                 let (hold, _) = waiter.hold_within(Duration::from_secs(60));
                 let now = holders.fetch_add(1, Ordering::SeqCst) + 1;
                 peak.fetch_max(now, Ordering::SeqCst);
-                // The first holders stay until all ten hold a permit.
+                // The first holders keep their permits until all ten permits are in use.
                 let since = Instant::now();
                 while peak.load(Ordering::SeqCst) < 10 && since.elapsed() < Duration::from_secs(10) {
                     std::thread::sleep(Duration::from_millis(1));

@@ -68,11 +68,11 @@ fn a_hung_server_does_not_hang_an_acquire(ctx: &Ctx) {
     for millis in [20, 200] {
         let (limit, start) = (Duration::from_millis(millis), Instant::now());
         let got = client.mutex(&name).get(Wait::For(limit));
-        let taken = start.elapsed();
+        let took = start.elapsed();
         let error = got.expect_err("an outage must not look like contention");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        println!("a timeout of {limit:?} on a hung server took {taken:?}");
-        assert!(taken < limit + MAX_DELAY, "a timeout of {limit:?} on a hung server took {taken:?}");
+        println!("a timeout of {limit:?} on a hung server took {took:?}");
+        assert!(took < limit + MAX_DELAY, "a timeout of {limit:?} on a hung server took {took:?}");
     }
     faults.heal();
     client.mutex(&name).take().release();
@@ -80,7 +80,7 @@ fn a_hung_server_does_not_hang_an_acquire(ctx: &Ctx) {
 
 fn outage_is_no_contention(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
-    // The server worked before.
+    // Acquire once, so that the outage hits a client that has already reached the server.
     client.mutex(&name).take().release();
     let limit = Duration::from_millis(100);
     let outage = || Error::unavailable("stopped by the test");
@@ -89,17 +89,17 @@ fn outage_is_no_contention(ctx: &Ctx) {
         ("refuses", &|operation| faults.fail(operation, outage())),
         ("responds late", &|operation| faults.delay(operation, limit + MAX_DELAY)),
     ];
-    for (fault, begin) in outages {
-        [Operation::TryAcquire, Operation::Enqueue, Operation::Watch].into_iter().for_each(begin);
+    for (fault, inject) in outages {
+        [Operation::TryAcquire, Operation::Enqueue, Operation::Watch].into_iter().for_each(inject);
         for wait in [Wait::For(limit), Wait::Timeout(limit)] {
             // Use new names each time, because a late response grants the lock to a waiter of the same name.
             let names = [ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name()];
             for lock in [client.mutex(&names[0]), client.all(&[&names[1], &names[2]])] {
                 let start = Instant::now();
                 let error = lock.get(wait).expect_err("an outage must not look like contention");
-                let taken = start.elapsed();
+                let took = start.elapsed();
                 assert_eq!(error.kind(), ErrorKind::Unavailable, "the server {fault}: {error}");
-                assert!(taken < limit + MAX_DELAY, "the server {fault}: a timeout of {limit:?} took {taken:?}");
+                assert!(took < limit + MAX_DELAY, "the server {fault}: a timeout of {limit:?} took {took:?}");
             }
         }
         faults.heal();
@@ -157,8 +157,8 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
     drop(hold);
     let start = Instant::now();
     client.close();
-    let taken = start.elapsed();
-    assert!(taken < Duration::from_secs(5), "closing took {taken:?}, but the limit is 4 s");
+    let took = start.elapsed();
+    assert!(took < Duration::from_secs(5), "closing took {took:?}, but the limit is 4 s");
     faults.heal();
 }
 

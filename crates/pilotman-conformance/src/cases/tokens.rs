@@ -107,6 +107,7 @@ fn increase_over_a_loss(ctx: &Ctx) {
     assert_increasing(&[first, lock.take().fenced_token()]);
 }
 
+/// Tokens increase across a force release.
 fn increase_over_a_break(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
     let mut tokens = Vec::new();

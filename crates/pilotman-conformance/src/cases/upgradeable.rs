@@ -29,7 +29,7 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = one.reader(&name).take();
     let upgradeable = one.upgradeable(&name).try_once().expect("a reader must not block an upgradeable read");
-    let late = other.reader(&name).try_once().expect("an upgradeable read must not block a reader");
+    let later_reader = other.reader(&name).try_once().expect("an upgradeable read must not block a reader");
     for client in [&one, &other] {
         client.upgradeable(&name).assert_contended();
         client.writer(&name).assert_contended();
@@ -39,7 +39,7 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
     one.upgradeable(&name).assert_contended();
     again.release();
     reader.release();
-    late.release();
+    later_reader.release();
 }
 
 /// Long enough for a server to report that there are readers, even on a busy machine.
@@ -95,6 +95,7 @@ fn a_second_upgrade_is_refused(ctx: &Ctx) {
     upgradeable.release();
 }
 
+/// After its upgrade times out, the guard still holds the upgradeable read.
 fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = other.reader(&name).take();

@@ -25,7 +25,7 @@ fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
 fn free_lock_needs_no_task() {
     let world = direct_world();
     let mutex = world.locks.mutex("a");
-    // The runtime with the engine's tasks doesn't run.
+    // Nothing drives the engine's runtime here, so both calls must finish without its tasks.
     let Poll::Ready(guard) = poll(Box::pin(mutex.acquire()).as_mut()) else { panic!("pending") };
     let Poll::Ready(released) = poll(Box::pin(guard.unwrap().release()).as_mut()) else { panic!("pending") };
     assert_eq!(released.unwrap(), Release::Released);
@@ -182,7 +182,7 @@ fn close_ends_an_acquire_that_is_polled_late() {
 }
 
 #[test]
-fn a_caller_without_a_reply_keeps_its_place() {
+fn a_caller_without_a_reply_keeps_its_queue_position() {
     let world = direct_world();
     world.faults.drop_replies(Operation::TryAcquire);
     let order = Arc::new(Mutex::new(Vec::new()));

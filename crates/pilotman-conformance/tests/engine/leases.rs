@@ -44,7 +44,7 @@ fn a_reconnect_renews_all_holds_in_batches_by_deadline() {
     let world = world();
     let guards: Vec<_> = (0..HOLDS)
         .map(|i| {
-            // The last ones have the least time left.
+            // Later holds get shorter leases, so they must be renewed first.
             let lease = LEASE - SECOND * (i / 1000) as u32;
             world.run(world.locks.mutex(i.to_string()).lease(lease).acquire()).unwrap()
         })

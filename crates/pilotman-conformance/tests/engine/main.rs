@@ -1,5 +1,6 @@
-//! The engine's remote paths under simulated time: the memory backend behind [`Faulty`], with a clock and a runtime
-//! that the test drives. Everything is deterministic, so the tests check exact times and counts.
+//! Tests how the engine handles a remote backend, under simulated time. [`Faulty`] makes the memory backend look
+//! remote, and each test drives the clock and the runtime. Everything is deterministic, so the tests check exact times
+//! and counts.
 
 mod direct;
 mod leases;

@@ -9,7 +9,8 @@ use crate::world::*;
 const WAIT_OPERATIONS: [Operation; 3] = [Operation::TryAcquire, Operation::Enqueue, Operation::Watch];
 const WAITING_MODES: [Waiting; 3] = [Waiting::Queue, Waiting::Watch, Waiting::Poll];
 
-/// Starts a waiter without a timeout. Its options differ from those of the holder, so it waits at the backend.
+/// Starts a waiter without a timeout. Its options differ from those of the holder, so it doesn't share the holder's
+/// in-process queue, and waits at the backend.
 fn waiter(world: &World) -> tokio::task::JoinHandle<pilotman_core::Result<()>> {
     let mutex = world.locks.mutex("a").retry(500 * MILLI);
     world.spawn(async move { mutex.acquire().await.map(drop) })

@@ -1,4 +1,7 @@
 //! Tests waiting, hand-offs and abandoned attempts under simulated time.
+//!
+//! Callers share an in-process queue only if their lock options are equal. So a test gives a waiter other options than
+//! the holder to make it wait at the backend.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,7 +21,7 @@ fn a_dropped_acquire_is_abandoned() {
     let world = world();
     // The options differ, so the acquire reaches the backend although this process has the lock.
     let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
-    // If it was polled once, there is an attempt to abandon. If not, there is none.
+    // An acquire has an attempt to abandon only if it was polled.
     for polled in [true, false] {
         world.faults.clear_log();
         let mutex = world.locks.mutex("a").lease(LEASE);
@@ -179,11 +182,11 @@ fn local_hand_offs_are_capped_at_sixteen() {
     let guard = world.take("a");
     world.faults.clear_log();
     let served = Arc::new(AtomicUsize::new(0));
-    for place in 0..40 {
+    for position in 0..40 {
         let (mutex, served) = (world.locks.mutex("a").lease(LEASE), served.clone());
         world.spawn(async move {
             let guard = mutex.acquire().await.unwrap();
-            assert_eq!(served.fetch_add(1, Ordering::SeqCst), place, "first come, first served");
+            assert_eq!(served.fetch_add(1, Ordering::SeqCst), position, "first come, first served");
             guard.release().await.unwrap()
         });
     }
@@ -260,7 +263,7 @@ fn a_hold_at_risk_is_not_handed_over() {
 
 #[test]
 fn polling_backs_off_up_to_the_maximum_delay() {
-    for (retry, least, most) in [(None, 20, 400), (Some(50 * MILLI), 190, 1000)] {
+    for (retry, min_attempts, max_attempts) in [(None, 20, 400), (Some(50 * MILLI), 190, 1000)] {
         let world = world_with_waiting(Waiting::Poll);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let mutex = world.locks.mutex("a");
@@ -270,7 +273,7 @@ fn polling_backs_off_up_to_the_maximum_delay() {
         let waiter = world.spawn(async move { mutex.acquire().await.map(drop) });
         world.advance(10 * SECOND);
         let times = world.times(Operation::TryAcquire);
-        assert!((least..=most).contains(&times.len()), "{} attempts in 10 s", times.len());
+        assert!((min_attempts..=max_attempts).contains(&times.len()), "{} attempts in 10 s", times.len());
         let longest = retry.unwrap_or(500 * MILLI).as_millis() as u64;
         assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= longest + 1), "{times:?}");
         drop(guard);

@@ -19,7 +19,7 @@ pub(crate) struct World {
 }
 
 pub(crate) const LEASE: Duration = Duration::from_secs(30);
-/// 1 % of the lease and 2 ms.
+/// The engine's reserve for clock error: 1 % of [`LEASE`] plus 2 ms.
 pub(crate) const DRIFT: Duration = Duration::from_millis(302);
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MILLI: Duration = Duration::from_millis(1);
@@ -94,7 +94,7 @@ impl World {
         self.faults.calls(operation)
     }
 
-    /// Returns when an operation was called, in milliseconds.
+    /// Returns the time of each call of an operation, in milliseconds since the start.
     pub(crate) fn times(&self, operation: Operation) -> Vec<u64> {
         self.faults.log_of(operation).iter().map(|call| call.at.as_nanos() / 1_000_000).collect()
     }
