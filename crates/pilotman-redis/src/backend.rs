@@ -82,13 +82,14 @@ impl RedisBackend {
         if lock.kind == Kind::Mutex {
             lock.turns = LockTurns::new(FreeTurns::with_share(self.node.spec.leave_free)?, lock.keys.slot);
         }
-        // Free turns are scheduled from the token's timestamp, so they need a token.
+        // Free turns (the periods in which `leave-free` keeps a mutex free) are scheduled from the token's timestamp,
+        // so they need a token.
         lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
 
     /// Applies the response timeout, if set, to one exchange. The engine has its own limit.
-    async fn bounded<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    async fn with_response_timeout<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
         match self.node.spec.response_timeout {
             Some(limit) if self.node.is_connected() => waiting::within(&self.node, limit, work).await,
             _ => work.await,
@@ -97,7 +98,7 @@ impl RedisBackend {
 
     /// Limits one exchange of a batch. The engine limits only the whole batch, so one hung cluster node would otherwise
     /// discard the replies of the others.
-    async fn bounded_in_batch<T>(
+    async fn with_batch_timeout<T>(
         &self,
         lease: Option<Duration>,
         work: impl Future<Output = Result<T>> + Send,
@@ -116,22 +117,22 @@ impl RedisBackend {
                 && !self.node.spec.is_clustered()
                 && let Some(live) = lock.acquire_without_token(&self.node, attempt).await?
             {
-                return Ok((Reply::Ours { token: 0, free: Duration::ZERO }, live));
+                return Ok((Reply::Granted { token: 0, free: Duration::ZERO }, live));
             }
             lock.acquire(&self.node, attempt, mode).await
         });
-        match self.bounded(acquire).await? {
-            (Reply::Ours { token, .. }, live) => {
+        match self.with_response_timeout(acquire).await? {
+            (Reply::Granted { token, .. }, live) => {
                 self.node.confirm(&live).await?;
                 Ok(Outcome::Granted(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() }))
             }
-            (Reply::Others { left, .. }, _) => Ok(Outcome::Contended { retry_after: left }),
+            (Reply::Contended { left, .. }, _) => Ok(Outcome::Contended { retry_after: left }),
         }
     }
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
         let lock = lock_of(&hold.attempt);
-        let released = self.bounded(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
+        let released = self.with_response_timeout(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
         Ok(match released.map_err(|error| not_released(error, lease))? {
             // The script has already handed the lock to the first waiter.
@@ -246,8 +247,8 @@ impl Backend for RedisBackend {
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
             let lock = lock_of(attempt);
-            let place = lock.queue_entry(attempt, self.node.process());
-            self.bounded_in_batch(attempt.spec.lease, lock.release(&self.node, attempt.id, place.as_ref()))
+            let entry = lock.queue_entry(attempt, self.node.process());
+            self.with_batch_timeout(attempt.spec.lease, lock.release(&self.node, attempt.id, entry.as_ref()))
                 .await
                 .map(drop)
         })))
@@ -257,23 +258,23 @@ impl Backend for RedisBackend {
         Box::pin(async move {
             let clustered = self.node.spec.is_clustered();
             let mut groups: BTreeMap<(&str, u16), Vec<IndexedHold>> = BTreeMap::new();
-            for (at, hold) in holds.iter().enumerate() {
+            for (index, hold) in holds.iter().enumerate() {
                 let lock = lock_of(&hold.attempt);
                 let slot = if clustered { lock.keys.slot } else { 0 };
-                groups.entry((renewal_script(lock).name, slot)).or_default().push((at, hold.clone()));
+                groups.entry((renewal_script(lock).name, slot)).or_default().push((index, hold.clone()));
             }
             let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH_SIZE)).collect();
             // Run the batches concurrently, so that they are pipelined on the connection.
             let renewals = batches.iter().map(|&batch| {
                 let lease = batch.first().and_then(|(_, hold)| hold.attempt.spec.lease);
-                self.bounded_in_batch(lease, self.renew_batch(batch))
+                self.with_batch_timeout(lease, self.renew_batch(batch))
             });
             let answers = join_all(renewals).await;
             let mut results: Vec<Result<Renewal>> = Vec::new();
             results.resize_with(holds.len(), || Err(unexpected_reply("a renewal", &Value::Nil)));
             for (batch, answer) in batches.iter().zip(answers) {
-                for (nth, (at, _)) in batch.iter().enumerate() {
-                    results[*at] = answer.as_ref().map(|found| found[nth].clone()).map_err(Error::clone);
+                for (nth, (index, _)) in batch.iter().enumerate() {
+                    results[*index] = answer.as_ref().map(|found| found[nth].clone()).map_err(Error::clone);
                 }
             }
             results
@@ -286,7 +287,8 @@ impl Backend for RedisBackend {
                 [one] => vec![self.release_one(one).await],
                 many => {
                     join_all(
-                        many.iter().map(|hold| self.bounded_in_batch(hold.attempt.spec.lease, self.release_one(hold))),
+                        many.iter()
+                            .map(|hold| self.with_batch_timeout(hold.attempt.spec.lease, self.release_one(hold))),
                     )
                     .await
                 }
@@ -296,7 +298,8 @@ impl Backend for RedisBackend {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let minted = self.bounded(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id)).await?;
+            let minted =
+                self.with_response_timeout(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id)).await?;
             let (token, live) = minted.ok_or_else(|| Error::lost(LossReason::Gone))?;
             self.node.confirm(&live).await?;
             Ok(token)

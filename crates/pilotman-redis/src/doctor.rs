@@ -54,7 +54,7 @@ struct Examination {
 #[derive(Clone, Copy)]
 struct Setup<'a> {
     spec: &'a RedisNode,
-    part: Role,
+    role: Role,
 }
 
 impl Setup<'_> {
@@ -84,7 +84,7 @@ pub(crate) async fn diagnose(node: &Arc<Node>) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Checks the labelled nodes of a quorum, and compares them. Fails if no node can be reached.
+/// Checks the nodes of a quorum, each given with its name, and compares them. Fails if no node can be reached.
 pub(crate) async fn diagnose_quorum(
     nodes: &[(String, Arc<Node>)],
     membership: &Membership<'_>,
@@ -102,7 +102,7 @@ pub(crate) async fn diagnose_quorum(
         match examined {
             Ok(mut examined) => {
                 if let Some(primary) = examined.primaries.first() {
-                    let checked = with_admin_timeout(node, membership.check(node, &primary.line)).await;
+                    let checked = with_admin_timeout(node, membership.check(node, &primary.connection)).await;
                     examined.findings.extend(checked.unwrap_or_else(|error| {
                         Some(Finding::note("membership", format!("can't read the membership record: {error}")))
                     }));
@@ -110,7 +110,7 @@ pub(crate) async fn diagnose_quorum(
                 if let (false, Some(primary), Some(server)) =
                     (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
                     && let Err(error) =
-                        with_admin_timeout(node, identities.assign(node, primary.line, &mut server.run_id)).await
+                        with_admin_timeout(node, identities.assign(node, primary.connection, &mut server.run_id)).await
                 {
                     let message = format!("can't check whether this server is listed twice: {error}");
                     findings.push(Finding::note("same-server", message).at(name));
@@ -120,8 +120,8 @@ pub(crate) async fn diagnose_quorum(
                 facts.push((name.clone(), examined.facts));
             }
             Err(error) => {
-                let what = format!("can't query this node: {error}");
-                findings.push(Finding::problem("answer", what).advice("it has no vote until it is back").at(name));
+                let message = format!("can't query this node: {error}");
+                findings.push(Finding::problem("answer", message).advice("it has no vote until it is back").at(name));
             }
         }
     }
@@ -134,44 +134,44 @@ pub(crate) async fn diagnose_quorum(
 /// Reports whether a majority answers, and how many more nodes may fail.
 fn majority(nodes: usize, reached: usize) -> Finding {
     let needed = nodes / 2 + 1;
-    let what = format!("{reached} of {} answer, and {needed} are needed", count(nodes, "node"));
+    let message = format!("{reached} of {} answer, and {needed} are needed", count(nodes, "node"));
     match nodes {
-        _ if reached < needed => Finding::problem("quorum", format!("{what}: no lock can be acquired"))
+        _ if reached < needed => Finding::problem("quorum", format!("{message}: no lock can be acquired"))
             .advice("start the nodes that are missing"),
         1 => Finding::warning("quorum", "a quorum of one node tolerates no failure")
             .advice("use three or five independent nodes"),
-        _ if reached == needed => Finding::warning("quorum", format!("{what}: one more failure stops all locks"))
+        _ if reached == needed => Finding::warning("quorum", format!("{message}: one more failure stops all locks"))
             .advice(if reached < nodes { "start the nodes that are missing" } else { "use three or five nodes" }),
         _ if nodes.is_multiple_of(2) => {
-            Finding::note("quorum", format!("{what}: as many may fail as with {} nodes", nodes - 1))
+            Finding::note("quorum", format!("{message}: as many may fail as with {} nodes", nodes - 1))
                 .advice("use an odd number of nodes")
         }
-        _ => Finding::fine("quorum", what),
+        _ => Finding::fine("quorum", message),
     }
 }
 
 /// Checks one node. Fails if it can't be reached.
-async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
-    let setup = Setup { spec: &node.spec, part };
+async fn examine(node: &Arc<Node>, role: Role) -> Result<Examination> {
+    let setup = Setup { spec: &node.spec, role };
     let primaries = node.primaries().await?;
     let topology_checks = async {
-        let mut findings = listed(node).await;
+        let mut findings = check_listed_servers(node).await;
         findings.extend(sentinels::check(node).await);
         findings.extend(cluster::check(node, &primaries).await);
         findings.extend(takeover::check(node, &primaries).await);
         findings
     };
-    let each = join_all(primaries.iter().map(|primary| async move {
+    let primary_checks = join_all(primaries.iter().map(|primary| async move {
         let result = with_admin_timeout(node, check_primary(setup, primary)).await;
-        (primary.line.server.as_str(), result)
+        (primary.connection.server.as_str(), result)
     }));
-    let (mut findings, each) = tokio::join!(topology_checks, each);
+    let (mut findings, primary_checks) = tokio::join!(topology_checks, primary_checks);
     let mut facts = Facts::default();
-    for (server, result) in each {
+    for (server, result) in primary_checks {
         match result {
-            Ok((found, seen)) => {
+            Ok((found, server_facts)) => {
                 findings.extend(found.into_iter().map(|finding| finding.at(server)));
-                facts.servers.push(seen);
+                facts.servers.push(server_facts);
             }
             // Carry on, so that the other primaries are still reported.
             Err(error) if node.spec.is_clustered() => {
@@ -185,16 +185,16 @@ async fn examine(node: &Arc<Node>, part: Role) -> Result<Examination> {
 }
 
 async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Finding>, Server)> {
-    let line = &primary.line;
+    let connection = &primary.connection;
     let (server_info, clock, rights, default_user, ips) = tokio::join!(
-        server_info::ask(line),
-        clock::measure(line),
+        server_info::ask(connection),
+        clock::measure(connection),
         rights::check(setup.spec, primary),
-        access::default_user(line),
-        cross_node::addresses(&line.server),
+        access::default_user(connection),
+        cross_node::addresses(&connection.server),
     );
     let (server_info, clock, default_user) = (server_info?, clock?, default_user?);
-    let mut findings = server_info.refused_checks(setup.part);
+    let mut findings = server_info.refused_checks(setup.role);
     findings.extend(version::check(setup, &server_info));
     findings.extend(cluster::check_scheme(setup.spec, &server_info));
     findings.extend(rights?);
@@ -204,17 +204,17 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(replication::check(setup, &server_info));
     findings.extend(clock.map(clock::offset_finding));
     findings.extend(access::check(primary.tls, primary.login.as_ref(), &server_info, default_user, &ips));
-    let seen = Server {
+    let server_facts = Server {
         ips,
         run_id: server_info.info("run_id").map(str::to_owned),
         version: version::shown(&server_info),
         clock,
     };
-    Ok((findings, seen))
+    Ok((findings, server_facts))
 }
 
 /// Checks the listed servers other than the primary.
-async fn listed(node: &Arc<Node>) -> Vec<Finding> {
+async fn check_listed_servers(node: &Arc<Node>) -> Vec<Finding> {
     let roles = node.listed().await;
     roles
         .into_iter()
@@ -232,10 +232,10 @@ async fn listed(node: &Arc<Node>) -> Vec<Finding> {
 }
 
 /// Formats a count with its noun: `1 replica`, `2 replicas`.
-fn count(number: usize, what: &str) -> String {
+fn count(number: usize, noun: &str) -> String {
     match number {
-        1 => format!("1 {what}"),
-        _ => format!("{number} {what}s"),
+        1 => format!("1 {noun}"),
+        _ => format!("{number} {noun}s"),
     }
 }
 

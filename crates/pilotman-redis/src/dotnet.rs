@@ -3,8 +3,8 @@
 //! `NAME` below is the key that a mutex of the same name would use.
 //!
 //! - A reader-writer lock is a set `NAME.readers` and a string `NAME.writer`. Its scripts are in `scripts/dotnet`.
-//! - A semaphore is a sorted set `NAME`: its members by the time at which each ends. That is also how our own semaphores are kept, so
-//!   their scripts serve both.
+//! - A semaphore is a sorted set `NAME` of holds, scored by their expiry time. Our own semaphores are stored the same
+//!   way, so the same scripts serve both layouts.
 
 use std::sync::LazyLock;
 
@@ -19,8 +19,8 @@ use crate::slots;
 const KEYS: &str = "local READERS, WRITER, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
 /// The Lua functions that read this layout. The quorum scripts use them too.
 pub(crate) const RW: &str = include_str!("scripts/dotnet/rw.lua");
-const READERS: &str = ".readers";
-const WRITER: &str = ".writer";
+const READERS_SUFFIX: &str = ".readers";
+const WRITER_SUFFIX: &str = ".writer";
 
 macro_rules! scripts {
     ($($name:ident = $file:literal $(with $more:expr)?;)*) => {
@@ -64,25 +64,26 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     if !is_rw && !is_semaphore {
         return native_keys(target);
     }
-    let name = match target.name.as_str().strip_suffix(READERS) {
+    let name = match target.name.as_str().strip_suffix(READERS_SUFFIX) {
         Some(name) if is_rw && target.name.is_physical() => Name::physical(name)?,
         None if is_rw && target.name.is_physical() => {
             return Err(Error::invalid_name(format!(
-                "the key is not that of a reader-writer lock of .NET: those end in {READERS}"
+                "the key is not that of a reader-writer lock of .NET: those end in {READERS_SUFFIX}"
             )));
         }
         _ => target.name.clone(),
     };
     let mutex = native_keys(&Target { name, primitive: Primitive::Mutex })?;
     // These keys must differ from those of a lock in our own layout.
-    let (own, kind) = (node.key_format.own(), if is_rw { "rw" } else { "semaphore" });
-    let tagged = mutex.queue.strip_prefix(&format!("{own}queue:mutex:")).unwrap_or(&mutex.queue);
-    let auxiliary_key = |what: &str| format!("{own}dotnet:{kind}:{what}:{tagged}");
+    let (prefix, kind) = (node.key_format.internal_prefix(), if is_rw { "rw" } else { "semaphore" });
+    let tagged = mutex.queue.strip_prefix(&format!("{prefix}queue:mutex:")).unwrap_or(&mutex.queue);
+    let auxiliary_key = |purpose: &str| format!("{prefix}dotnet:{kind}:{purpose}:{tagged}");
     let keys = Keys {
         details: auxiliary_key("details"),
-        queue: if is_rw { format!("{}{WRITER}", mutex.lock) } else { auxiliary_key("queue") },
+        // This reader-writer layout has no queue, so the field holds the writer's key instead.
+        queue: if is_rw { format!("{}{WRITER_SUFFIX}", mutex.lock) } else { auxiliary_key("queue") },
         waiters: auxiliary_key("waiters"),
-        lock: if is_rw { format!("{}{READERS}", mutex.lock) } else { mutex.lock.clone() },
+        lock: if is_rw { format!("{}{READERS_SUFFIX}", mutex.lock) } else { mutex.lock.clone() },
         ..mutex
     };
     if node.is_clustered() && [&keys.lock, &keys.queue].iter().any(|key| slots::slot(key) != keys.slot) {
@@ -96,10 +97,10 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
 
 /// Returns a reader-writer lock's keys on a quorum node, and its writer key.
 pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, String)> {
-    let (single, own) = (keys(node, target)?, node.key_format.own());
-    let tagged = slots::tagged(single.lock.strip_suffix(READERS).unwrap_or(&single.lock));
+    let (single, prefix) = (keys(node, target)?, node.key_format.internal_prefix());
+    let tagged = slots::tagged(single.lock.strip_suffix(READERS_SUFFIX).unwrap_or(&single.lock));
     let [queue, waiters, counter, details] = ["queue:dotnet", "waiters:dotnet", "token:rw", "details:dotnet"]
-        .map(|what| format!("{own}quorum:{what}:{tagged}"));
+        .map(|purpose| format!("{prefix}quorum:{purpose}:{tagged}"));
     Ok((Keys { queue, waiters, counter, details, ..single }, single.queue))
 }
 

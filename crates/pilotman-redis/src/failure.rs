@@ -21,7 +21,7 @@ const REFUSALS: [&str; 12] = [
     "WRONGTYPE",
 ];
 
-/// Server messages without an error code, and the code that we assign to each.
+/// Server messages without a specific error code, and the code that we assign to each.
 const MESSAGE_CODES: [(&str, &str); 13] = [
     // Redis 5 and some proxies lack the command that selects RESP3.
     ("unknown command 'HELLO'", "NOPROTO"),
@@ -137,13 +137,13 @@ pub(crate) fn failed(error: RedisError) -> Error {
         "BUSY" => {
             (Unavailable, "Redis is busy with a long-running script", "wait, or stop the script with SCRIPT KILL")
         }
-        _ => return unknown(error),
+        _ => return from_error_kind(error),
     };
     let refused = REFUSALS.contains(&known);
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(refused)
 }
 
-fn unknown(error: RedisError) -> Error {
+fn from_error_kind(error: RedisError) -> Error {
     use redis::ErrorKind::{AuthenticationFailed, InvalidClientConfig, Parse, RESP3NotSupported, Server};
     let (kind, message, advice) = match error.kind() {
         AuthenticationFailed => (ErrorKind::Misconfigured, "Redis rejected the user name or password", LOGIN_ADVICE),
@@ -173,7 +173,7 @@ const CLIENT_CERTIFICATE_ADVICE: &str =
     "the server requires a client certificate that it trusts: set cert-file and key-file";
 
 /// Certificate errors, with the advice for each. The first match wins.
-const CERTIFICATES: [(&str, &str); 11] = [
+const CERTIFICATE_ADVICE: [(&str, &str); 11] = [
     ("alert: Certificate", CLIENT_CERTIFICATE_ADVICE),
     ("alert: UnknownCA", CLIENT_CERTIFICATE_ADVICE),
     ("alert: DecryptError", CLIENT_CERTIFICATE_ADVICE),
@@ -200,7 +200,7 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
         .iter()
         .any(|words| text.contains(words));
     if tls && is_rejected && !text.contains("alert: InternalError") {
-        let known = CERTIFICATES.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
+        let known = CERTIFICATE_ADVICE.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
         let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
             known.unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),
         );
@@ -252,8 +252,8 @@ fn echoes_arguments(error: &RedisError) -> bool {
 }
 
 /// Returns the error for a reply that the scripts never produce.
-pub(crate) fn unexpected_reply(what: &str, answer: &redis::Value) -> Error {
-    tracing::debug!(?answer, "unexpected reply to {what}");
-    Error::new(ErrorKind::Internal, format!("Redis sent an unexpected reply to {what}"))
+pub(crate) fn unexpected_reply(request: &str, answer: &redis::Value) -> Error {
+    tracing::debug!(?answer, "unexpected reply to {request}");
+    Error::new(ErrorKind::Internal, format!("Redis sent an unexpected reply to {request}"))
         .with_advice("check for a proxy that alters replies")
 }

@@ -124,7 +124,7 @@ pub async fn query<T: FromRedisValue>(
         invocation.invoke_async(connection).await.map_err(|error| with_lock_name(failed(error, command)))?;
     let unexpected_reply = |reply: &Value| with_lock_name(failure::unexpected_reply("a fenced command", reply));
     let Value::Array(parts) = &reply else { return Err(unexpected_reply(&reply)) };
-    let text = |at: usize| parts.get(at).and_then(|part| redis::from_redis_value_ref::<String>(part).ok());
+    let text = |index: usize| parts.get(index).and_then(|part| redis::from_redis_value_ref::<String>(part).ok());
     match (text(0).as_deref(), parts.get(1)) {
         (Some("done"), Some(value)) => redis::from_redis_value_ref(value).map_err(|error| {
             with_lock_name(
@@ -134,8 +134,9 @@ pub async fn query<T: FromRedisValue>(
             )
         }),
         (Some("stale"), _) => {
-            let seen = text(1).and_then(|epoch| epoch.parse().ok()).zip(text(2).and_then(|token| token.parse().ok()));
-            let (epoch, token) = seen.ok_or_else(|| unexpected_reply(&reply))?;
+            let recorded =
+                text(1).and_then(|epoch| epoch.parse().ok()).zip(text(2).and_then(|token| token.parse().ok()));
+            let (epoch, token) = recorded.ok_or_else(|| unexpected_reply(&reply))?;
             // The script found a newer fence, so this check fails too.
             fence.ensure_current(epoch, token)?;
             Err(unexpected_reply(&reply))

@@ -13,14 +13,15 @@ use crate::lock::millis;
 /// The schedule of a lock's free turns, and the end of the current one.
 #[derive(Debug, Default)]
 pub(crate) struct LockTurns {
-    /// The arguments of `leave_free_if_due`: period, shift and length in ms. Empty unless `leave-free` is set.
+    /// The arguments of the Lua function `leave_free_if_due`, in ms: the period between turns, this lock's offset in
+    /// that period, and the length of a turn. Empty unless `leave-free` is set.
     arguments: Vec<String>,
     /// The last known end of the free turn, as a [`Time`].
     free_until: AtomicU64,
 }
 
 impl LockTurns {
-    /// Creates the schedule for a lock in this slot. Schedules are staggered by slot.
+    /// Creates the schedule for a lock in this hash slot. Schedules are staggered by slot.
     pub(crate) fn new(turns: Option<FreeTurns>, slot: u16) -> Self {
         let arguments = turns.map_or_else(Vec::new, |turns| {
             let period = millis(turns.period());
@@ -34,7 +35,7 @@ impl LockTurns {
         self.arguments.iter().map(String::as_str)
     }
 
-    /// Records the time left in the free turn. Zero means that there is none.
+    /// Records the time left in the free turn. Zero means that no free turn is in progress.
     pub(crate) fn set_free(&self, now: Time, left: Duration) {
         if !left.is_zero() {
             self.free_until.store(now.after(left).as_nanos(), Ordering::Relaxed);

@@ -21,8 +21,9 @@ const SCAN_COUNT: u32 = 1000;
 
 /// A hold that a script reported.
 struct Hold {
-    /// The arguments that identify the hold to a script: the displayed value, or the member and its details.
-    marks: Vec<String>,
+    /// The arguments that identify the hold to a script: a mutex's value as `shown.lua` displays it, or otherwise the
+    /// member of the holder set and its `<token>:<owner>`.
+    identifiers: Vec<String>,
     holder: Holder,
 }
 
@@ -43,27 +44,27 @@ async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Op
     let script = lock.script(&scripts::MUTEX_INSPECT, &scripts::SHARED_INSPECT, &dotnet::INSPECT);
     let answer = lock.run(node, script, &[]).await?;
     let (holds, waiters) =
-        read(lock.kind, &answer.value).ok_or_else(|| unexpected_reply("an inspection", &answer.value))?;
-    if !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.marks[0])) {
+        parse_holds(lock.kind, &answer.value).ok_or_else(|| unexpected_reply("an inspection", &answer.value))?;
+    if !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.identifiers[0])) {
         return Err(not_a_lock(&lock.keys.lock));
     }
     Ok((holds, waiters))
 }
 
-fn read(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> {
+fn parse_holds(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> {
     let Value::Array(parts) = value else { return None };
     let (holds, waiters) = match (kind, &parts[..]) {
         (Kind::Mutex, [value, left, waiters, now]) => {
             number(now)?;
             let holder = mutex_holder(value, left)?;
-            (holder.map(|holder| Some(Hold { marks: vec![text(value)?], holder })).into_iter().collect(), waiters)
+            (holder.map(|holder| Some(Hold { identifiers: vec![text(value)?], holder })).into_iter().collect(), waiters)
         }
         (Kind::Shared { .. }, [Value::Array(holds), waiters, now]) => {
             number(now)?;
             let hold = |hold: &Value| {
                 let Value::Array(parts) = hold else { return None };
-                let marks = vec![text(parts.first()?)?, text(parts.get(2)?)?];
-                Some(Hold { marks, holder: shared_holder(hold)? })
+                let identifiers = vec![text(parts.first()?)?, text(parts.get(2)?)?];
+                Some(Hold { identifiers, holder: shared_holder(hold)? })
             };
             (holds.iter().map(hold).collect::<Option<Vec<_>>>(), waiters)
         }
@@ -93,7 +94,7 @@ fn remaining(left: &Value) -> Option<Option<Duration>> {
 }
 
 /// Derives the grant time from a token. Tokens are timestamps unless the clock went back.
-fn since(token: u64) -> Option<SystemTime> {
+fn grant_time(token: u64) -> Option<SystemTime> {
     let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(token))?;
     (at <= SystemTime::now()).then_some(at)
 }
@@ -105,7 +106,7 @@ fn holder(owner: &str, id: &str, primitive: &'static str, remaining: Option<Dura
     holder.primitive = Some(primitive);
     holder.remaining = remaining;
     holder.token = token.filter(|token| *token > 0);
-    holder.since = holder.token.and_then(since);
+    holder.since = holder.token.and_then(grant_time);
     holder
 }
 
@@ -146,7 +147,8 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     Some(holder(owner, id, primitive, remaining(left)?, token.parse().ok()))
 }
 
-/// Breaks the given holds, or all current holds. A later holder keeps the lock, even if the request is retried.
+/// Breaks the holds in `shown`, or all current holds if it is `None`. A later holder keeps the lock, even if the
+/// request is retried.
 pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let mut holds = read_holds(node, &lock).await?.0;
     holds.retain(|hold| shown.is_none_or(|shown| hold.holder.is_among(shown)));
@@ -154,21 +156,21 @@ pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Opti
         return Ok(Vec::new());
     }
     let script = lock.script(&scripts::MUTEX_BREAK, &scripts::SHARED_BREAK, &dotnet::BREAK);
-    let mut arguments = vec![node.publish(), &lock.keys.channels];
-    arguments.extend(holds.iter().flat_map(|hold| &hold.marks).map(String::as_str));
+    let mut arguments = vec![node.publish_command(), &lock.keys.channels];
+    arguments.extend(holds.iter().flat_map(|hold| &hold.identifiers).map(String::as_str));
     let answer = lock.run(node, script, &arguments).await?;
     node.confirm(&answer.live).await?;
     let broken: Vec<String> = match (lock.kind, &answer.value) {
         // On a retry, the first request may have broken the holds.
         (_, Value::Int(_) | Value::Array(_)) if answer.repeated => {
-            holds.iter().map(|hold| hold.marks[0].clone()).collect()
+            holds.iter().map(|hold| hold.identifiers[0].clone()).collect()
         }
         (Kind::Mutex, Value::Int(0)) => Vec::new(),
-        (Kind::Mutex, Value::Int(1)) => vec![holds[0].marks[0].clone()],
+        (Kind::Mutex, Value::Int(1)) => vec![holds[0].identifiers[0].clone()],
         (Kind::Shared { .. }, Value::Array(members)) => members.iter().filter_map(text).collect(),
         (_, value) => return Err(unexpected_reply("a forced release", value)),
     };
-    Ok(holds.into_iter().filter(|hold| broken.contains(&hold.marks[0])).map(|hold| hold.holder).collect())
+    Ok(holds.into_iter().filter(|hold| broken.contains(&hold.identifiers[0])).map(|hold| hold.holder).collect())
 }
 
 /// Lists all held locks by scanning the keys with the format's prefix.
@@ -177,7 +179,8 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
         return Err(Error::unsupported("the locks of a Redis Cluster can't be listed"));
     }
     let format = &node.spec.key_format;
-    let (rw, semaphore) = (format!("{}rw:", format.own()), format!("{}semaphore:", format.own()));
+    let (rw, semaphore) =
+        (format!("{}rw:", format.internal_prefix()), format!("{}semaphore:", format.internal_prefix()));
     let mut found = Vec::new();
     let mut cursor = b"0".to_vec();
     loop {

@@ -6,7 +6,7 @@
 //! | holders of a reader-writer lock | `pilotman:rw:{n}` |
 //! | holders of a semaphore | `pilotman:semaphore:{n}` |
 //! | holder details | the holders' key with `:details` |
-//! | the marker of a mutex's free turn | `pilotman:free:{n}` |
+//! | the marker of a mutex's free turn (a period in which `leave-free` keeps it free) | `pilotman:free:{n}` |
 //! | election and job records | `pilotman:record:election:{n}`, `pilotman:record:job:{n}` |
 //! | waiters and their expiry | `pilotman:queue:{n}`, `pilotman:waiters:{n}`, with the primitive before `{` |
 //! | the token counter | `pilotman:token`; in a cluster one per slot: `pilotman:token:{1234}` |
@@ -25,7 +25,7 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use crate::slots;
 
 /// The prefix of internal keys. It follows the prefix of the key format.
-const OWN: &str = "pilotman:";
+const INTERNAL: &str = "pilotman:";
 
 /// How names become keys.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -59,14 +59,14 @@ impl KeyFormat {
         let Self { prefix, suffix } = self;
         match format!("{name}{suffix}") {
             // Such a name would collide with internal keys.
-            rest if rest.starts_with(OWN) => format!("{prefix}{OWN}name:{rest}"),
+            rest if rest.starts_with(INTERNAL) => format!("{prefix}{INTERNAL}name:{rest}"),
             rest => format!("{prefix}{rest}"),
         }
     }
 
     /// Returns the full prefix of internal keys and channels.
-    pub(crate) fn own(&self) -> String {
-        format!("{}{OWN}", self.prefix)
+    pub(crate) fn internal_prefix(&self) -> String {
+        format!("{}{INTERNAL}", self.prefix)
     }
 
     /// A pattern that matches the keys of all locks, for `SCAN`.
@@ -86,7 +86,7 @@ impl KeyFormat {
     /// Returns the name of the mutex with this key.
     pub(crate) fn name_of(&self, key: &str) -> Option<String> {
         let rest = key.strip_prefix(&self.prefix)?;
-        let rest = rest.strip_prefix(OWN).map_or(Some(rest), |own| own.strip_prefix("name:"))?;
+        let rest = rest.strip_prefix(INTERNAL).map_or(Some(rest), |internal| internal.strip_prefix("name:"))?;
         rest.strip_suffix(&self.suffix).map(str::to_owned)
     }
 }
@@ -103,7 +103,7 @@ impl fmt::Debug for KeyFormat {
     }
 }
 
-/// Returns the lock keys that could have produced this tagged form.
+/// Returns the lock keys that could have produced this result of [`slots::tagged`].
 pub(crate) fn untagged(tagged: &str) -> impl Iterator<Item = &str> {
     let whole = tagged.strip_prefix('{').and_then(|rest| rest.strip_suffix('}'));
     whole.into_iter().chain(tagged.split_once("}:").map(|(_, key)| key))
@@ -115,14 +115,15 @@ pub(crate) struct Keys {
     /// The main key: a string for a mutex, or the holder set of a reader-writer lock or semaphore.
     pub(crate) lock: String,
     pub(crate) queue: String,
+    /// The hash with the expiry of each queue entry.
     pub(crate) waiters: String,
     pub(crate) counter: String,
-    /// The details of the holders. For a mutex, this key exists only during a free turn.
+    /// The hash with each holder's token and owner. A mutex has none, and uses this field for its free-turn marker.
     pub(crate) details: String,
     /// The prefix of the per-process channels.
     pub(crate) channels: String,
     /// The node's quorum membership record.
-    pub(crate) meta: String,
+    pub(crate) membership: String,
     pub(crate) slot: u16,
 }
 
@@ -145,9 +146,11 @@ impl Keys {
     /// Returns the keys for a physical name, which is the lock's main key.
     fn from_physical(format: &KeyFormat, clustered: bool, physical: &str, primitive: Primitive) -> Result<Self> {
         let from_key = |key: &str| Self::from_key(format, clustered, key.to_owned(), primitive);
-        let own = format.own();
+        let internal = format.internal_prefix();
         let kind = match primitive {
-            Primitive::Mutex if !physical.starts_with(&own) || physical.starts_with(&format!("{own}name:")) => {
+            Primitive::Mutex
+                if !physical.starts_with(&internal) || physical.starts_with(&format!("{internal}name:")) =>
+            {
                 return Ok(from_key(physical));
             }
             Primitive::Mutex => {
@@ -157,7 +160,7 @@ impl Keys {
             Primitive::Permit(_) => "semaphore",
             _ => "rw",
         };
-        let start = format!("{own}{kind}:");
+        let start = format!("{internal}{kind}:");
         let tagged = physical.strip_prefix(&start).unwrap_or_default();
         untagged(tagged).map(from_key).find(|keys| keys.lock == physical).ok_or_else(|| {
             Error::invalid_name(format!("the key is not that of a {primitive} lock"))
@@ -166,28 +169,28 @@ impl Keys {
     }
 
     fn from_key(format: &KeyFormat, clustered: bool, key: String, primitive: Primitive) -> Self {
-        let own = format.own();
+        let internal = format.internal_prefix();
         let (slot, tagged) = (slots::slot(&key), slots::tagged(&key));
         let (kind, lock, details) = match primitive {
             Primitive::Mutex => ("mutex", key, "free"),
-            Primitive::Permit(_) => ("semaphore", format!("{own}semaphore:{tagged}"), "semaphore:details"),
+            Primitive::Permit(_) => ("semaphore", format!("{internal}semaphore:{tagged}"), "semaphore:details"),
             Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => {
-                ("rw", format!("{own}rw:{tagged}"), "rw:details")
+                ("rw", format!("{internal}rw:{tagged}"), "rw:details")
             }
         };
-        let (counter, channels, meta) = match clustered {
+        let (counter, channels, membership) = match clustered {
             true => {
                 let tag = slots::tag(slot);
-                let tagged = |what: &str| format!("{own}{what}:{{{tag}}}");
-                (tagged("token"), format!("{own}push:{{{tag}}}:"), tagged("quorum"))
+                let tagged = |purpose: &str| format!("{internal}{purpose}:{{{tag}}}");
+                (tagged("token"), format!("{internal}push:{{{tag}}}:"), tagged("quorum"))
             }
-            false => (format!("{own}token"), format!("{own}push:"), format!("{own}quorum")),
+            false => (format!("{internal}token"), format!("{internal}push:"), format!("{internal}quorum")),
         };
         Self {
-            meta,
-            details: format!("{own}{details}:{tagged}"),
-            queue: format!("{own}queue:{kind}:{tagged}"),
-            waiters: format!("{own}waiters:{kind}:{tagged}"),
+            membership,
+            details: format!("{internal}{details}:{tagged}"),
+            queue: format!("{internal}queue:{kind}:{tagged}"),
+            waiters: format!("{internal}waiters:{kind}:{tagged}"),
             lock,
             counter,
             channels,
@@ -197,9 +200,9 @@ impl Keys {
 
     /// Returns the key of the election or job record that belongs to this mutex.
     pub(crate) fn record(&self, format: &KeyFormat, kind: &str) -> String {
-        let own = format.own();
-        let tagged = self.queue.strip_prefix(&own).and_then(|key| key.split_once("queue:mutex:"));
-        format!("{own}record:{kind}:{}", tagged.map_or(self.lock.as_str(), |(_, tagged)| tagged))
+        let internal = format.internal_prefix();
+        let tagged = self.queue.strip_prefix(&internal).and_then(|key| key.split_once("queue:mutex:"));
+        format!("{internal}record:{kind}:{}", tagged.map_or(self.lock.as_str(), |(_, tagged)| tagged))
     }
 
     /// Returns the short-lived key that records the release of a hold.
@@ -207,23 +210,24 @@ impl Keys {
         format!("{}:released:{}", self.counter, id.public())
     }
 
-    /// Returns the keys of this lock on a quorum node. The queue is separate because its order differs. Each lock has
-    /// its own counter, because other locks would make a shared counter diverge between nodes.
+    /// Returns the keys of this lock on a quorum node. The queue is separate from the single-node queue, because it is
+    /// ordered differently. Each lock has its own counter, because other locks would make a shared counter diverge
+    /// between nodes.
     fn on_quorum(self, format: &KeyFormat) -> Self {
-        let (keys, own) = (self, format.own());
+        let (keys, internal) = (self, format.internal_prefix());
         let rest = |key: &str| {
-            key.strip_prefix(&own).and_then(|key| key.split_once(':')).map_or("", |(_, rest)| rest).to_owned()
+            key.strip_prefix(&internal).and_then(|key| key.split_once(':')).map_or("", |(_, rest)| rest).to_owned()
         };
         let rest = rest(&keys.queue);
-        let details = match keys.details.strip_prefix(&own).and_then(|key| key.strip_prefix("free:")) {
-            Some(tagged) => format!("{own}quorum:free:{tagged}"),
+        let details = match keys.details.strip_prefix(&internal).and_then(|key| key.strip_prefix("free:")) {
+            Some(tagged) => format!("{internal}quorum:free:{tagged}"),
             None => keys.details,
         };
         Self {
             details,
-            queue: format!("{own}quorum:queue:{rest}"),
-            waiters: format!("{own}quorum:waiters:{rest}"),
-            counter: format!("{own}quorum:token:{rest}"),
+            queue: format!("{internal}quorum:queue:{rest}"),
+            waiters: format!("{internal}quorum:waiters:{rest}"),
+            counter: format!("{internal}quorum:token:{rest}"),
             ..keys
         }
     }
@@ -235,7 +239,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn all(keys: &Keys) -> [&str; 7] {
-        [&keys.lock, &keys.queue, &keys.waiters, &keys.counter, &keys.details, &keys.channels, &keys.meta]
+        [&keys.lock, &keys.queue, &keys.waiters, &keys.counter, &keys.details, &keys.channels, &keys.membership]
     }
 
     const PRIMITIVES: [Primitive; 3] =

@@ -1,4 +1,7 @@
 //! Builds the arguments of the lock scripts and parses their replies.
+//!
+//! A *single attempt* doesn't wait for the lock. A *free turn* is a period in which `leave-free` suspends hand-offs, so
+//! that programs that poll can get a mutex.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use crate::scripts::{self, Script};
 
 /// The minimum initial lease after a hand-off, which leaves time to renew. Above this minimum, a hand-off grants only a
 /// third of the lease, because the waiter may be hung.
-const FIRST_LEASE: Duration = Duration::from_secs(3);
+const MIN_INITIAL_LEASE: Duration = Duration::from_secs(3);
 
 /// One lock, as prepared for its scripts.
 #[derive(Debug)]
@@ -37,7 +40,7 @@ pub(crate) struct RedisLock {
 pub(crate) enum Kind {
     /// A string key, as in other libraries.
     Mutex,
-    /// Holders in a sorted set.
+    /// Holders in a sorted set. `mode` is `r` (read), `w` (write) or `p` (permit).
     Shared { mode: char, permits: u32 },
 }
 
@@ -53,25 +56,25 @@ impl Kind {
 }
 
 /// Returns the initial lease of a hold that is granted by a hand-off.
-pub(crate) fn first_lease(lease: Duration) -> Duration {
-    (lease / 3).max(FIRST_LEASE).min(lease)
+pub(crate) fn initial_lease(lease: Duration) -> Duration {
+    (lease / 3).max(MIN_INITIAL_LEASE).min(lease)
 }
 
 /// The reply to an attempt.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    Ours {
+    Granted {
         token: u64,
         /// The time left in the free turn during which this single attempt succeeded.
         free: Duration,
     },
-    Others {
+    Contended {
         /// The holder's remaining lease, or `None` if the key has no expiry.
         left: Option<Duration>,
         /// The number of waiters ahead of us.
-        place: u64,
+        position: u64,
         holder: HolderKind,
-        /// The ticket of our queue entry, or 0 if we aren't queued.
+        /// The ticket (the unique sort key) of our queue entry, or 0 if we aren't queued.
         ticket: u64,
     },
 }
@@ -82,7 +85,7 @@ pub(crate) enum HolderKind {
     /// A client that uses our queue.
     Queued,
     /// Another program.
-    Plain,
+    OtherProgram,
     /// The key appears to hold data rather than a lock.
     Data,
     /// No holder: during a free turn, only single attempts can acquire the lock.
@@ -92,7 +95,7 @@ pub(crate) enum HolderKind {
 impl HolderKind {
     pub(crate) fn read(value: &Value) -> Self {
         match value {
-            Value::Int(1) => Self::Plain,
+            Value::Int(1) => Self::OtherProgram,
             Value::Int(2) => Self::Data,
             Value::Int(3) => Self::Nobody,
             _ => Self::Queued,
@@ -101,7 +104,7 @@ impl HolderKind {
 
     /// Returns whether the holder releases without notifying our waiters.
     pub(crate) fn is_foreign(self) -> bool {
-        matches!(self, Self::Plain | Self::Data)
+        matches!(self, Self::OtherProgram | Self::Data)
     }
 }
 
@@ -119,6 +122,7 @@ pub(crate) enum AcquireMode<'a> {
 /// The queue entry of an attempt. It stays the same across requests.
 pub(crate) struct QueueEntry {
     pub(crate) entry: String,
+    /// The initial lease that a hand-off grants to this waiter.
     pub(crate) first: Duration,
 }
 
@@ -161,8 +165,8 @@ impl RedisLock {
         if !attempt.waits {
             return None;
         }
-        let lease = attempt.spec.lease.unwrap_or(FIRST_LEASE);
-        let first = first_lease(lease);
+        let lease = attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE);
+        let first = initial_lease(lease);
         let (member, channels) = (self.member(attempt.id), &self.keys.channels);
         let mut entry = format!("{member}|{}|{channels}{process}|{process}", millis(first));
         if let Kind::Shared { permits, .. } = self.kind {
@@ -189,7 +193,7 @@ impl RedisLock {
     /// Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
-        // A share of a batch is cheaper still.
+        // Joining a batched script call costs the server even less than these commands.
         if live.is_batching() {
             return Ok(None);
         }
@@ -197,7 +201,12 @@ impl RedisLock {
         let value = [&format_id(attempt.id), ":0:0:", node.process()].concat();
         let mut commands = redis::Pipeline::with_capacity(2);
         let (mut set, mut exists) = (Cmd::with_capacity(6, 256), Cmd::with_capacity(3, 256));
-        set.arg("SET").arg(lock).arg(value).arg("NX").arg("PX").arg(millis(attempt.spec.lease.unwrap_or(FIRST_LEASE)));
+        set.arg("SET")
+            .arg(lock)
+            .arg(value)
+            .arg("NX")
+            .arg("PX")
+            .arg(millis(attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE)));
         // This needs no transaction. A waiter from before the `SET` is still queued after it, unless it has given up.
         exists.arg("EXISTS").arg(queue).arg(free_turn);
         commands.add_command(set).add_command(exists);
@@ -236,9 +245,9 @@ impl RedisLock {
         mode: AcquireMode<'_>,
     ) -> Result<(Reply, Arc<Live>)> {
         let member = self.member(attempt.id);
-        let lease = millis(attempt.spec.lease.unwrap_or(FIRST_LEASE)).to_string();
+        let lease = millis(attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE)).to_string();
         let (entry, first) = match mode {
-            AcquireMode::Queued(place) => (place.entry.as_str(), millis(place.first).to_string()),
+            AcquireMode::Queued(queued) => (queued.entry.as_str(), millis(queued.first).to_string()),
             AcquireMode::Once | AcquireMode::First => ("", String::new()),
         };
         let permits = match self.kind {
@@ -246,7 +255,7 @@ impl RedisLock {
             Kind::Shared { permits, .. } => Cow::Owned(permits.to_string()),
         };
         let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
-        let arguments = [&member, node.process(), &lease, node.publish(), entry, &first, &permits];
+        let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &first, &permits];
         // Omit unused arguments to save server time.
         let arguments = match (self.kind, mode) {
             (Kind::Mutex, AcquireMode::First) => &arguments[..4],
@@ -258,10 +267,10 @@ impl RedisLock {
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
             // A caller that joined the queue is responsible for leaving it.
-            Reply::Others { holder: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
+            Reply::Contended { holder: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
                 return Err(not_a_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
             }
-            Reply::Others { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Ours { free, .. } => {
+            Reply::Contended { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Granted { free, .. } => {
                 self.turns.set_free(node.now(), *free);
             }
             _ => {}
@@ -270,19 +279,19 @@ impl RedisLock {
     }
 
     /// Releases the hold of an attempt and leaves the queue. Returns whether the hold existed.
-    pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, place: Option<&QueueEntry>) -> Result<bool> {
+    pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, queued: Option<&QueueEntry>) -> Result<bool> {
         let member = self.member(id);
-        let entry = place.map_or("", |place| place.entry.as_str());
+        let entry = queued.map_or("", |queued| queued.entry.as_str());
         let script = self.script(&scripts::MUTEX_RELEASE, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
-        let mut arguments = vec![&member, node.publish()];
+        let mut arguments = vec![&member, node.publish_command()];
         let mut turns = self.turns.arguments().peekable();
-        if place.is_some() || turns.peek().is_some() {
+        if queued.is_some() || turns.peek().is_some() {
             arguments.push(entry);
         }
         arguments.extend(turns);
         let mut keys = self.script_keys();
         let released = self.keys.released(id);
-        if node.spec.is_clustered() && place.is_none() {
+        if node.spec.is_clustered() && queued.is_none() {
             keys.push(&released);
         }
         let answer = node.run(script, self.keys.slot, &keys, &arguments).await?;
@@ -323,30 +332,30 @@ pub(crate) fn number(value: &Value) -> Option<u64> {
 fn parse_reply(value: &Value) -> Option<Reply> {
     let parts = match value {
         Value::Array(parts) => parts,
-        Value::BulkString(_) => return Some(Reply::Ours { token: number(value)?, free: Duration::ZERO }),
+        Value::BulkString(_) => return Some(Reply::Granted { token: number(value)?, free: Duration::ZERO }),
         _ => return None,
     };
     if let [token, free] = &parts[..] {
-        return Some(Reply::Ours { token: number(token)?, free: Duration::from_millis(number(free)?) });
+        return Some(Reply::Granted { token: number(token)?, free: Duration::from_millis(number(free)?) });
     }
-    let [left, place, holder, ticket] = &parts[..] else { return None };
+    let [left, position, holder, ticket] = &parts[..] else { return None };
     // -1 means no expiry, and -2 means just expired.
     let left = match left {
         Value::Int(left) => u64::try_from(*left).ok().map(Duration::from_millis),
         _ => return None,
     };
-    Some(Reply::Others {
+    Some(Reply::Contended {
         left,
         // Nil if our entry is no longer queued. The next request finds out why.
-        place: number(place).unwrap_or(0),
+        position: number(position).unwrap_or(0),
         holder: HolderKind::read(holder),
         ticket: number(ticket).unwrap_or(0),
     })
 }
 
 /// Returns the local deadline of a hold granted by a hand-off, allowing for drift.
-pub(crate) fn grant_deadline(answered: Time, first: Duration) -> Time {
-    answered.after(first).before(drift(first))
+pub(crate) fn grant_deadline(valid_from: Time, first: Duration) -> Time {
+    valid_from.after(first).before(drift(first))
 }
 
 #[cfg(test)]
@@ -360,16 +369,19 @@ mod tests {
 
     #[test]
     fn replies_are_read() {
-        let ours = |free| Some(Reply::Ours { token: 1_763_772_000_123_456, free: Duration::from_millis(free) });
+        let ours = |free| Some(Reply::Granted { token: 1_763_772_000_123_456, free: Duration::from_millis(free) });
         assert_eq!(parse_reply(&bulk("1763772000123456")), ours(0));
         assert_eq!(parse_reply(&Value::Array(vec![bulk("1763772000123456"), Value::Int(700)])), ours(700));
         let others = Value::Array(vec![Value::Int(250), Value::Int(3), Value::Int(1), bulk("17")]);
         let left = Some(Duration::from_millis(250));
-        assert_eq!(parse_reply(&others), Some(Reply::Others { left, place: 3, holder: HolderKind::Plain, ticket: 17 }));
+        assert_eq!(
+            parse_reply(&others),
+            Some(Reply::Contended { left, position: 3, holder: HolderKind::OtherProgram, ticket: 17 })
+        );
         let endless = Value::Array(vec![Value::Int(-1), Value::Int(0), Value::Int(0), bulk("")]);
         assert_eq!(
             parse_reply(&endless),
-            Some(Reply::Others { left: None, place: 0, holder: HolderKind::Queued, ticket: 0 })
+            Some(Reply::Contended { left: None, position: 0, holder: HolderKind::Queued, ticket: 0 })
         );
         for bad in [Value::Nil, Value::Okay, bulk("x"), Value::Array(vec![]), Value::Int(1)] {
             assert_eq!(parse_reply(&bad), None, "{bad:?}");

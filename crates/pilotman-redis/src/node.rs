@@ -55,10 +55,11 @@ pub(crate) struct Node {
     environment: OnceLock<Environment>,
     live: Mutex<Option<Arc<Live>>>,
     connecting: Mutex<Option<ConnectResult>>,
+    /// Numbers the connections, so that an event of an old connection doesn't affect the current one.
     generation: AtomicU64,
     health: Health,
     /// The server-side identity of the latest connection.
-    last: Mutex<Option<Session>>,
+    last_session: Mutex<Option<Session>>,
     /// Replacement cluster connections, which the next connect adopts.
     replacement: Mutex<Option<Replacement>>,
     /// Becomes `true` when the node is closed.
@@ -112,7 +113,7 @@ struct Session {
 }
 
 enum Conn {
-    One(Dispatcher),
+    SingleServer(Dispatcher),
     Cluster(Cluster),
 }
 
@@ -141,7 +142,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Live {
     async fn send(&self, slot: u16, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
         match &self.conn {
-            Conn::One(dispatcher) => {
+            Conn::SingleServer(dispatcher) => {
                 let answer = dispatcher.send(cmd, batch).await;
                 self.silence.answered();
                 answer
@@ -153,7 +154,7 @@ impl Live {
 
     /// Returns whether a script call would probably be merged with those of other tasks.
     pub(crate) fn is_batching(&self) -> bool {
-        matches!(&self.conn, Conn::One(dispatcher) if dispatcher.is_batching())
+        matches!(&self.conn, Conn::SingleServer(dispatcher) if dispatcher.is_batching())
     }
 }
 
@@ -168,7 +169,7 @@ impl Node {
             connecting: Mutex::default(),
             generation: AtomicU64::new(0),
             health: Health::default(),
-            last: Mutex::default(),
+            last_session: Mutex::default(),
             replacement: Mutex::default(),
             closed: watch::Sender::new(false),
             sentinel_watched: AtomicBool::new(false),
@@ -281,7 +282,7 @@ impl Node {
             return Ok(outcome.clone());
         }
         let (sender, outcome) = watch::channel(None);
-        let (node, own) = (self.clone(), outcome.clone());
+        let (node, own_outcome) = (self.clone(), outcome.clone());
         self.spawn(async move {
             let mut closed = node.closed.subscribe();
             let result = tokio::select! {
@@ -300,7 +301,7 @@ impl Node {
             sender.send_replace(Some(result));
             // Waiters have their own receivers. This one would keep a discarded connection alive.
             let mut connecting = lock(&node.connecting);
-            if connecting.as_ref().is_some_and(|outcome| outcome.same_channel(&own)) {
+            if connecting.as_ref().is_some_and(|outcome| outcome.same_channel(&own_outcome)) {
                 connecting.take();
             }
         });
@@ -342,7 +343,9 @@ impl Node {
 
     /// Sends a pipeline to a single server, without retries. Server errors are returned as reply values.
     pub(crate) async fn pipeline(self: &Arc<Self>, live: &Arc<Live>, commands: &Pipeline) -> Result<Vec<Value>> {
-        let Conn::One(dispatcher) = &live.conn else { return Err(Error::unsupported("a cluster takes no pipelines")) };
+        let Conn::SingleServer(dispatcher) = &live.conn else {
+            return Err(Error::unsupported("a cluster takes no pipelines"));
+        };
         self.watch_silence(live);
         let replies = dispatcher.pipeline(commands).await;
         live.silence.answered();
@@ -467,7 +470,7 @@ impl Node {
     }
 
     /// The command by which scripts publish.
-    pub(crate) fn publish(&self) -> &'static str {
+    pub(crate) fn publish_command(&self) -> &'static str {
         if self.spec.is_clustered() { "SPUBLISH" } else { "PUBLISH" }
     }
 

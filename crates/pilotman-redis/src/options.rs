@@ -15,7 +15,7 @@ use crate::keys::KeyFormat;
 /// The default time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of a client name.
-const LONGEST_NAME: usize = 64;
+const MAX_CLIENT_NAME_LENGTH: usize = 64;
 
 /// Where the primary is found.
 #[derive(Clone)]
@@ -281,7 +281,8 @@ impl RedisNode {
         self
     }
 
-    /// Sets the time limit for one reply. Default: a sixth of the lease, at most 2 s. This option can only shorten it.
+    /// Sets the time limit for one reply. Default: a sixth of the lease, at most 2 s. A limit above the default has no
+    /// effect.
     pub fn response_timeout(mut self, limit: Duration) -> Self {
         self.response_timeout = Some(limit);
         self
@@ -294,7 +295,7 @@ impl RedisNode {
     /// `Misconfigured` if it is empty, longer than 64 bytes, or has spaces or control characters, which Redis refuses.
     pub fn client_name(mut self, name: impl Into<String>) -> Result<Self> {
         let name = name.into();
-        if name.is_empty() || name.len() > LONGEST_NAME || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if name.is_empty() || name.len() > MAX_CLIENT_NAME_LENGTH || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Error::misconfigured(
                 "a client name must be 1 to 64 printable ASCII characters without spaces",
             ));
@@ -483,18 +484,18 @@ fn format_addresses(addresses: &[ConnectionAddr]) -> Vec<String> {
 fn parse_all(
     addresses: impl IntoIterator<Item = impl AsRef<str>>,
     default_port: u16,
-    what: &str,
+    noun: &str,
 ) -> Result<Vec<ConnectionAddr>> {
     let mut parsed: Vec<ConnectionAddr> = Vec::new();
     for address in addresses {
         let one = parse_address(address.as_ref(), default_port)?;
         if parsed.contains(&one) {
-            return Err(Error::misconfigured(format!("the {what} {one} is given twice")));
+            return Err(Error::misconfigured(format!("the {noun} {one} is given twice")));
         }
         parsed.push(one);
     }
     match parsed.is_empty() {
-        true => Err(Error::misconfigured(format!("no {what} is given")).with_advice("name one, as in 127.0.0.1:6379")),
+        true => Err(Error::misconfigured(format!("no {noun} is given")).with_advice("name one, as in 127.0.0.1:6379")),
         false => Ok(parsed),
     }
 }

@@ -3,14 +3,14 @@
 use pilotman_core::backend::{Environment, host_name};
 use pilotman_core::random::{Random, SystemRandom};
 
-/// Stands in for `|` in labels, because `|` separates the fields of a queue entry. Labels are ASCII, so this is
-/// unambiguous.
-const BAR: &str = "\u{a6}";
+/// Stands in for `|` in the labels that describe this process, because `|` separates the fields of a queue entry.
+/// Labels are ASCII, so this is unambiguous.
+const PIPE_SUBSTITUTE: &str = "\u{a6}";
 
 /// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels are appended to the host, so that older
 /// pilotman versions display them too.
 pub(crate) fn name(environment: &Environment) -> String {
-    let host = environment.labelled(&host_name(), usize::MAX).replace('|', BAR);
+    let host = environment.labelled(&host_name(), usize::MAX).replace('|', PIPE_SUBSTITUTE);
     format!("{host}:{}:{:016x}", std::process::id(), SystemRandom::new().next())
 }
 
@@ -18,7 +18,7 @@ pub(crate) fn name(environment: &Environment) -> String {
 pub(crate) fn shown(name: &str) -> String {
     let mut parts = name.rsplitn(3, ':');
     match (parts.next(), parts.next(), parts.next()) {
-        (Some(_), Some(pid), Some(host)) => format!("pid {pid} on {}", host.replace(BAR, "|")),
+        (Some(_), Some(pid), Some(host)) => format!("pid {pid} on {}", host.replace(PIPE_SUBSTITUTE, "|")),
         _ => name.chars().take(200).flat_map(char::escape_debug).collect(),
     }
 }
@@ -31,7 +31,10 @@ mod tests {
     fn a_name_is_shown_without_its_random_part() {
         assert_eq!(shown("web-1:42:0000000000000007"), "pid 42 on web-1");
         assert_eq!(shown("web-1 run=http://ci/7:42:0000000000000007"), "pid 42 on web-1 run=http://ci/7");
-        assert_eq!(shown(&format!("web-1 command=\"a {BAR} b\":42:7")), "pid 42 on web-1 command=\"a | b\"");
+        assert_eq!(
+            shown(&format!("web-1 command=\"a {PIPE_SUBSTITUTE} b\":42:7")),
+            "pid 42 on web-1 command=\"a | b\""
+        );
         assert_eq!(shown("something else"), "something else");
     }
 }

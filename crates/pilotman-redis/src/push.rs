@@ -27,14 +27,14 @@ pub(crate) struct Mailbox {
 /// The notifications that a waiter hasn't read yet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mail {
-    /// Tickets that were granted, with their tokens.
+    /// The grants, each as the number that identifies the granted queue entry (its ticket), and the token.
     pub(crate) granted: Vec<(u64, u64)>,
     /// The lock was left free.
     pub(crate) free: bool,
     /// A quarantined node granted the lock.
     pub(crate) quarantined: bool,
     /// A notification may have been lost, so the waiter must query the server.
-    pub(crate) ask: bool,
+    pub(crate) must_query: bool,
 }
 
 /// A waiter's registration, which ends on drop.
@@ -71,13 +71,13 @@ impl Pushes {
     pub(crate) fn wake_all(&self) {
         let all: Vec<_> = lock(&self.mailboxes).values().cloned().collect();
         for mailbox in all {
-            lock(&mailbox.mail).ask = true;
+            lock(&mailbox.mail).must_query = true;
             mailbox.arrived.notify_one();
         }
     }
 
     /// Handles a push message. Its content is untrusted, because other clients can publish anything.
-    pub(crate) fn take(&self, push: &PushInfo) {
+    pub(crate) fn handle(&self, push: &PushInfo) {
         match push.kind {
             PushKind::Message | PushKind::SMessage => {}
             _ => return,
@@ -85,9 +85,9 @@ impl Pushes {
         let Some(Value::BulkString(text)) = push.data.last() else { return };
         let Ok(text) = std::str::from_utf8(text) else { return };
         let mut words = text.split(' ');
-        let (Some(what), Some(id)) = (words.next(), words.next().and_then(parse_id)) else { return };
+        let (Some(kind), Some(id)) = (words.next(), words.next().and_then(parse_id)) else { return };
         let mut number = || words.next()?.parse::<u64>().ok();
-        match what {
+        match kind {
             "granted" => {
                 if let (Some(ticket), Some(token)) = (number(), number()) {
                     self.deliver(id, |mail| mail.granted.push((ticket, token)));
@@ -101,7 +101,7 @@ impl Pushes {
                     on_lost(id);
                 }
                 // The waiter may not have read the grant yet.
-                self.deliver(id, |mail| mail.ask = true);
+                self.deliver(id, |mail| mail.must_query = true);
             }
             _ => {}
         }
@@ -157,12 +157,12 @@ mod tests {
     async fn notification_reaches_its_waiter() {
         let pushes = Pushes::default();
         let (one, other) = (pushes.register(AttemptId(1)), pushes.register(AttemptId(2)));
-        pushes.take(&message(format!("granted {} 7 8", format_id(AttemptId(1))).as_bytes()));
-        pushes.take(&message(format!("free {} 9", format_id(AttemptId(2))).as_bytes()));
+        pushes.handle(&message(format!("granted {} 7 8", format_id(AttemptId(1))).as_bytes()));
+        pushes.handle(&message(format!("free {} 9", format_id(AttemptId(2))).as_bytes()));
         assert_eq!(one.mail().await, Mail { granted: vec![(7, 8)], ..Mail::default() });
         assert_eq!(other.mail().await, Mail { free: true, ..Mail::default() });
         pushes.wake_all();
-        assert!(one.mail().await.ask && other.mail().await.ask);
+        assert!(one.mail().await.must_query && other.mail().await.must_query);
         drop(one);
         assert_eq!(lock(&pushes.mailboxes).len(), 1);
     }
@@ -172,7 +172,7 @@ mod tests {
         fn arbitrary_messages_are_harmless(text in prop_oneof![any::<Vec<u8>>(), "(granted|free|lost) (pm:[0-9a-f]{31,33}|x) [0-9 -]{0,25}".prop_map(String::into_bytes)]) {
             let pushes = Pushes::default();
             let _waiter = pushes.register(AttemptId(1));
-            pushes.take(&message(&text));
+            pushes.handle(&message(&text));
         }
     }
 }

@@ -24,7 +24,8 @@ static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
 });
 
-/// Returns the record key, the observers key and the lock's keys on this node.
+/// Returns the record key, the key that lists the clients waiting for a change (the observers), and the lock's keys on
+/// this node.
 fn record_keys(node: &Node, key: &RecordKey) -> (String, String, Keys) {
     let (format, kind) = (&node.spec.key_format, key.kind.as_str());
     let keys = Keys::new(format, node.spec.is_clustered(), key.name.as_str(), Primitive::Mutex);
@@ -79,7 +80,7 @@ pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord)
     let (key, observers, lock) = record_keys(node, key);
     let NewRecord { version: RecordVersion { token, revision }, value, keep } = record;
     let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).to_string()];
-    let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish()];
+    let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish_command()];
     let answer = node.run(&WRITE, lock.slot, &[&key, &observers], &arguments).await?;
     node.confirm(&answer.live).await?;
     match answer.value {

@@ -10,7 +10,7 @@ pub(crate) struct Script {
     pub(crate) hash: String,
     /// Whether the script is safe to retry when its outcome is unknown.
     pub(crate) repeatable: bool,
-    /// The script that runs several of these requests at once, if any.
+    /// The script that runs several calls of this one at once, if any.
     pub(crate) batch: Option<&'static BatchScript>,
 }
 
@@ -20,6 +20,7 @@ pub(crate) struct BatchScript {
     pub(crate) script: Script,
     /// The number of keys in one request.
     pub(crate) key_count: usize,
+    /// One letter for each key and argument; see [`Script::with_batch`].
     columns: String,
 }
 

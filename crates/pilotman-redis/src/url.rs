@@ -181,7 +181,7 @@ fn with_options(
         node = node.client_name(name)?;
     }
     node = with_tls(node.tls(is_tls), is_tls, query)?;
-    node = foreign(keys(node, query)?, query)?;
+    node = with_foreign_locks(with_key_format(node, query)?, query)?;
     if query.take_dotnet(RW)? {
         node = node.dotnet_rw(true);
     }
@@ -191,7 +191,7 @@ fn with_options(
     if let Some(percent) = query.take_share(LEAVE_FREE)? {
         node = node.leave_free(percent);
     }
-    confirm(node, query)
+    with_confirmation(node, query)
 }
 
 /// Returns the servers, and the database that the path names.
@@ -267,7 +267,7 @@ fn with_tls(mut node: RedisNode, is_tls: bool, query: &mut Query) -> Result<Redi
     })
 }
 
-fn keys(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
+fn with_key_format(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
     match (query.take(KEY_FORMAT), query.take(PREFIX)) {
         (Some(_), Some(_)) => Err(Error::misconfigured("key-format and prefix are both given")
             .with_advice("prefix=app: is short for key-format=app:{}")),
@@ -278,7 +278,7 @@ fn keys(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
 }
 
 /// Sets which keys count as locks of other programs.
-fn foreign(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
+fn with_foreign_locks(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
     match query.take(FOREIGN).as_deref() {
         None => Ok(node),
         Some("no-expiry") => Ok(node.foreign_without_expiry(true)),
@@ -287,7 +287,7 @@ fn foreign(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
     }
 }
 
-fn confirm(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
+fn with_confirmation(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
     let replicas = query.take_number(WAIT_REPLICAS)?.unwrap_or(0);
     let on_disk = query.take_bool(WAIT_ON_DISK)?.unwrap_or(false);
     let within = query.take_duration(WAIT_TIMEOUT)?;

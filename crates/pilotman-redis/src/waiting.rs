@@ -27,18 +27,18 @@ pub(crate) const POLL_LONGEST: Duration = Duration::from_millis(250);
 pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(25);
 pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
 /// How long waiters leave a free lock to programs that don't use our queue, once such a program has been seen.
-pub(crate) const LEAVE_FREE: Duration = Duration::from_millis(15);
+pub(crate) const FOREIGN_HEAD_START: Duration = Duration::from_millis(15);
 
 /// The reason why a waiter woke up.
 enum WakeReason {
     Granted(Grant),
     /// The waiter must query the server.
-    Ask,
+    MustQuery,
 }
 
 /// Joins the queue and waits for the lock.
 pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) -> Result<Grant> {
-    let Some(place) = lock.queue_entry(attempt, node.process()) else {
+    let Some(entry) = lock.queue_entry(attempt, node.process()) else {
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
     };
     let clock = node.environment()?.clock.clone();
@@ -48,52 +48,53 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let mut failing: Option<(Time, Duration)> = None;
     let mut has_seen_foreign = false;
     // Whether a queue entry or a hold may exist on the server.
-    let mut left_behind = false;
+    let mut may_have_state = false;
     loop {
         let sent = clock.now();
-        let request = ask(node, lock, attempt, &place);
-        // A reconnect may continue after the wait has failed.
-        match if left_behind { within(node, REQUEST_TIMEOUT, request).await } else { request.await } {
-            Ok((Reply::Ours { token, .. }, live)) => {
+        let request = send_request(node, lock, attempt, &entry);
+        // Once the server may have our entry, the time limit includes reconnecting, which continues in the background
+        // after a timeout.
+        match if may_have_state { within(node, REQUEST_TIMEOUT, request).await } else { request.await } {
+            Ok((Reply::Granted { token, .. }, live)) => {
                 node.confirm(&live).await?;
                 return Ok(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() });
             }
-            Ok((Reply::Others { left, place: before, holder, ticket }, live)) => {
+            Ok((Reply::Contended { left, position, holder, ticket }, live)) => {
                 let has_foreign_holder = holder.is_foreign();
                 node.environment()?.events.contended(attempt.id);
                 failing = None;
-                left_behind = true;
+                may_have_state = true;
                 has_seen_foreign |= has_foreign_holder;
                 let until = if has_foreign_holder {
                     poll = next_pause(node.random(), poll, POLL_FIRST, longest_poll);
                     sent.after(left.map_or(poll, |left| poll.min(left + EXPIRY_DELAY)))
                 } else {
                     poll = POLL_FIRST.min(longest_poll);
-                    let apart = WAITER_STAGGER * u32::try_from(before).unwrap_or(u32::MAX).min(50);
-                    let refresh = sent.after((place.first / 3).min(REFRESH_INTERVAL));
-                    left.map_or(refresh, |left| refresh.min(clock.now().after(left + EXPIRY_DELAY + apart)))
+                    let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
+                    let refresh = sent.after((entry.first / 3).min(REFRESH_INTERVAL));
+                    left.map_or(refresh, |left| refresh.min(clock.now().after(left + EXPIRY_DELAY + stagger)))
                 };
                 let last_reply = LastReply { sent, ticket, has_seen_foreign };
-                match listen(node, &registered, &place, last_reply, until).await {
+                match wait_for_notification(node, &registered, &entry, last_reply, until).await {
                     WakeReason::Granted(grant) => {
                         node.confirm(&live).await?;
                         return Ok(Grant { token: grant.token.filter(|_| lock.needs_token), ..grant });
                     }
-                    WakeReason::Ask => {}
+                    WakeReason::MustQuery => {}
                 }
             }
             // Keep the queue entry across a quick restart or failover. The engine handles longer outages.
             Err(error) if error.is_retryable() => {
-                left_behind |= !error.has_no_effect();
+                may_have_state |= !error.has_no_effect();
                 let (since, pause) = failing.unwrap_or((sent, RETRY_FIRST));
                 if clock.now().since(since) >= REQUEST_TIMEOUT {
-                    return Err(error.no_effect(!left_behind));
+                    return Err(error.no_effect(!may_have_state));
                 }
                 tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
                 failing = Some((since, (pause * 2).min(RETRY_LONGEST)));
                 Sleep::new(clock.clone(), pause).await;
             }
-            Err(error) if left_behind => return Err(error.no_effect(false)),
+            Err(error) if may_have_state => return Err(error.no_effect(false)),
             Err(error) => return Err(error),
         }
     }
@@ -104,17 +105,23 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
 struct LastReply {
     /// The time at which the request was sent.
     sent: Time,
+    /// The unique number of the waiter's queue entry, which a grant notification repeats.
     ticket: u64,
     has_seen_foreign: bool,
 }
 
 /// Acquires the lock or refreshes the queue entry, within the time limit for one request.
-async fn ask(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt, place: &QueueEntry) -> Result<(Reply, Arc<Live>)> {
+async fn send_request(
+    node: &Arc<Node>,
+    lock: &RedisLock,
+    attempt: &Attempt,
+    entry: &QueueEntry,
+) -> Result<(Reply, Arc<Live>)> {
     // Connecting has its own timeout.
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
     let limit = operation_limit(attempt.spec.lease);
     let limit = node.spec.response_timeout.map_or(limit, |set| set.min(limit));
-    within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(place))).await
+    within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await
 }
 
 /// Limits the time of an administrative request, including connecting.
@@ -135,14 +142,14 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
 }
 
 /// Waits for a notification, or until `until`.
-async fn listen(
+async fn wait_for_notification(
     node: &Node,
     registered: &crate::push::Registration<'_>,
-    place: &QueueEntry,
+    entry: &QueueEntry,
     last_reply: LastReply,
     mut until: Time,
 ) -> WakeReason {
-    let Ok(environment) = node.environment() else { return WakeReason::Ask };
+    let Ok(environment) = node.environment() else { return WakeReason::MustQuery };
     let clock = &environment.clock;
     loop {
         let mail = {
@@ -154,31 +161,31 @@ async fn listen(
             })
             .await
         };
-        let Some(mail) = mail else { return WakeReason::Ask };
+        let Some(mail) = mail else { return WakeReason::MustQuery };
         // The notification may be from a former primary, so query the server.
-        if mail.ask {
-            return WakeReason::Ask;
+        if mail.must_query {
+            return WakeReason::MustQuery;
         }
         // A grant for an earlier ticket may have expired. Only the ticket in the last reply is known to have been
         // granted after that reply.
         let granted = mail.granted.iter().find(|(ticket, _)| *ticket == last_reply.ticket);
         if let Some(&(_, token)) = granted {
             // A late grant may have expired, and needs a query to confirm it.
-            if clock.now() < grant_deadline(last_reply.sent, place.first) {
+            if clock.now() < grant_deadline(last_reply.sent, entry.first) {
                 return WakeReason::Granted(Grant {
                     token: Some(token),
                     valid_from: Some(last_reply.sent),
-                    lease: Some(place.first),
+                    lease: Some(entry.first),
                     ..Grant::default()
                 });
             }
-            return WakeReason::Ask;
+            return WakeReason::MustQuery;
         }
         if mail.free {
             if !last_reply.has_seen_foreign {
-                return WakeReason::Ask;
+                return WakeReason::MustQuery;
             }
-            let pause = LEAVE_FREE + Duration::from_nanos(node.random() % LEAVE_FREE.as_nanos() as u64);
+            let pause = FOREIGN_HEAD_START + Duration::from_nanos(node.random() % FOREIGN_HEAD_START.as_nanos() as u64);
             until = until.min(clock.now().after(pause));
         }
     }

@@ -24,10 +24,10 @@ fn main() -> std::process::ExitCode {
         suite::single_node("valkey-newest"),
         suite::server("redis-tls", tls),
         // A replica has to acknowledge each write.
-        suite::server("redis-sentinel", |place| {
-            Ok(RedisNode::sentinel(place.addresses(), SERVICE)?.wait_replicas(1, Duration::from_secs(1)))
+        suite::server("redis-sentinel", |location| {
+            Ok(RedisNode::sentinel(location.addresses(), SERVICE)?.wait_replicas(1, Duration::from_secs(1)))
         }),
-        suite::server("redis-cluster", |place| RedisNode::cluster(place.addresses())),
+        suite::server("redis-cluster", |location| RedisNode::cluster(location.addresses())),
         quorum("redlock-5-down-0", 5, 0, false),
         quorum("redlock-5-down-1", 5, 1, false),
         quorum("redlock-5-down-2", 5, 2, false),
@@ -44,11 +44,11 @@ fn main() -> std::process::ExitCode {
     pilotman_conformance::main_all(main.into_iter().flatten().chain(full_tier).collect::<Vec<UnderTest>>())
 }
 
-fn tls(place: &suite::ServerLocation) -> Result<RedisNode> {
-    let certificates = Certificates::of(Path::new(&place.directory));
+fn tls(location: &suite::ServerLocation) -> Result<RedisNode> {
+    let certificates = Certificates::of(Path::new(&location.directory));
     // The files don't exist yet when the suite only reads the capabilities.
     let read = |file: &Path| std::fs::read(file).unwrap_or_default();
-    Ok(RedisNode::endpoint(&place.addresses()[0])?
+    Ok(RedisNode::endpoint(&location.addresses()[0])?
         .username(LOCKER)
         .password(LOCKER_PASSWORD)
         .ca(read(&certificates.ca))

@@ -10,10 +10,10 @@ use super::server_info::{ServerInfo, answer, text};
 use crate::node::{Login, ServerConnection};
 
 /// Returns whether a client can run commands without a login; `None` if the server refuses the query.
-pub(super) async fn default_user(line: &ServerConnection) -> Result<Option<bool>> {
+pub(super) async fn default_user(connection: &ServerConnection) -> Result<Option<bool>> {
     let mut cmd = redis::cmd("ACL");
     cmd.arg("GETUSER").arg("default");
-    Ok(answer(line.ask(&cmd).await)?.and_then(|user| is_open(&user)))
+    Ok(answer(connection.ask(&cmd).await)?.and_then(|user| is_open(&user)))
 }
 
 /// Parses the reply to `ACL GETUSER`, and ignores its password hashes.
@@ -31,8 +31,8 @@ fn is_open(user: &Value) -> Option<bool> {
         _ => return None,
     };
     let has_flag = |flag: &str| flags.iter().any(|set| set == flag);
-    let nothing = field("commands").and_then(text).is_some_and(|commands| commands == "-@all");
-    Some(has_flag("on") && has_flag("nopass") && !nothing)
+    let denies_all = field("commands").and_then(text).is_some_and(|commands| commands == "-@all");
+    Some(has_flag("on") && has_flag("nopass") && !denies_all)
 }
 
 pub(super) fn check(
@@ -122,23 +122,23 @@ mod tests {
 
     #[test]
     fn plain_text_and_open_access_are_reported() {
-        let (here, there) = (["127.0.0.1".parse().unwrap()], ["10.0.0.1".parse().unwrap()]);
+        let (loopback, remote) = (["127.0.0.1".parse().unwrap()], ["10.0.0.1".parse().unwrap()]);
         let login = |user: Option<&str>, password| Login { user: user.map(str::to_owned), password };
         let found = |tls: bool, login: &Login, open, ips: &[IpAddr]| -> Vec<&'static str> {
             check(Some(tls), Some(login), &ServerInfo::default(), open, ips).iter().map(|found| found.about).collect()
         };
-        let nobody = login(None, false);
-        assert_eq!(found(false, &nobody, Some(true), &here), [""; 0]);
-        assert_eq!(found(false, &nobody, Some(true), &there), ["tls", "default-user"]);
+        let no_login = login(None, false);
+        assert_eq!(found(false, &no_login, Some(true), &loopback), [""; 0]);
+        assert_eq!(found(false, &no_login, Some(true), &remote), ["tls", "default-user"]);
         // The address of the host is unknown.
-        assert_eq!(found(false, &nobody, Some(true), &[]), ["tls", "default-user"]);
-        assert_eq!(found(true, &nobody, None, &there), ["default-user"], "we came in like that");
-        assert_eq!(found(true, &login(None, true), None, &there), [""; 0]);
-        assert_eq!(found(true, &login(Some("job"), true), Some(true), &there), ["default-user"]);
-        assert_eq!(found(true, &login(Some("job"), false), None, &there), [""; 0]);
-        let nothing = check(None, None, &ServerInfo::default(), None, &there);
+        assert_eq!(found(false, &no_login, Some(true), &[]), ["tls", "default-user"]);
+        assert_eq!(found(true, &no_login, None, &remote), ["default-user"], "this client needed no password");
+        assert_eq!(found(true, &login(None, true), None, &remote), [""; 0]);
+        assert_eq!(found(true, &login(Some("job"), true), Some(true), &remote), ["default-user"]);
+        assert_eq!(found(true, &login(Some("job"), false), None, &remote), [""; 0]);
+        let nothing = check(None, None, &ServerInfo::default(), None, &remote);
         assert_eq!(nothing, []);
         let open = ServerInfo::from_parts("", &[("bind", "*"), ("protected-mode", "no")]);
-        assert_eq!(check(Some(false), Some(&nobody), &open, Some(true), &here)[0].about, "default-user");
+        assert_eq!(check(Some(false), Some(&no_login), &open, Some(true), &loopback)[0].about, "default-user");
     }
 }

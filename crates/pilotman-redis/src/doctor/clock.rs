@@ -24,14 +24,14 @@ pub(super) struct Offset {
 }
 
 /// Measures the offset. Returns `None` if `TIME` is not allowed.
-pub(super) async fn measure(line: &ServerConnection) -> Result<Option<Offset>> {
+pub(super) async fn measure(connection: &ServerConnection) -> Result<Option<Offset>> {
     let cmd = redis::cmd("TIME");
     let mut best: Option<Offset> = None;
     for _ in 0..SAMPLES {
         let (ours, sent) = (SystemTime::now(), Instant::now());
-        let Some(answered) = answer(line.ask(&cmd).await)? else { return Ok(None) };
+        let Some(answered) = answer(connection.ask(&cmd).await)? else { return Ok(None) };
         let margin = micros(sent.elapsed()) / 2;
-        let Some(server) = read(&answered) else { return Ok(None) };
+        let Some(server) = parse_time(&answered) else { return Ok(None) };
         let ours = ours.duration_since(SystemTime::UNIX_EPOCH).map_or(0, micros);
         let offset = Offset { ahead: server.saturating_sub(ours.saturating_add(margin)), margin };
         if best.is_none_or(|best| offset.margin < best.margin) {
@@ -45,14 +45,14 @@ fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
-pub(super) fn read(answered: &Value) -> Option<i64> {
+pub(super) fn parse_time(answered: &Value) -> Option<i64> {
     let Value::Array(parts) = answered else { return None };
     let number = |at: usize| text(parts.get(at)?)?.parse::<i64>().ok();
     number(0)?.checked_mul(1_000_000)?.checked_add(number(1)?)
 }
 
 /// Formats a duration.
-pub(super) fn shown(micros: i64) -> String {
+pub(super) fn format_micros(micros: i64) -> String {
     let micros = micros.unsigned_abs();
     match micros {
         0..2_000 => format!("{micros} µs"),
@@ -64,13 +64,17 @@ pub(super) fn shown(micros: i64) -> String {
 /// Reports the offset. Leases don't depend on it, but it shows an unsynchronised clock, which may be stepped later.
 pub(super) fn offset_finding(offset: Offset) -> Finding {
     let min_offset = (offset.ahead.saturating_abs() - offset.margin).max(0);
-    let which = if offset.ahead < 0 { "behind" } else { "ahead of" };
-    let what = format!("its clock is {} {which} ours, give or take {}", shown(offset.ahead), shown(offset.margin));
+    let direction = if offset.ahead < 0 { "behind" } else { "ahead of" };
+    let message = format!(
+        "its clock is {} {direction} ours, give or take {}",
+        format_micros(offset.ahead),
+        format_micros(offset.margin)
+    );
     let advice = "synchronise both clocks with NTP, by slewing: a step forward ends leases early";
     match min_offset {
-        LARGE_OFFSET.. => Finding::warning("clock", what).advice(advice),
-        NOTABLE_OFFSET.. => Finding::note("clock", what).advice(advice),
-        _ => Finding::fine("clock", what),
+        LARGE_OFFSET.. => Finding::warning("clock", message).advice(advice),
+        NOTABLE_OFFSET.. => Finding::note("clock", message).advice(advice),
+        _ => Finding::fine("clock", message),
     }
 }
 
@@ -98,10 +102,10 @@ mod tests {
     #[test]
     fn malformed_time_is_ignored() {
         let bulk = |text: &str| Value::BulkString(text.into());
-        assert_eq!(read(&Value::Array(vec![bulk("7"), bulk("8")])), Some(7_000_008));
+        assert_eq!(parse_time(&Value::Array(vec![bulk("7"), bulk("8")])), Some(7_000_008));
         for bad in [Value::Nil, Value::Array(vec![]), Value::Array(vec![bulk("7")]), Value::Array(vec![bulk("x"); 2])] {
-            assert_eq!(read(&bad), None);
+            assert_eq!(parse_time(&bad), None);
         }
-        assert_eq!(read(&Value::Array(vec![bulk(&i64::MAX.to_string()), bulk("1")])), None);
+        assert_eq!(parse_time(&Value::Array(vec![bulk(&i64::MAX.to_string()), bulk("1")])), None);
     }
 }

@@ -23,17 +23,19 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
     let mut cmd = redis::cmd("CLUSTER");
     cmd.arg("INFO");
     for primary in primaries {
-        let asking = async { answer(primary.line.ask(&cmd).await) };
+        let asking = async { answer(primary.connection.ask(&cmd).await) };
         match with_admin_timeout(node, asking).await {
             Ok(Some(info)) => {
                 return report(&text(&info).map(|text| lines(&text)).unwrap_or_default(), primaries.len());
             }
             Ok(None) => {
-                let what = "CLUSTER INFO is not allowed, so the cluster's state was not checked";
-                return vec![Finding::note("cluster", what).advice("allow this user +cluster|info")];
+                let message = "CLUSTER INFO is not allowed, so the cluster's state was not checked";
+                return vec![Finding::note("cluster", message).advice("allow this user +cluster|info")];
             }
             // The next one may answer.
-            Err(error) => tracing::debug!(%error, server = primary.line.server, "can't query the cluster's state"),
+            Err(error) => {
+                tracing::debug!(%error, server = primary.connection.server, "can't query the cluster's state")
+            }
         }
     }
     vec![
@@ -48,7 +50,7 @@ pub(super) fn check_scheme(spec: &RedisNode, server_info: &ServerInfo) -> Option
         return None;
     }
     // A hash tag in the prefix puts all keys into one slot.
-    let finding = match spec.key_format.own().contains('{') {
+    let finding = match spec.key_format.internal_prefix().contains('{') {
         true => Finding::warning("cluster", "this server is a cluster node: locks work only while it has their slot"),
         false => Finding::problem("cluster", "this server is a cluster node, so locks are refused (CROSSSLOT)"),
     };
@@ -62,24 +64,24 @@ fn report(info: &HashMap<String, String>, primaries: usize) -> Vec<Finding> {
     let failing = number("cluster_slots_pfail").unwrap_or(0) + number("cluster_slots_fail").unwrap_or(0);
     let mut findings = Vec::new();
     if assigned < SLOTS {
-        let what = format!("{assigned} of {SLOTS} slots have a server: locks in the other slots are unavailable");
-        findings.push(Finding::problem("cluster-slots", what).advice("assign them: redis-cli --cluster fix"));
+        let message = format!("{assigned} of {SLOTS} slots have a server: locks in the other slots are unavailable");
+        findings.push(Finding::problem("cluster-slots", message).advice("assign them: redis-cli --cluster fix"));
     }
     if failing > 0 {
-        let what = format!("{failing} slots are on servers that don't answer the others");
-        findings.push(Finding::problem("cluster-slots", what).advice("see CLUSTER NODES"));
+        let message = format!("{failing} slots are on servers that don't answer the others");
+        findings.push(Finding::problem("cluster-slots", message).advice("see CLUSTER NODES"));
     }
     if state != "ok" {
-        let what = format!("the cluster's state is {state}: locks are refused (CLUSTERDOWN)");
-        findings.push(Finding::problem("cluster", what).advice("see CLUSTER INFO and CLUSTER NODES"));
+        let message = format!("the cluster's state is {state}: locks are refused (CLUSTERDOWN)");
+        findings.push(Finding::problem("cluster", message).advice("see CLUSTER INFO and CLUSTER NODES"));
     }
     if findings.is_empty() {
-        let what = format!("the cluster serves all slots, on {}", count(primaries, "server"));
-        findings.push(Finding::fine("cluster", what));
+        let message = format!("the cluster serves all slots, on {}", count(primaries, "server"));
+        findings.push(Finding::fine("cluster", message));
     }
     if primaries < MIN_PRIMARIES {
-        let what = "with fewer than three primaries there is no majority for a failover when one is lost";
-        findings.push(Finding::warning("cluster", what).advice("run at least three primaries"));
+        let message = "with fewer than three primaries there is no majority for a failover when one is lost";
+        findings.push(Finding::warning("cluster", message).advice("run at least three primaries"));
     }
     findings
 }

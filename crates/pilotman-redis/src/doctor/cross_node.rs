@@ -46,7 +46,7 @@ pub(super) async fn addresses(server: &str) -> Vec<IpAddr> {
     }
 }
 
-/// Compares the labelled nodes of a quorum.
+/// Compares the nodes of a quorum, each given with its name.
 pub(super) fn cross_node(nodes: &[(String, Facts)]) -> Vec<Finding> {
     let mut findings = same_servers(nodes);
     findings.extend(same_machines(nodes));
@@ -63,16 +63,16 @@ fn group_by<K: Ord>(nodes: &[(String, Facts)], keys_for: impl Fn(&Server) -> Vec
             groups.entry(key).or_default().insert(nth);
         }
     }
-    let several = groups.into_iter().filter(|(_, which)| which.len() > 1);
-    several.map(|(key, which)| (key, which.into_iter().map(|nth| nodes[nth].0.as_str()).collect())).collect()
+    let shared = groups.into_iter().filter(|(_, group)| group.len() > 1);
+    shared.map(|(key, group)| (key, group.into_iter().map(|nth| nodes[nth].0.as_str()).collect())).collect()
 }
 
 fn same_servers(nodes: &[(String, Facts)]) -> Vec<Finding> {
-    let several = group_by(nodes, |server| server.run_id.iter().filter(|id| !id.is_empty()).cloned().collect());
-    let found = several.into_iter().map(|(_, which)| {
+    let shared = group_by(nodes, |server| server.run_id.iter().filter(|id| !id.is_empty()).cloned().collect());
+    let found = shared.into_iter().map(|(_, group)| {
         Finding::problem(
             "same-server",
-            format!("{} are the same server, which would have two votes", which.join(" and ")),
+            format!("{} are the same server, which would have two votes", group.join(" and ")),
         )
         .advice("name each server once")
     });
@@ -84,25 +84,25 @@ fn same_machines(nodes: &[(String, Facts)]) -> Vec<Finding> {
         ip if ip.is_loopback() => IpAddr::from([127, 0, 0, 1]),
         ip => ip,
     };
-    let several = group_by(nodes, |server| server.ips.iter().map(machine).collect());
+    let shared = group_by(nodes, |server| server.ips.iter().map(machine).collect());
     // Report a machine with two addresses only once.
     let mut reported = BTreeSet::new();
-    let found = several.into_iter().filter(|(_, which)| reported.insert(which.clone())).map(|(ip, which)| {
+    let found = shared.into_iter().filter(|(_, group)| reported.insert(group.clone())).map(|(ip, group)| {
         let machine = if ip.is_loopback() { "this machine".to_owned() } else { format!("one machine ({ip})") };
-        Finding::warning("same-machine", format!("{} are on {machine}, so they fail together", which.join(", ")))
+        Finding::warning("same-machine", format!("{} are on {machine}, so they fail together", group.join(", ")))
             .advice("run each node on a machine of its own")
     });
     found.collect()
 }
 
 fn clocks(nodes: &[(String, Facts)]) -> Option<Finding> {
-    let read: Vec<(&str, Offset)> = nodes
+    let offsets: Vec<(&str, Offset)> = nodes
         .iter()
         .flat_map(|(name, facts)| facts.servers.iter().filter_map(|server| Some((name.as_str(), server.clock?))))
         .collect();
     let mut largest: Option<(i64, &str, &str)> = None;
-    for (at, (name, one)) in read.iter().enumerate() {
-        for (other_name, other) in read[at + 1..].iter().filter(|(other_name, _)| other_name != name) {
+    for (at, (name, one)) in offsets.iter().enumerate() {
+        for (other_name, other) in offsets[at + 1..].iter().filter(|(other_name, _)| other_name != name) {
             let apart = one.ahead.saturating_sub(other.ahead).saturating_abs();
             let min_offset = apart.saturating_sub(one.margin.saturating_add(other.margin)).max(0);
             let (ahead, behind) = if one.ahead >= other.ahead { (*name, *other_name) } else { (*other_name, *name) };
@@ -112,12 +112,12 @@ fn clocks(nodes: &[(String, Facts)]) -> Option<Finding> {
         }
     }
     let (apart, ahead, behind) = largest?;
-    let what = format!("the clock of {ahead} is {} or more ahead of that of {behind}", clock::shown(apart));
+    let message = format!("the clock of {ahead} is {} or more ahead of that of {behind}", clock::format_micros(apart));
     let advice = "synchronise all clocks with NTP, by slewing: a step forward ends leases early, and tokens are \
                   based on the time";
     Some(match apart {
-        apart if apart > LARGE_OFFSET => Finding::problem("clock-difference", what).advice(advice),
-        apart if apart > NOTABLE_OFFSET => Finding::warning("clock-difference", what).advice(advice),
+        apart if apart > LARGE_OFFSET => Finding::problem("clock-difference", message).advice(advice),
+        apart if apart > NOTABLE_OFFSET => Finding::warning("clock-difference", message).advice(advice),
         _ => Finding::fine("clock-difference", "the nodes' clocks agree to within a tenth of a second"),
     })
 }

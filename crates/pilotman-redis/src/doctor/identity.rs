@@ -29,7 +29,7 @@ impl Identities {
             *id = Some(known.clone());
             return Ok(());
         }
-        let channel = format!("{}push:doctor:{:016x}", node.spec.key_format.own(), node.random());
+        let channel = format!("{}push:doctor:{:016x}", node.spec.key_format.internal_prefix(), node.random());
         connection.ask(redis::cmd("SUBSCRIBE").arg(&channel)).await.map_err(failed)?;
         self.servers.push((id.get_or_insert_with(|| channel.clone()).clone(), connection));
         self.channels.push(channel);
@@ -37,7 +37,8 @@ impl Identities {
     }
 }
 
-/// Returns the index of the first channel with a subscriber in a `PUBSUB NUMSUB` reply. The outer `None` means a malformed reply.
+/// Returns the index of the first channel with a subscriber in a `PUBSUB NUMSUB` reply. `Some(None)` means that there
+/// is no such channel, and `None` that the reply is malformed.
 pub(crate) fn first_subscribed(reply: &Value) -> Option<Option<usize>> {
     Some(reply.as_map_iter()?.position(|(_, count)| *count != Value::Int(0)))
 }

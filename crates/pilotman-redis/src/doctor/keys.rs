@@ -18,12 +18,12 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Findin
         let field = database.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         field.and_then(|digits| digits.parse::<u64>().ok())
     };
-    let lasting = number("keys")?.saturating_sub(number("expires")?);
-    (lasting > PERMANENT_KEYS).then(|| {
+    let persistent = number("keys")?.saturating_sub(number("expires")?);
+    (persistent > PERMANENT_KEYS).then(|| {
         Finding::warning(
             "keys",
             format!(
-                "locks share the database with {lasting} keys that don't expire: the names of those keys can't be \
+                "locks share the database with {persistent} keys that don't expire: the names of those keys can't be \
                  locked"
             ),
         )
@@ -39,16 +39,16 @@ mod tests {
 
     #[test]
     fn locks_among_other_data_should_have_a_prefix() {
-        let plain = RedisNode::endpoint("h").unwrap();
-        let prefixed = plain.clone().key_format("app:{}").unwrap();
-        let other = plain.clone().database(3);
-        let found = |spec: &RedisNode, keyspace: &str| {
-            check(Setup { spec, part: Role::Single }, &ServerInfo::from_parts(keyspace, &[])).is_some()
+        let unprefixed = RedisNode::endpoint("h").unwrap();
+        let prefixed = unprefixed.clone().key_format("app:{}").unwrap();
+        let database_3 = unprefixed.clone().database(3);
+        let warns = |spec: &RedisNode, keyspace: &str| {
+            check(Setup { spec, role: Role::Single }, &ServerInfo::from_parts(keyspace, &[])).is_some()
         };
-        assert!(found(&plain, "db0:keys=10,expires=2,avg_ttl=5"));
-        assert!(!found(&plain, "db0:keys=10,expires=8,avg_ttl=5"));
-        assert!(!found(&prefixed, "db0:keys=10,expires=2"));
-        assert!(!found(&other, "db0:keys=10,expires=2") && found(&other, "db3:keys=10,expires=2"));
-        assert!(!found(&plain, "db0:odd") && !found(&plain, "role:master"));
+        assert!(warns(&unprefixed, "db0:keys=10,expires=2,avg_ttl=5"));
+        assert!(!warns(&unprefixed, "db0:keys=10,expires=8,avg_ttl=5"));
+        assert!(!warns(&prefixed, "db0:keys=10,expires=2"));
+        assert!(!warns(&database_3, "db0:keys=10,expires=2") && warns(&database_3, "db3:keys=10,expires=2"));
+        assert!(!warns(&unprefixed, "db0:odd") && !warns(&unprefixed, "role:master"));
     }
 }

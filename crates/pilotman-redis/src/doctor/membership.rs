@@ -1,4 +1,5 @@
-//! Checks that a quorum node would vote for this client. `membership.lua` defines the record and its rules.
+//! Checks that a quorum node would vote for this client. That depends on the node's *membership record*, which names
+//! the node set that it belongs to. `membership.lua` defines the record and its rules.
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use crate::node::{Node, ServerConnection};
 
 /// The client's settings that a node's record must allow.
 pub(crate) struct Membership<'a> {
+    /// The id of the client's node set.
     pub(crate) set: &'a str,
     pub(crate) longest_lease: Duration,
     pub(crate) quarantine: bool,
@@ -18,9 +20,9 @@ pub(crate) struct Membership<'a> {
 
 impl Membership<'_> {
     pub(super) async fn check(&self, node: &Node, connection: &ServerConnection) -> Result<Option<Finding>> {
-        let key = format!("{}quorum", node.spec.key_format.own());
+        let key = format!("{}quorum", node.spec.key_format.internal_prefix());
         let record = answer(connection.ask(redis::cmd("GET").arg(key)).await)?.as_ref().and_then(text);
-        let micros = answer(connection.ask(&redis::cmd("TIME")).await)?.as_ref().and_then(clock::read);
+        let micros = answer(connection.ask(&redis::cmd("TIME")).await)?.as_ref().and_then(clock::parse_time);
         Ok(record.zip(micros).and_then(|(record, now)| self.report(&record, Duration::from_micros(now.unsigned_abs()))))
     }
 
@@ -35,8 +37,8 @@ impl Membership<'_> {
             return Some(finding.advice("give all programs the same list of nodes, or the same quorum-name"));
         }
         if is_in_use && self.longest_lease.as_millis() > longest.as_millis() {
-            let what = format!("this node is in use with a longest lease of {longest:?}, so it won't vote");
-            return Some(Finding::problem("membership", what).advice("give all programs the same longest-lease"));
+            let message = format!("this node is in use with a longest lease of {longest:?}, so it won't vote");
+            return Some(Finding::problem("membership", message).advice("give all programs the same longest-lease"));
         }
         (self.quarantine && !quarantine.is_zero()).then(|| {
             Finding::warning("membership", format!("this node is quarantined for another {quarantine:.0?}"))

@@ -5,7 +5,7 @@ use pilotman_core::backend::Finding;
 use super::server_info::ServerInfo;
 
 /// The percentage of used memory that causes a warning.
-const NEARLY_FULL: u64 = 90;
+const NEARLY_FULL_PERCENT: u64 = 90;
 
 pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
     let (Some(limit), Some(policy)) = (server_info.number("maxmemory"), server_info.info("maxmemory_policy")) else {
@@ -32,11 +32,11 @@ fn eviction(limit: u64, policy: &str) -> Finding {
         )
         .advice(advice),
         _ => {
-            let which = if policy.starts_with("volatile") { " (they are volatile)" } else { "" };
+            let reason = if policy.starts_with("volatile") { " (they are volatile)" } else { "" };
             Finding::problem(
                 "eviction",
                 format!(
-                    "maxmemory-policy is {policy}: when {} are used, locks are evicted{which}, and others \
+                    "maxmemory-policy is {policy}: when {} are used, locks are evicted{reason}, and others \
                      can acquire them",
                     size(limit)
                 ),
@@ -49,15 +49,15 @@ fn eviction(limit: u64, policy: &str) -> Finding {
 /// Reports the used memory. `refuses` means that a full server refuses writes instead of evicting keys.
 fn memory_usage(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
     let percent = u128::from(used) * 100 / u128::from(limit);
-    let what = format!("{} of the {} of maxmemory are used", size(used), size(limit));
+    let message = format!("{} of the {} of maxmemory are used", size(used), size(limit));
     let advice = "raise maxmemory, or give locks a server of their own";
     match percent {
-        _ if !refuses => Some(Finding::fine("memory", what)),
-        100.. => Some(Finding::problem("memory", format!("{what}: locks are refused (OOM)")).advice(advice)),
-        percent if percent >= u128::from(NEARLY_FULL) => {
-            Some(Finding::warning("memory", format!("{what}; beyond that locks are refused (OOM)")).advice(advice))
+        _ if !refuses => Some(Finding::fine("memory", message)),
+        100.. => Some(Finding::problem("memory", format!("{message}: locks are refused (OOM)")).advice(advice)),
+        percent if percent >= u128::from(NEARLY_FULL_PERCENT) => {
+            Some(Finding::warning("memory", format!("{message}; beyond that locks are refused (OOM)")).advice(advice))
         }
-        _ => Some(Finding::fine("memory", what)),
+        _ => Some(Finding::fine("memory", message)),
     }
 }
 

@@ -11,6 +11,7 @@ enum RestartLoss {
     Nothing,
     /// Only a crash of the machine loses data, not a crash of the process.
     LastSecond,
+    /// What the operating system hasn't written yet (`appendfsync no`).
     Unflushed,
     DuringRewrite,
     SinceSnapshot,
@@ -21,7 +22,7 @@ enum RestartLoss {
 
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> {
     let Some(aof) = server_info.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
-    let mut findings = vec![restart(setup, server_info, aof)];
+    let mut findings = vec![check_restart(setup, server_info, aof)];
     findings.extend(check_last_save(server_info, aof));
     findings
 }
@@ -38,7 +39,7 @@ fn restart_loss(server_info: &ServerInfo, aof: bool) -> RestartLoss {
     }
 }
 
-fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
+fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
     if setup.on_disk() {
         return match aof {
             true if server_info.setting("appendfsync") == Some("no") => {
@@ -51,7 +52,7 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
         };
     }
     let loss = restart_loss(server_info, aof);
-    let what = match loss {
+    let message = match loss {
         RestartLoss::Nothing => {
             return Finding::fine("persistence", "a restart loses nothing: appendfsync is always");
         }
@@ -71,16 +72,16 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
             "a restart loses all locks, or those since the last snapshot (there is no append-only file)"
         }
     };
-    match setup.part {
+    match setup.role {
         // The quarantine lasts as long as any lock that the node may have lost.
-        Role::QuorumMember => Finding::note("persistence", format!("{what}; the quorum still keeps them")),
+        Role::QuorumMember => Finding::note("persistence", format!("{message}; the quorum still keeps them")),
         Role::Single => {
             let advice = match version::number(server_info) {
                 _ if loss == RestartLoss::DuringRewrite => "set no-appendfsync-on-rewrite no and appendfsync always",
                 _ if setup.spec.is_clustered() => {
                     "set appendonly yes and appendfsync always, or use a quorum of independent servers (redlock://)"
                 }
-                Some(version) if version >= version::ON_DISK => {
+                Some(version) if version >= version::WAITAOF_SINCE => {
                     "set appendonly yes and use wait-on-disk, or use a quorum of independent servers (redlock://)"
                 }
                 _ => {
@@ -88,17 +89,17 @@ fn restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
                      of independent servers (redlock://)"
                 }
             };
-            Finding::warning("persistence", format!("{what}, and others can acquire them")).advice(advice)
+            Finding::warning("persistence", format!("{message}, and others can acquire them")).advice(advice)
         }
     }
 }
 
-/// Whether the last write to disk failed, after which writes are refused.
+/// Reports a failed write to disk, which can make the server refuse further writes.
 fn check_last_save(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
     let failed = |field: &str| server_info.info(field).is_some_and(|status| status != "ok");
     let snapshots_matter =
         server_info.setting("save") != Some("") && server_info.setting("stop-writes-on-bgsave-error") != Some("no");
-    let (severity, what) = match () {
+    let (severity, message) = match () {
         () if aof && failed("aof_last_write_status") => {
             (Severity::Problem, "the append-only file could not be written, so writes are refused (MISCONF)")
         }
@@ -116,7 +117,7 @@ fn check_last_save(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
         }
         () => return None,
     };
-    Some(Finding::new(severity, "saving", what).advice("check the server's log and its disk"))
+    Some(Finding::new(severity, "saving", message).advice("check the server's log and its disk"))
 }
 
 #[cfg(test)]
@@ -128,43 +129,43 @@ mod tests {
     use super::*;
     use crate::options::RedisNode;
 
-    const OFF: &str = "redis_version:7.2.4 aof_enabled:0";
-    const ON: &str = "redis_version:7.2.4 aof_enabled:1";
+    const AOF_OFF: &str = "redis_version:7.2.4 aof_enabled:0";
+    const AOF_ON: &str = "redis_version:7.2.4 aof_enabled:1";
 
-    fn found(spec: &RedisNode, part: Role, info: &str, settings: &[(&str, &str)]) -> Vec<Finding> {
-        check(Setup { spec, part }, &ServerInfo::from_parts(info, settings))
+    fn found(spec: &RedisNode, role: Role, info: &str, settings: &[(&str, &str)]) -> Vec<Finding> {
+        check(Setup { spec, role }, &ServerInfo::from_parts(info, settings))
     }
 
     #[test]
     fn restart_loss_is_reported_with_its_severity() {
-        let plain = RedisNode::endpoint("h").unwrap();
+        let default_spec = RedisNode::endpoint("h").unwrap();
         for (info, settings, words) in [
-            (OFF, &[("save", "")][..], "loses all locks (nothing"),
-            (OFF, &[("save", "3600 1")], "since the last snapshot"),
-            (OFF, &[], "all locks, or those since"),
-            (ON, &[("appendfsync", "everysec")], "last second"),
-            (ON, &[("appendfsync", "no")], "not written yet"),
-            (ON, &[], "last second"),
+            (AOF_OFF, &[("save", "")][..], "loses all locks (nothing"),
+            (AOF_OFF, &[("save", "3600 1")], "since the last snapshot"),
+            (AOF_OFF, &[], "all locks, or those since"),
+            (AOF_ON, &[("appendfsync", "everysec")], "last second"),
+            (AOF_ON, &[("appendfsync", "no")], "not written yet"),
+            (AOF_ON, &[], "last second"),
         ] {
-            for (part, severity) in [(Role::Single, Warning), (Role::QuorumMember, Note)] {
-                let all = found(&plain, part, info, settings);
+            for (role, severity) in [(Role::Single, Warning), (Role::QuorumMember, Note)] {
+                let all = found(&default_spec, role, info, settings);
                 assert_eq!((all.len(), all[0].about, all[0].severity), (1, "persistence", severity), "{all:?}");
                 assert!(all[0].what.contains(words), "{all:?}");
                 let advised = all[0].advice.as_ref().is_some_and(|advice| advice.contains("wait-on-disk"));
-                assert_eq!(advised, part == Role::Single, "{all:?}");
+                assert_eq!(advised, role == Role::Single, "{all:?}");
             }
         }
-        for part in [Role::Single, Role::QuorumMember] {
-            assert_eq!(found(&plain, part, ON, &[("appendfsync", "always")])[0].severity, Fine);
+        for role in [Role::Single, Role::QuorumMember] {
+            assert_eq!(found(&default_spec, role, AOF_ON, &[("appendfsync", "always")])[0].severity, Fine);
         }
-        assert_eq!(found(&plain, Role::Single, "redis_version:7.2.4", &[]), []);
+        assert_eq!(found(&default_spec, Role::Single, "redis_version:7.2.4", &[]), []);
     }
 
     #[test]
     fn wait_on_disk_needs_append_only_file() {
         let on_disk = RedisNode::endpoint("h").unwrap().wait_on_disk(0, Duration::from_secs(1));
-        assert_eq!(found(&on_disk, Role::Single, ON, &[("appendfsync", "everysec")])[0].severity, Fine);
-        for (info, setting) in [(OFF, ("save", "")), (ON, ("appendfsync", "no"))] {
+        assert_eq!(found(&on_disk, Role::Single, AOF_ON, &[("appendfsync", "everysec")])[0].severity, Fine);
+        for (info, setting) in [(AOF_OFF, ("save", "")), (AOF_ON, ("appendfsync", "no"))] {
             let all = found(&on_disk, Role::QuorumMember, info, &[setting]);
             assert_eq!(all[0].severity, Problem, "{all:?}");
         }
@@ -172,20 +173,20 @@ mod tests {
 
     #[test]
     fn failed_disk_write_is_a_problem() {
-        let plain = RedisNode::endpoint("h").unwrap();
-        let snapshot = format!("{OFF} rdb_last_bgsave_status:err");
+        let default_spec = RedisNode::endpoint("h").unwrap();
+        let snapshot = format!("{AOF_OFF} rdb_last_bgsave_status:err");
         let save = ("save", "3600 1");
         for (info, settings, severity) in [
-            (format!("{ON} aof_last_write_status:err"), &[][..], Some(Problem)),
+            (format!("{AOF_ON} aof_last_write_status:err"), &[][..], Some(Problem)),
             (snapshot.clone(), &[save], Some(Problem)),
             (snapshot.clone(), &[], Some(Warning)),
             (snapshot.clone(), &[save, ("stop-writes-on-bgsave-error", "no")], None),
             (snapshot, &[("save", "")], None),
-            (format!("{ON} aof_last_bgrewrite_status:err"), &[], Some(Warning)),
+            (format!("{AOF_ON} aof_last_bgrewrite_status:err"), &[], Some(Warning)),
             // The append-only file is off, so its last status doesn't matter.
-            (format!("{OFF} aof_last_write_status:err rdb_last_bgsave_status:ok"), &[], None),
+            (format!("{AOF_OFF} aof_last_write_status:err rdb_last_bgsave_status:ok"), &[], None),
         ] {
-            let all = found(&plain, Role::Single, &info, settings);
+            let all = found(&default_spec, Role::Single, &info, settings);
             let saving = all.iter().find(|found| found.about == "saving").map(|found| found.severity);
             assert_eq!(saving, severity, "{info}");
         }

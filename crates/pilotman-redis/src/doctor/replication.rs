@@ -7,7 +7,7 @@ use super::{Role, Setup, count, memory};
 
 /// How long a replica may go without reporting its offset. A healthy one reports every second.
 const SILENT_SECONDS: u64 = 5;
-const FAR_BEHIND: u64 = 1024 * 1024;
+const LARGE_LAG_BYTES: u64 = 1024 * 1024;
 
 /// One replica, as its primary sees it.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ fn replicas(server_info: &ServerInfo) -> Vec<Replica> {
 /// Reports whether `wait-replicas` can be met, and what a failover loses.
 fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
     let wanted = usize::try_from(setup.replicas()).unwrap_or(usize::MAX);
-    let there = count(online, "replica");
+    let number = count(online, "replica");
     if online < wanted {
         return Finding::problem(
             "replicas",
@@ -75,13 +75,13 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
         return match online - wanted {
             0 => Finding::note(
                 "replicas",
-                format!("each lock waits for all {there}: if one fails, no lock can be acquired"),
+                format!("each lock waits for all {number}: if one fails, no lock can be acquired"),
             )
             .advice("another replica keeps locks available, but a failover to it can lose them"),
             others => Finding::note(
                 "replicas",
                 format!(
-                    "{there} are connected and each lock waits for {wanted}: a failover to {} can lose the last locks",
+                    "{number} are connected and each lock waits for {wanted}: a failover to {} can lose the last locks",
                     if others == 1 { "the other one".to_owned() } else { format!("one of the {others} others") }
                 ),
             )
@@ -93,13 +93,13 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
             true => "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers",
             false => "use wait-replicas, or a quorum of independent servers (redlock://)",
         };
-        let what = format!(
+        let message = format!(
             "{} connected, and no lock waits for them: a failover can lose the last locks",
             count_with_verb(online)
         );
-        return match setup.part {
-            Role::Single => Finding::note("replicas", what).advice(advice),
-            Role::QuorumMember => Finding::note("replicas", format!("{what} of this node's vote")),
+        return match setup.role {
+            Role::Single => Finding::note("replicas", message).advice(advice),
+            Role::QuorumMember => Finding::note("replicas", format!("{message} of this node's vote")),
         };
     }
     match setup.fails_over() {
@@ -122,37 +122,37 @@ fn count_with_verb(number: usize) -> String {
 
 fn lagging(replica: &Replica) -> Option<Finding> {
     let Replica { server, online, silent, behind } = replica;
-    let what = match () {
+    let message = match () {
         () if !online => format!("the replica {server} is connected, but not in sync yet"),
         () if *silent >= SILENT_SECONDS => format!("the replica {server} has been silent for {silent} s"),
-        () if *behind >= FAR_BEHIND => format!("the replica {server} is {} behind", memory::size(*behind)),
+        () if *behind >= LARGE_LAG_BYTES => format!("the replica {server} is {} behind", memory::size(*behind)),
         () => return None,
     };
-    Some(Finding::warning("replica-lag", what).advice("a failover to it loses locks; check its log and the network"))
+    Some(Finding::warning("replica-lag", message).advice("a failover to it loses locks; check its log and the network"))
 }
 
 /// Checks `min-replicas-to-write`, which stops an isolated primary from granting locks.
 fn check_min_replicas(setup: Setup<'_>, server_info: &ServerInfo, online: usize) -> Option<Finding> {
     // The server only reports this number if it requires replicas.
-    let good = server_info.number("min_slaves_good_slaves");
+    let in_sync = server_info.number("min_slaves_good_slaves");
     let max_lag = server_info.setting("min-replicas-max-lag").unwrap_or("10");
     // A 0 in either setting disables both.
-    let set = match max_lag {
+    let min = match max_lag {
         "0" => Some(0),
         _ => server_info.setting("min-replicas-to-write").and_then(|number| number.parse::<u64>().ok()),
     };
-    match (set, good) {
-        (Some(set @ 1..), Some(good)) if good < set => Some(
+    match (min, in_sync) {
+        (Some(min @ 1..), Some(in_sync)) if in_sync < min => Some(
             Finding::problem(
                 "min-replicas",
-                format!("min-replicas-to-write is {set} and {good} in sync, so locks are refused (NOREPLICAS)"),
+                format!("min-replicas-to-write is {min} and {in_sync} in sync, so locks are refused (NOREPLICAS)"),
             )
             .advice("start the missing replicas"),
         ),
-        (Some(set @ 1..), _) => Some(Finding::fine(
+        (Some(min @ 1..), _) => Some(Finding::fine(
             "min-replicas",
             format!(
-                "once cut off from its replicas, it grants no locks after {max_lag} s (min-replicas-to-write {set})"
+                "once cut off from its replicas, it grants no locks after {max_lag} s (min-replicas-to-write {min})"
             ),
         )),
         (None, Some(0)) => Some(
@@ -181,11 +181,12 @@ mod tests {
     use super::*;
     use crate::options::RedisNode;
 
-    const ONE: &str = "role:master master_repl_offset:1000 slave0:ip=10.0.0.2,port=6379,state=online,offset=990,lag=1";
+    const INFO_ONE_REPLICA: &str =
+        "role:master master_repl_offset:1000 slave0:ip=10.0.0.2,port=6379,state=online,offset=990,lag=1";
 
     fn found(spec: &RedisNode, info: &str, settings: &[(&str, &str)]) -> Vec<(&'static str, Severity)> {
         let server_info = ServerInfo::from_parts(info, settings);
-        check(Setup { spec, part: Role::Single }, &server_info)
+        check(Setup { spec, role: Role::Single }, &server_info)
             .iter()
             .map(|found| (found.about, found.severity))
             .collect()
@@ -193,34 +194,34 @@ mod tests {
 
     #[test]
     fn wait_replicas_needs_enough_replicas() {
-        let alone = RedisNode::endpoint("h").unwrap();
+        let single = RedisNode::endpoint("h").unwrap();
         let list = RedisNode::endpoints(["h", "i"]).unwrap();
-        let waits = |replicas| alone.clone().wait_replicas(replicas, Duration::from_secs(1));
-        let two = format!("{ONE} slave1:ip=10.0.0.3,port=6379,state=online,offset=1000,lag=0");
-        assert_eq!(found(&alone, "role:master", &[]), [("replicas", Fine)]);
+        let waits = |replicas| single.clone().wait_replicas(replicas, Duration::from_secs(1));
+        let two = format!("{INFO_ONE_REPLICA} slave1:ip=10.0.0.3,port=6379,state=online,offset=1000,lag=0");
+        assert_eq!(found(&single, "role:master", &[]), [("replicas", Fine)]);
         assert_eq!(found(&list, "role:master", &[]), [("replicas", Warning)]);
-        assert_eq!(found(&alone, ONE, &[]), [("replicas", Note)]);
+        assert_eq!(found(&single, INFO_ONE_REPLICA, &[]), [("replicas", Note)]);
         assert_eq!(found(&waits(1), "role:master", &[]), [("replicas", Problem)]);
-        assert_eq!(found(&waits(2), ONE, &[]), [("replicas", Problem)]);
-        assert_eq!(found(&waits(1), ONE, &[]), [("replicas", Note)]);
+        assert_eq!(found(&waits(2), INFO_ONE_REPLICA, &[]), [("replicas", Problem)]);
+        assert_eq!(found(&waits(1), INFO_ONE_REPLICA, &[]), [("replicas", Note)]);
         assert_eq!(found(&waits(1), &two, &[]), [("replicas", Note)]);
         assert_eq!(found(&waits(2), &two, &[]), [("replicas", Note)]);
-        assert_eq!(found(&alone, "redis_version:7.0.0", &[]), []);
+        assert_eq!(found(&single, "redis_version:7.0.0", &[]), []);
     }
 
     #[test]
     fn a_replica_that_lags_is_named() {
-        let alone = RedisNode::endpoint("h").unwrap();
+        let single = RedisNode::endpoint("h").unwrap();
         for (slave, lags) in [
             ("state=online,offset=1,lag=1", false),
             ("state=online,offset=1,lag=5", true),
             ("state=wait_bgsave,offset=0,lag=0", true),
         ] {
             let info = format!("role:master master_repl_offset:9 slave0:ip=10.0.0.2,port=1,{slave}");
-            assert_eq!(found(&alone, &info, &[]).contains(&("replica-lag", Warning)), lags, "{slave}");
+            assert_eq!(found(&single, &info, &[]).contains(&("replica-lag", Warning)), lags, "{slave}");
         }
         let far = "role:master master_repl_offset:9000000 slave0:ip=::1,port=1,state=online,offset=1,lag=0";
-        assert!(found(&alone, far, &[]).contains(&("replica-lag", Warning)));
+        assert!(found(&single, far, &[]).contains(&("replica-lag", Warning)));
         assert_eq!(replicas(&ServerInfo::from_parts(far, &[]))[0].server, "::1:1");
         assert_eq!(replicas(&ServerInfo::from_parts("slave0:unexpected_reply", &[])), []);
     }
@@ -229,13 +230,16 @@ mod tests {
     fn a_primary_that_is_cut_off_should_stop() {
         let list = RedisNode::endpoints(["h", "i"]).unwrap();
         let setting = |number| [("min-replicas-to-write", number)];
-        assert!(found(&list, ONE, &setting("0")).contains(&("min-replicas", Note)));
-        assert!(found(&list, ONE, &setting("1")).contains(&("min-replicas", Fine)));
+        assert!(found(&list, INFO_ONE_REPLICA, &setting("0")).contains(&("min-replicas", Note)));
+        assert!(found(&list, INFO_ONE_REPLICA, &setting("1")).contains(&("min-replicas", Fine)));
         let never = [("min-replicas-to-write", "1"), ("min-replicas-max-lag", "0")];
-        assert!(found(&list, ONE, &never).contains(&("min-replicas", Note)));
+        assert!(found(&list, INFO_ONE_REPLICA, &never).contains(&("min-replicas", Note)));
         let none = "role:master min_slaves_good_slaves:0";
         assert!(found(&list, none, &setting("1")).contains(&("min-replicas", Problem)));
-        assert!(found(&list, &format!("{ONE} min_slaves_good_slaves:1"), &[]).contains(&("min-replicas", Fine)));
+        assert!(
+            found(&list, &format!("{INFO_ONE_REPLICA} min_slaves_good_slaves:1"), &[])
+                .contains(&("min-replicas", Fine))
+        );
         assert_eq!(found(&RedisNode::endpoint("h").unwrap(), "role:master", &setting("0")), [("replicas", Fine)]);
     }
 }

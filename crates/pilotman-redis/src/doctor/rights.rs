@@ -15,8 +15,9 @@ use crate::options::RedisNode;
 const KEY: &str = "\0key";
 const CHANNEL: &str = "\0channel";
 
-/// Takes each command as its word count and its words. Returns 1 (allowed), 0 (forbidden) or 2 (unknown) for each.
-const CHECK: &str = "
+/// ARGV lists the commands, each as its number of words followed by those words. Returns 1 (allowed), 0 (forbidden) or
+/// 2 (unknown) for each.
+const ACL_CHECK_SCRIPT: &str = "
 if not redis.acl_check_cmd then return {} end
 local answers, at = {}, 1
 while at <= #ARGV do
@@ -37,12 +38,12 @@ struct RequiredCommand {
     harmless: bool,
 }
 
-const fn lock(words: &'static [&'static str]) -> RequiredCommand {
+const fn for_locking(words: &'static [&'static str]) -> RequiredCommand {
     RequiredCommand { words, only_for: None, harmless: true }
 }
 
-const fn only_for(what: &'static str, words: &'static [&'static str]) -> RequiredCommand {
-    RequiredCommand { words, only_for: Some(what), harmless: true }
+const fn only_for(description: &'static str, words: &'static [&'static str]) -> RequiredCommand {
+    RequiredCommand { words, only_for: Some(description), harmless: true }
 }
 
 const fn with_side_effect(need: RequiredCommand) -> RequiredCommand {
@@ -50,30 +51,30 @@ const fn with_side_effect(need: RequiredCommand) -> RequiredCommand {
 }
 
 /// The commands that locks use, mostly in scripts.
-const LOCK: &[RequiredCommand] = &[
-    lock(&["EVAL", "return 1", "1", KEY]),
-    lock(&["EVALSHA", "0000000000000000000000000000000000000000", "1", KEY]),
-    lock(&["TIME"]),
-    lock(&["GET", KEY]),
+const COMMON_COMMANDS: &[RequiredCommand] = &[
+    for_locking(&["EVAL", "return 1", "1", KEY]),
+    for_locking(&["EVALSHA", "0000000000000000000000000000000000000000", "1", KEY]),
+    for_locking(&["TIME"]),
+    for_locking(&["GET", KEY]),
     // The key doesn't exist, so XX writes nothing.
-    lock(&["SET", KEY, "1", "XX", "PX", "1"]),
-    with_side_effect(lock(&["GETSET", KEY, "1"])),
-    lock(&["DEL", KEY]),
-    lock(&["EXISTS", KEY]),
-    lock(&["PTTL", KEY]),
-    lock(&["PEXPIRE", KEY, "1"]),
-    lock(&["HGET", KEY, "f"]),
+    for_locking(&["SET", KEY, "1", "XX", "PX", "1"]),
+    with_side_effect(for_locking(&["GETSET", KEY, "1"])),
+    for_locking(&["DEL", KEY]),
+    for_locking(&["EXISTS", KEY]),
+    for_locking(&["PTTL", KEY]),
+    for_locking(&["PEXPIRE", KEY, "1"]),
+    for_locking(&["HGET", KEY, "f"]),
     // Deliberately malformed, so nothing is written. The server checks permissions before it rejects the arguments.
-    lock(&["HSET", KEY, "f", "v", "f"]),
-    lock(&["HDEL", KEY, "f"]),
-    lock(&["HVALS", KEY]),
-    lock(&["ZADD", KEY, "XX", "1", "m"]),
-    lock(&["ZCARD", KEY]),
-    lock(&["ZRANGE", KEY, "0", "0"]),
-    lock(&["ZRANGEBYSCORE", KEY, "0", "0"]),
-    lock(&["ZRANK", KEY, "m"]),
-    lock(&["ZREM", KEY, "m"]),
-    lock(&["ZSCORE", KEY, "m"]),
+    for_locking(&["HSET", KEY, "f", "v", "f"]),
+    for_locking(&["HDEL", KEY, "f"]),
+    for_locking(&["HVALS", KEY]),
+    for_locking(&["ZADD", KEY, "XX", "1", "m"]),
+    for_locking(&["ZCARD", KEY]),
+    for_locking(&["ZRANGE", KEY, "0", "0"]),
+    for_locking(&["ZRANGEBYSCORE", KEY, "0", "0"]),
+    for_locking(&["ZRANK", KEY, "m"]),
+    for_locking(&["ZREM", KEY, "m"]),
+    for_locking(&["ZSCORE", KEY, "m"]),
     only_for("health checks", &["PING"]),
     // No client has this address.
     only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
@@ -83,9 +84,9 @@ const LOCK: &[RequiredCommand] = &[
 ];
 
 const OUTSIDE_CLUSTER: &[RequiredCommand] = &[
-    lock(&["SUBSCRIBE", CHANNEL]),
-    lock(&["PUBLISH", CHANNEL, ""]),
-    lock(&["PUBSUB", "NUMSUB", CHANNEL]),
+    for_locking(&["SUBSCRIBE", CHANNEL]),
+    for_locking(&["PUBLISH", CHANNEL, ""]),
+    for_locking(&["PUBSUB", "NUMSUB", CHANNEL]),
     only_for("naming our connections", &["CLIENT", "SETNAME", "pilotman-doctor"]),
     only_for("listing locks", &["SCAN", "0", "COUNT", "1"]),
     only_for("listing locks", &["TYPE", KEY]),
@@ -93,35 +94,35 @@ const OUTSIDE_CLUSTER: &[RequiredCommand] = &[
 ];
 
 const IN_CLUSTER: &[RequiredCommand] = &[
-    lock(&["CLUSTER", "SLOTS"]),
+    for_locking(&["CLUSTER", "SLOTS"]),
     // Subscribing would affect the connection that the locks use.
-    with_side_effect(lock(&["SSUBSCRIBE", CHANNEL])),
-    lock(&["SPUBLISH", CHANNEL, ""]),
-    lock(&["PUBSUB", "SHARDNUMSUB", CHANNEL]),
+    with_side_effect(for_locking(&["SSUBSCRIBE", CHANNEL])),
+    for_locking(&["SPUBLISH", CHANNEL, ""]),
+    for_locking(&["PUBSUB", "SHARDNUMSUB", CHANNEL]),
 ];
 
 /// The additional commands of the .NET layouts.
 const DOTNET: &[RequiredCommand] = &[
-    lock(&["SISMEMBER", KEY, "m"]),
-    lock(&["SREM", KEY, "m"]),
-    lock(&["SCARD", KEY]),
-    lock(&["SMEMBERS", KEY]),
+    for_locking(&["SISMEMBER", KEY, "m"]),
+    for_locking(&["SREM", KEY, "m"]),
+    for_locking(&["SCARD", KEY]),
+    for_locking(&["SMEMBERS", KEY]),
     // This would create the key.
-    with_side_effect(lock(&["SADD", KEY, "m"])),
+    with_side_effect(for_locking(&["SADD", KEY, "m"])),
 ];
 
 /// Commands with subcommands.
-const FAMILIES: [&str; 4] = ["CLIENT", "CLUSTER", "PUBSUB", "SCRIPT"];
+const CONTAINER_COMMANDS: [&str; 4] = ["CLIENT", "CLUSTER", "PUBSUB", "SCRIPT"];
 
 fn needs(spec: &RedisNode) -> Vec<RequiredCommand> {
-    let mut needs = LOCK.to_vec();
+    let mut needs = COMMON_COMMANDS.to_vec();
     needs.extend(if spec.is_clustered() { IN_CLUSTER } else { OUTSIDE_CLUSTER });
     if spec.dotnet_rw || spec.dotnet_semaphore {
         needs.extend(DOTNET);
     }
     match spec.confirm {
-        Some(confirm) if confirm.on_disk => needs.push(lock(&["WAITAOF", "0", "0", "1"])),
-        Some(_) => needs.push(lock(&["WAIT", "0", "1"])),
+        Some(confirm) if confirm.on_disk => needs.push(for_locking(&["WAITAOF", "0", "0", "1"])),
+        Some(_) => needs.push(for_locking(&["WAIT", "0", "1"])),
         None => {}
     }
     needs
@@ -129,11 +130,11 @@ fn needs(spec: &RedisNode) -> Vec<RequiredCommand> {
 
 impl RequiredCommand {
     fn name(self) -> String {
-        let own = if FAMILIES.contains(&self.words[0]) { 2 } else { 1 };
-        self.words[..own].join(" ")
+        let word_count = if CONTAINER_COMMANDS.contains(&self.words[0]) { 2 } else { 1 };
+        self.words[..word_count].join(" ")
     }
 
-    /// Returns the ACL rule that allows it.
+    /// Returns the ACL rule that allows this command.
     fn rule(self) -> String {
         format!("+{}", self.name().to_lowercase().replace(' ', "|"))
     }
@@ -157,7 +158,7 @@ enum Permission {
 /// Checks all needed commands.
 pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Finding>> {
     let needs = needs(spec);
-    let (key, channel) = own(spec);
+    let (key, channel) = probe_key_and_channel(spec);
     let words = |need: RequiredCommand| -> Vec<&str> {
         let real = |word: &&'static str| match *word {
             KEY => key.as_str(),
@@ -167,11 +168,11 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
         need.words.iter().map(real).collect()
     };
     let mut check = redis::cmd("EVAL");
-    check.arg(CHECK).arg(0);
+    check.arg(ACL_CHECK_SCRIPT).arg(0);
     for need in &needs {
         check.arg(need.words.len()).arg(words(*need));
     }
-    let allowed: Vec<Option<i64>> = match primary.line.ask(&check).await {
+    let allowed: Vec<Option<i64>> = match primary.connection.ask(&check).await {
         Ok(Value::Array(answers)) if answers.len() == needs.len() => {
             answers.iter().map(|answer| if let Value::Int(answer) = answer { Some(*answer) } else { None }).collect()
         }
@@ -192,19 +193,19 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
         found.push((*need, permission));
     }
     let user = primary.login.as_ref().and_then(|login| login.user.as_deref()).unwrap_or("default");
-    Ok(report(&found, spec.key_format.own().trim_end_matches("pilotman:"), user))
+    Ok(report(&found, spec.key_format.internal_prefix().trim_end_matches("pilotman:"), user))
 }
 
 /// Returns an unused key and channel.
-fn own(spec: &RedisNode) -> (String, String) {
-    let own = spec.key_format.own();
-    (format!("{own}doctor"), format!("{own}push:doctor"))
+fn probe_key_and_channel(spec: &RedisNode) -> (String, String) {
+    let prefix = spec.key_format.internal_prefix();
+    (format!("{prefix}doctor"), format!("{prefix}push:doctor"))
 }
 
 async fn try_out(primary: &Primary, words: &[&str]) -> Result<Permission> {
     let mut cmd = Cmd::new();
     cmd.arg(words);
-    match primary.line.ask(&cmd).await {
+    match primary.connection.ask(&cmd).await {
         Ok(_) => Ok(Permission::Allowed),
         Err(error) => refusal(error),
     }
@@ -257,8 +258,8 @@ fn report(found: &[(RequiredCommand, Permission)], prefix: &str, user: &str) -> 
     }
     let missing: Vec<RequiredCommand> = commands_with(Permission::CommandMissing, true).collect();
     if !missing.is_empty() {
-        let what = format!("the server has no {}, or has renamed it", names(&missing));
-        findings.push(Finding::problem("commands", what).advice("don't rename them, or use a newer server"));
+        let description = format!("the server has no {}, or has renamed it", names(&missing));
+        findings.push(Finding::problem("commands", description).advice("don't rename them, or use a newer server"));
     }
     let optional: Vec<RequiredCommand> = commands_with(Permission::CommandDenied, false)
         .chain(commands_with(Permission::CommandMissing, false))
@@ -267,18 +268,18 @@ fn report(found: &[(RequiredCommand, Permission)], prefix: &str, user: &str) -> 
     if !optional.is_empty() {
         let mut uses: Vec<&str> = optional.iter().filter_map(|need| need.only_for).collect();
         uses.dedup();
-        let what = format!("{} can't be used: {} won't work", names(&optional), uses.join(" and "));
+        let description = format!("{} can't be used: {} won't work", names(&optional), uses.join(" and "));
         let rules: Vec<String> = optional.iter().map(|need| need.rule()).collect();
         findings.push(
-            Finding::note("rights", what)
+            Finding::note("rights", description)
                 .advice(format!("locks don't need it; to allow it: ACL SETUSER {user} {}", rules.join(" "))),
         );
     }
     let unknown: Vec<RequiredCommand> =
         found.iter().filter(|(_, permission)| *permission == Permission::Unknown).map(|(need, _)| *need).collect();
     if !unknown.is_empty() {
-        let what = format!("can't check the permission for {} without side effects", names(&unknown));
-        findings.push(Finding::note("rights", what));
+        let description = format!("can't check the permission for {} without side effects", names(&unknown));
+        findings.push(Finding::note("rights", description));
     }
     if findings.is_empty() {
         findings.push(Finding::fine("rights", format!("the user '{user}' has all rights that locks need")));
@@ -296,7 +297,8 @@ mod tests {
 
     #[test]
     fn every_command_of_the_scripts_is_checked() {
-        let known: Vec<&str> = LOCK.iter().chain(OUTSIDE_CLUSTER).chain(DOTNET).map(|need| need.words[0]).collect();
+        let known: Vec<&str> =
+            COMMON_COMMANDS.iter().chain(OUTSIDE_CLUSTER).chain(DOTNET).map(|need| need.words[0]).collect();
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");
         let mut folders = vec![sources];
         let mut calls = 0;
@@ -320,7 +322,8 @@ mod tests {
     #[test]
     fn missing_right_is_named_once_with_its_rule() {
         let found = |words: &[&str], permission: Permission| {
-            let need = LOCK.iter().chain(OUTSIDE_CLUSTER).find(|need| need.name() == words.join(" ")).unwrap();
+            let need =
+                COMMON_COMMANDS.iter().chain(OUTSIDE_CLUSTER).find(|need| need.name() == words.join(" ")).unwrap();
             (*need, permission)
         };
         let all = [

@@ -25,9 +25,9 @@ struct SentinelView {
     quorum: Option<Result<(), String>>,
     primary: Option<String>,
     /// The number of Sentinels, including this one.
-    known: Option<usize>,
+    total: Option<usize>,
     /// The number of Sentinels that must find the primary down.
-    agree: Option<usize>,
+    down_quorum: Option<usize>,
     /// This Sentinel considers the primary down.
     down: bool,
 }
@@ -35,9 +35,9 @@ struct SentinelView {
 /// Checks the Sentinels. Other topologies have no findings here.
 pub(super) async fn check(node: &Arc<Node>) -> Vec<Finding> {
     let Topology::Sentinel { service, .. } = &node.spec.topology else { return Vec::new() };
-    let asking = node.sentinels().await.into_iter().map(|(server, line)| async move {
-        let view = match line {
-            Ok(line) => with_admin_timeout(node, ask(&line, service)).await,
+    let asking = node.sentinels().await.into_iter().map(|(server, connection)| async move {
+        let view = match connection {
+            Ok(connection) => with_admin_timeout(node, ask(&connection, service)).await,
             Err(error) => Err(error),
         };
         (server, view)
@@ -45,22 +45,22 @@ pub(super) async fn check(node: &Arc<Node>) -> Vec<Finding> {
     report(&join_all(asking).await)
 }
 
-async fn ask(line: &ServerConnection, service: &str) -> Result<SentinelView> {
-    let command = |what: &str| {
+async fn ask(connection: &ServerConnection, service: &str) -> Result<SentinelView> {
+    let command = |subcommand: &str| {
         let mut cmd = redis::cmd("SENTINEL");
-        cmd.arg(what).arg(service);
+        cmd.arg(subcommand).arg(service);
         cmd
     };
     let (check, primary) = (command("CKQUORUM"), command("MASTER"));
-    let (check, primary) = tokio::join!(line.ask(&check), line.ask(&primary));
+    let (check, primary) = tokio::join!(connection.ask(&check), connection.ask(&primary));
     if primary.as_ref().is_err_and(|error| error.detail().is_some_and(|detail| detail.starts_with("No such"))) {
         return Err(unknown_service(service));
     }
     let mut view = SentinelView { quorum: quorum(check.map(drop))?, ..SentinelView::default() };
     let fields = answer(primary)?.as_ref().map(pairs).unwrap_or_default();
     let number = |name: &str| fields.get(name).and_then(|digits| digits.parse::<usize>().ok());
-    view.known = number("num-other-sentinels").map(|others| others + 1);
-    view.agree = number("quorum");
+    view.total = number("num-other-sentinels").map(|others| others + 1);
+    view.down_quorum = number("quorum");
     view.primary = fields.get("ip").zip(fields.get("port")).map(|(ip, port)| format!("{ip}:{port}"));
     view.down = fields.get("flags").is_some_and(|flags| flags.contains("down"));
     Ok(view)
@@ -80,14 +80,16 @@ fn quorum(checked: Result<(), RedisError>) -> Result<Option<Result<(), String>>>
 fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut primaries = BTreeSet::new();
-    let (mut known, mut agree, mut reached) = (0, None, 0);
+    let (mut total, mut down_quorum, mut reached) = (0, None, 0);
     for (server, view) in all {
         let view = match view {
             Ok(view) => view,
             Err(error) => {
-                let what = format!("can't query this Sentinel: {error}");
+                let message = format!("can't query this Sentinel: {error}");
                 findings.push(
-                    Finding::warning("sentinel", what).advice("check that it runs and monitors the service").at(server),
+                    Finding::warning("sentinel", message)
+                        .advice("check that it runs and monitors the service")
+                        .at(server),
                 );
                 continue;
             }
@@ -105,12 +107,12 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
             }
         }
         if view.down {
-            let what = "this Sentinel considers the primary down, although it answers";
-            findings.push(Finding::warning("sentinel", what).advice("check the network between them").at(server));
+            let message = "this Sentinel considers the primary down, although it answers";
+            findings.push(Finding::warning("sentinel", message).advice("check the network between them").at(server));
         }
         primaries.extend(view.primary.clone());
-        known = known.max(view.known.unwrap_or(0));
-        agree = agree.or(view.agree);
+        total = total.max(view.total.unwrap_or(0));
+        down_quorum = down_quorum.or(view.down_quorum);
     }
     if primaries.len() > 1 {
         let names: Vec<_> = primaries.into_iter().collect();
@@ -119,18 +121,19 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
                 .advice("try again in half a minute; if it persists, check the Sentinels' logs"),
         );
     }
-    if known > 0 {
-        let agreeing = agree.map_or_else(String::new, |agree| format!(", of which {agree} must find the primary down"));
-        let what = format!("{}{agreeing}", count(known, "Sentinel"));
-        findings.push(match known < MIN_SENTINELS {
-            true => Finding::warning("sentinels", format!("{what}: if one fails, no failover is possible"))
+    if total > 0 {
+        let agreeing = down_quorum
+            .map_or_else(String::new, |down_quorum| format!(", of which {down_quorum} must find the primary down"));
+        let message = format!("{}{agreeing}", count(total, "Sentinel"));
+        findings.push(match total < MIN_SENTINELS {
+            true => Finding::warning("sentinels", format!("{message}: if one fails, no failover is possible"))
                 .advice("run three, on different machines"),
-            false => Finding::fine("sentinels", what),
+            false => Finding::fine("sentinels", message),
         });
-        if all.len() < known {
-            let what =
-                format!("{} of {known} Sentinels are named: if they fail, the primary can't be found", all.len());
-            findings.push(Finding::note("sentinels", what).advice("name all of them"));
+        if all.len() < total {
+            let message =
+                format!("{} of {total} Sentinels are named: if they fail, the primary can't be found", all.len());
+            findings.push(Finding::note("sentinels", message).advice("name all of them"));
         }
     }
     if reached == 0 {
@@ -145,12 +148,12 @@ mod tests {
 
     use super::*;
 
-    fn view(known: usize) -> SentinelView {
+    fn view(total: usize) -> SentinelView {
         SentinelView {
             quorum: Some(Ok(())),
             primary: Some("10.0.0.1:6379".into()),
-            known: Some(known),
-            agree: Some(2),
+            total: Some(total),
+            down_quorum: Some(2),
             down: false,
         }
     }
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn three_that_agree_are_fine() {
+    fn three_agreeing_sentinels_are_fine() {
         assert_eq!(found(vec![Ok(view(3)), Ok(view(3)), Ok(view(3))]), [("sentinels", Fine)]);
         assert_eq!(found(vec![Ok(view(3))]), [("sentinels", Fine), ("sentinels", Note)]);
         assert_eq!(found(vec![Ok(view(1))]), [("sentinels", Warning)]);
@@ -169,14 +172,14 @@ mod tests {
 
     #[test]
     fn obstacles_to_a_failover_are_reported() {
-        let away = || Err(Error::unavailable("away"));
-        assert_eq!(found(vec![Ok(view(3)), away(), Ok(view(3))]), [("sentinel", Warning), ("sentinels", Fine)]);
-        assert_eq!(found(vec![away()]), [("sentinel", Warning), ("sentinel", Problem)]);
+        let unreachable = || Err(Error::unavailable("away"));
+        assert_eq!(found(vec![Ok(view(3)), unreachable(), Ok(view(3))]), [("sentinel", Warning), ("sentinels", Fine)]);
+        assert_eq!(found(vec![unreachable()]), [("sentinel", Warning), ("sentinel", Problem)]);
         let no_quorum = SentinelView { quorum: Some(Err("1 usable Sentinels".into())), ..view(3) };
-        let unasked = SentinelView { quorum: None, ..view(3) };
+        let check_refused = SentinelView { quorum: None, ..view(3) };
         let other = SentinelView { primary: Some("10.0.0.2:6379".into()), down: true, ..view(3) };
         assert_eq!(
-            found(vec![Ok(no_quorum), Ok(unasked), Ok(other)]),
+            found(vec![Ok(no_quorum), Ok(check_refused), Ok(other)]),
             [
                 ("sentinel-quorum", Problem),
                 ("sentinel-quorum", Note),

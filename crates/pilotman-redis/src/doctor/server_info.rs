@@ -69,14 +69,14 @@ pub(super) fn pairs(value: &Value) -> HashMap<String, String> {
 }
 
 /// Reads the fields and the settings.
-pub(super) async fn ask(line: &ServerConnection) -> Result<ServerInfo> {
+pub(super) async fn ask(connection: &ServerConnection) -> Result<ServerInfo> {
     let info = redis::cmd("INFO");
     let settings = join_all(SETTINGS.map(|name| async move {
         let mut get = redis::cmd("CONFIG");
         get.arg("GET").arg(name);
-        line.ask(&get).await
+        connection.ask(&get).await
     }));
-    let (info, settings) = tokio::join!(line.ask(&info), settings);
+    let (info, settings) = tokio::join!(connection.ask(&info), settings);
     let info = answer(info)?.as_ref().and_then(text).map(|text| lines(&text)).unwrap_or_default();
     let mut server_info = ServerInfo { info, settings: HashMap::new() };
     for setting in settings {
@@ -99,23 +99,23 @@ impl ServerInfo {
     }
 
     /// Reports the checks that the server refused.
-    pub(super) fn refused_checks(&self, part: Role) -> Vec<Finding> {
+    pub(super) fn refused_checks(&self, role: Role) -> Vec<Finding> {
         let mut findings = Vec::new();
         if self.info.is_empty() {
-            let what = "INFO is forbidden or missing: restarts and promotions go unnoticed, and version, eviction, \
+            let message = "INFO is forbidden or missing: restarts and promotions go unnoticed, and version, eviction, \
                         persistence and replicas were not checked";
-            let finding = match part {
+            let finding = match role {
                 // A node that has lost locks would go on voting.
-                Role::QuorumMember => Finding::problem("info", what),
-                Role::Single => Finding::note("info", what),
+                Role::QuorumMember => Finding::problem("info", message),
+                Role::Single => Finding::note("info", message),
             };
             findings.push(finding.advice("allow this user +info, or check them yourself"));
         }
         if self.settings.is_empty() {
-            let what = "CONFIG GET is forbidden or missing: the settings for persistence, required replicas \
+            let message = "CONFIG GET is forbidden or missing: the settings for persistence, required replicas \
                         and network access were not checked";
             findings
-                .push(Finding::note("config", what).advice(
+                .push(Finding::note("config", message).advice(
                     "only this diagnosis needs it; run it as an administrator, or check the settings yourself",
                 ));
         }
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_protocols_are_read() {
+    fn resp2_and_resp3_replies_are_parsed() {
         let bulk = |text: &str| Value::BulkString(text.into());
         let flat = Value::Array(vec![bulk("save"), bulk("900 1"), bulk("list"), Value::Array(vec![])]);
         let map = Value::Map(vec![(bulk("save"), bulk("900 1")), (bulk("list"), Value::Nil)]);
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn forbidden_commands_are_notes() {
-        let about = |server_info: ServerInfo| {
+        let findings = |server_info: ServerInfo| {
             server_info
                 .refused_checks(Role::Single)
                 .iter()
@@ -156,8 +156,8 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let note = pilotman_core::backend::Severity::Note;
-        assert_eq!(about(ServerInfo::default()), [("info", note), ("config", note)]);
-        assert_eq!(about(ServerInfo::from_parts("run_id:1", &[])), [("config", note)]);
-        assert_eq!(about(ServerInfo::from_parts("run_id:1", &[("save", "")])), []);
+        assert_eq!(findings(ServerInfo::default()), [("info", note), ("config", note)]);
+        assert_eq!(findings(ServerInfo::from_parts("run_id:1", &[])), [("config", note)]);
+        assert_eq!(findings(ServerInfo::from_parts("run_id:1", &[("save", "")])), []);
     }
 }

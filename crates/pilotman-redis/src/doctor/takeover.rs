@@ -14,7 +14,7 @@ use crate::waiting::with_admin_timeout;
 
 /// Compares the clocks of all replicas that can be reached.
 pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
-    join_all(primaries.iter().map(|primary| check_replicas(node, &primary.line))).await.concat()
+    join_all(primaries.iter().map(|primary| check_replicas(node, &primary.connection))).await.concat()
 }
 
 async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
@@ -26,8 +26,8 @@ async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Fin
     };
     let info = text(&info).map(|text| lines(&text)).unwrap_or_default();
     let replicas = replication::addresses(|field| info.get(field).map(String::as_str));
-    let Ok(Some(ours)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };
-    let asked = replicas.into_iter().map(|(host, port)| async move {
+    let Ok(Some(primary_offset)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };
+    let checks = replicas.into_iter().map(|(host, port)| async move {
         let server = format!("{host}:{port}");
         let measured = async {
             let replica = node.connect_to_server(host, port).await?;
@@ -36,21 +36,21 @@ async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Fin
             Ok((clock::measure(&replica).await?, lacks_aof))
         };
         match with_admin_timeout(node, measured).await {
-            Ok((Some(offset), lacks_aof)) => (against_primary(ours, offset).at(&server), lacks_aof),
-            Ok((None, lacks_aof)) => (unknown("can't be read by this user").at(&server), lacks_aof),
-            Err(error) => (unknown(&format!("can't be read: {error}")).at(&server), false),
+            Ok((Some(offset), lacks_aof)) => (against_primary(primary_offset, offset).at(&server), lacks_aof),
+            Ok((None, lacks_aof)) => (unreadable_clock("can't be read by this user").at(&server), lacks_aof),
+            Err(error) => (unreadable_clock(&format!("can't be read: {error}")).at(&server), false),
         }
     });
-    let (mut findings, lacks_aof): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
+    let (mut findings, lacks_aof): (Vec<_>, Vec<_>) = join_all(checks).await.into_iter().unzip();
     let needed = node.spec.confirm.filter(|confirm| confirm.on_disk).map_or(0, |confirm| confirm.replicas);
     if lacks_aof.contains(&true) && lacks_aof.iter().filter(|lacks| !**lacks).count() < needed as usize {
-        let what = "too few replicas have an append-only file for wait-on-disk: no lock can be acquired";
-        findings.push(Finding::problem("replica-disk", what).advice("set appendonly yes on the replicas"));
+        let message = "too few replicas have an append-only file for wait-on-disk: no lock can be acquired";
+        findings.push(Finding::problem("replica-disk", message).advice("set appendonly yes on the replicas"));
     }
     findings
 }
 
-fn unknown(why: &str) -> Finding {
+fn unreadable_clock(why: &str) -> Finding {
     Finding::note("replica-clock", format!("the clock of this replica {why}"))
         .advice("synchronise it with the primary's clock, because it ends leases after a failover")
 }
@@ -58,16 +58,18 @@ fn unknown(why: &str) -> Finding {
 fn against_primary(primary: Offset, replica: Offset) -> Finding {
     let apart = replica.ahead.saturating_sub(primary.ahead);
     let min_offset = apart.saturating_abs().saturating_sub(primary.margin.saturating_add(replica.margin)).max(0);
-    let (which, harm) = match apart {
+    let (direction, harm) = match apart {
         0.. => ("ahead of", "leases end that much too early, so others can acquire locks that are still in use"),
         _ => ("behind", "the locks of dead holders are free that much later"),
     };
-    let what =
-        format!("its clock is {} {which} that of its primary: after a failover {harm}", clock::shown(min_offset));
+    let message = format!(
+        "its clock is {} {direction} that of its primary: after a failover {harm}",
+        clock::format_micros(min_offset)
+    );
     let advice = "synchronise the clocks of all servers with NTP";
     match min_offset {
-        LARGE_OFFSET.. if apart > 0 => Finding::problem("replica-clock", what).advice(advice),
-        NOTABLE_OFFSET.. => Finding::warning("replica-clock", what).advice(advice),
+        LARGE_OFFSET.. if apart > 0 => Finding::problem("replica-clock", message).advice(advice),
+        NOTABLE_OFFSET.. => Finding::warning("replica-clock", message).advice(advice),
         _ => Finding::fine("replica-clock", "its clock agrees with that of its primary"),
     }
 }

@@ -6,11 +6,11 @@ use super::Setup;
 use super::server_info::ServerInfo;
 
 /// The oldest version with all commands that locks need.
-const OLDEST: (u32, u32) = (6, 0);
+const OLDEST_SUPPORTED: (u32, u32) = (6, 0);
 /// The first version with sharded channels.
-const CLUSTER: (u32, u32) = (7, 0);
+const SHARDED_CHANNELS_SINCE: (u32, u32) = (7, 0);
 /// The first version with `WAITAOF`.
-pub(super) const ON_DISK: (u32, u32) = (7, 2);
+pub(super) const WAITAOF_SINCE: (u32, u32) = (7, 2);
 
 /// Returns the product and its version.
 pub(super) fn shown(server_info: &ServerInfo) -> Option<String> {
@@ -29,14 +29,14 @@ pub(super) fn number(server_info: &ServerInfo) -> Option<(u32, u32)> {
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
     let (number, shown) = (number(server_info)?, shown(server_info)?);
     let needs = [
-        (true, OLDEST, "locks"),
-        (setup.spec.is_clustered(), CLUSTER, "sharded channels, which notify waiters in a cluster"),
-        (setup.on_disk(), ON_DISK, "WAITAOF, which wait-on-disk uses"),
+        (true, OLDEST_SUPPORTED, "locks"),
+        (setup.spec.is_clustered(), SHARDED_CHANNELS_SINCE, "sharded channels, which notify waiters in a cluster"),
+        (setup.on_disk(), WAITAOF_SINCE, "WAITAOF, which wait-on-disk uses"),
     ];
     let missing: Vec<String> = needs
         .iter()
         .filter(|(used, needed, _)| *used && number < *needed)
-        .map(|(_, (major, minor), what)| format!("{major}.{minor} for {what}"))
+        .map(|(_, (major, minor), feature)| format!("{major}.{minor} for {feature}"))
         .collect();
     Some(match missing.is_empty() {
         true => Finding::fine("version", format!("{shown} supports all configured features")),
@@ -57,12 +57,12 @@ mod tests {
 
     #[test]
     fn version_must_support_the_configured_features() {
-        let plain = RedisNode::endpoint("h").unwrap();
-        let on_disk = plain.clone().wait_on_disk(0, Duration::from_secs(1));
+        let single = RedisNode::endpoint("h").unwrap();
+        let on_disk = single.clone().wait_on_disk(0, Duration::from_secs(1));
         let cluster = RedisNode::cluster(["h"]).unwrap();
         for (spec, version, too_old) in [
-            (&plain, "5.0.14", true),
-            (&plain, "6.0.0", false),
+            (&single, "5.0.14", true),
+            (&single, "6.0.0", false),
             (&on_disk, "7.0.15", true),
             (&on_disk, "7.2.4", false),
             (&on_disk, "10.0.0", false),
@@ -70,15 +70,15 @@ mod tests {
             (&cluster, "7.0.0", false),
         ] {
             let server_info = ServerInfo::from_parts(&format!("redis_version:{version}"), &[]);
-            let finding = check(Setup { spec, part: Role::Single }, &server_info).unwrap();
+            let finding = check(Setup { spec, role: Role::Single }, &server_info).unwrap();
             let expected = if too_old { Severity::Problem } else { Severity::Fine };
             assert_eq!(finding.severity, expected, "{finding}");
             assert!(finding.what.contains(version), "{finding}");
         }
         let valkey = ServerInfo::from_parts("redis_version:7.2.4 valkey_version:8.1.1", &[]);
         assert_eq!((shown(&valkey).as_deref(), number(&valkey)), (Some("Valkey 8.1.1"), Some((7, 2))));
-        for odd in ["redis_version:x", "redis_version:7", "a:b"] {
-            assert_eq!(number(&ServerInfo::from_parts(odd, &[])), None);
+        for malformed in ["redis_version:x", "redis_version:7", "a:b"] {
+            assert_eq!(number(&ServerInfo::from_parts(malformed, &[])), None);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Merges the acquires and releases of concurrent tasks into one script call, which costs the server far less.
 //!
-//! A task on the I/O thread sends whatever has queued up since its last turn. It never waits for more requests or for
+//! A task on the I/O thread sends whatever has queued up since it last ran. It never waits for more requests or for
 //! replies. Requests for the same lock keep their order, and nothing overtakes a request that can't be merged.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use crate::scripts::BatchScript;
 /// The maximum number of requests in one script call. More would block the server for too long.
 const MAX_REQUESTS: usize = 64;
 /// The words before the keys of a script call: `EVALSHA`, the hash and the number of keys.
-const HEADER: usize = 3;
+const HEADER_WORDS: usize = 3;
 
 /// The request queue of one connection. Its task ends on drop.
 pub(super) struct Batcher {
@@ -121,7 +121,7 @@ impl State {
     fn merge(&self, script: &'static BatchScript, batch: &[Request]) -> Cmd {
         let mut rows: Vec<_> = batch.iter().map(Request::words).collect();
         let columns = rows[0].len();
-        let height = |column| if script.is_shared(column) { 1 } else { batch.len() };
+        let values_in = |column| if script.is_shared(column) { 1 } else { batch.len() };
         let mut cmd = Cmd::with_capacity(columns * batch.len(), 256 * batch.len());
         let mut loaded = lock(&self.loaded);
         if loaded.contains(&script.script.hash.as_str()) {
@@ -130,10 +130,10 @@ impl State {
             loaded.push(&script.script.hash);
             cmd.arg("EVAL").arg(&script.script.body);
         }
-        cmd.arg((0..script.key_count).map(height).sum::<usize>());
+        cmd.arg((0..script.key_count).map(values_in).sum::<usize>());
         for column in 0..columns {
             for (nth, row) in rows.iter_mut().enumerate() {
-                cmd.arg(row.next().filter(|_| nth < height(column)));
+                cmd.arg(row.next().filter(|_| nth < values_in(column)));
             }
         }
         cmd.arg(batch.len());
@@ -172,7 +172,7 @@ impl State {
 impl Request {
     /// Returns the keys and arguments of a script call. The first is the lock's key.
     fn words(&self) -> impl ExactSizeIterator<Item = &[u8]> {
-        self.cmd.args_iter().skip(HEADER).map(|word| if let Arg::Simple(bytes) = word { bytes } else { &[] })
+        self.cmd.args_iter().skip(HEADER_WORDS).map(|word| if let Arg::Simple(bytes) = word { bytes } else { &[] })
     }
 
     fn can_merge_with(&self, other: &Self) -> bool {
@@ -196,22 +196,23 @@ fn refusal() -> RedisError {
 /// Groups requests into batches, in the order in which to send them.
 fn group(requests: impl Iterator<Item = Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
-    // The key's checksum and the batch of each request so far. A collision only makes a batch smaller.
+    // For each request so far: the checksum of its key, and the index of its batch. A collision only makes a batch
+    // smaller.
     let mut placed = Vec::with_capacity(MAX_REQUESTS);
     let mut first_open = 0;
     for request in requests {
         let key = request.words().next().map(crc16::State::<crc16::XMODEM>::calculate);
-        let after_same_lock = placed.iter().rfind(|(other, _)| *other == key).map_or(0, |(_, at)| at + 1);
+        let after_same_lock = placed.iter().rfind(|(other, _)| *other == key).map_or(0, |(_, index)| index + 1);
         let mut candidates = first_open.max(after_same_lock)..batches.len();
-        let at = candidates.find(|at| batches[*at][0].can_merge_with(&request)).unwrap_or_else(|| {
+        let index = candidates.find(|index| batches[*index][0].can_merge_with(&request)).unwrap_or_else(|| {
             batches.push(Vec::new());
             batches.len() - 1
         });
         if request.script.is_none() {
             first_open = batches.len();
         }
-        placed.push((key, at));
-        batches[at].push(request);
+        placed.push((key, index));
+        batches[index].push(request);
     }
     batches
 }

@@ -36,7 +36,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
 pub(super) struct Cluster {
     pub(super) commands: Router,
     /// The connection for subscriptions. It is separate because the server notifies subscribers when a slot moves, and
-    /// the driver mistakes that for a reply. All later replies would then go to the wrong requests.
+    /// the driver mistakes that notification for a reply. All later replies would then go to the wrong requests.
     pub(super) channels: Router,
     permits: Semaphore,
     /// Each node's address, with the `CLIENT INFO` of our command connection to it.
@@ -144,7 +144,7 @@ impl Node {
             return;
         }
         let mut probe = redis::cmd("EXISTS");
-        probe.arg(format!("{}token:{{{}}}", self.spec.key_format.own(), slots::tag(slot)));
+        probe.arg(format!("{}token:{{{}}}", self.spec.key_format.internal_prefix(), slots::tag(slot)));
         let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
             let new = self.open_cluster().await?;
@@ -185,12 +185,12 @@ impl Node {
                 match push.kind {
                     // The server sends `SUnsubscribe` when a channel's slot moves to another node.
                     PushKind::Disconnection | PushKind::SUnsubscribe => node.resubscribe(),
-                    _ => node.pushes.take(&push),
+                    _ => node.pushes.handle(&push),
                 }
             }
             Ok::<_, Infallible>(())
         };
-        // Without subscriptions, every push is a disconnection.
+        // The command connections have no subscriptions, so every push message on them reports a disconnection.
         let (disconnected, disconnections) = watch::channel(());
         let for_commands = move |_: PushInfo| disconnected.send(());
         let dialer = Dialer::new(self.spec.clone());
@@ -207,7 +207,8 @@ impl Node {
             is_replaced: watch::Sender::new(false),
         };
         if let Some(error) = dialer.take_error() {
-            // Some nodes may be down. But the driver also succeeds if none works under the address that it announces.
+            // Some nodes may be down. But the driver reports success even if no node is reachable at its announced
+            // address, so check that one answers.
             let (ping, any) = (redis::cmd("PING"), RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random));
             match timeout(self.spec.connect_timeout / 4, cluster.commands.route(&ping, any)).await {
                 Ok(reply) if reply.as_ref().err().is_none_or(|refusal| refusal.code().is_some()) => {}

@@ -1,8 +1,8 @@
 //! Waits until writes have reached the replicas or the disk.
 //!
-//! `WAIT` blocks its connection, so it gets a dedicated one. It covers the last write on that connection (before 7.2,
-//! all writes so far), so we write there first. That also confirms all earlier writes of other connections, so one
-//! `WAIT` serves all pending callers.
+//! `WAIT` blocks its connection, so it runs on a dedicated connection. It waits for the last write on that connection
+//! (before Redis 7.2, for all writes so far), so we first write a dummy key there. Confirming that write also confirms
+//! all earlier writes of other connections, so one `WAIT` serves all pending callers.
 
 use futures_util::future::join;
 use pilotman_core::{Error, Result};
@@ -23,7 +23,7 @@ type Reply = oneshot::Sender<Result<()>>;
 
 /// Confirms writes on a dedicated connection, which closes on drop.
 pub(super) struct Confirmer {
-    ask: mpsc::UnboundedSender<Reply>,
+    queue: mpsc::UnboundedSender<Reply>,
 }
 
 /// The required confirmation, and the server to request it from.
@@ -57,18 +57,18 @@ impl Confirmer {
                 }
             }
         });
-        Ok(Self { ask: sender })
+        Ok(Self { queue: sender })
     }
 
     /// Whether there is no connection to this server any more.
     pub(super) fn has_ended(&self) -> bool {
-        self.ask.is_closed()
+        self.queue.is_closed()
     }
 
     pub(super) async fn confirm(&self) -> Result<()> {
         let (reply, result) = oneshot::channel();
         let ended = || Error::unavailable("the connection for write confirmations has closed").no_effect(false);
-        self.ask.send(reply).map_err(|_| ended())?;
+        self.queue.send(reply).map_err(|_| ended())?;
         result.await.unwrap_or_else(|_| Err(ended()))
     }
 }
@@ -77,7 +77,7 @@ impl ConfirmRequest {
     /// Confirms the writes so far. Clears `connection` if it has ended and can't be reopened.
     async fn confirm(&self, connection: &mut Option<MultiplexedConnection>) -> Result<()> {
         if let Some(open) = connection.take()
-            && let Ok(answer) = self.with_timeout(self.ask(&open)).await
+            && let Ok(answer) = self.with_timeout(self.write_and_wait(&open)).await
             && !answer.as_ref().is_err_and(is_broken)
         {
             *connection = Some(open);
@@ -85,7 +85,7 @@ impl ConfirmRequest {
         }
         // This connection is idle between confirmations, so the server or a firewall may have dropped it.
         let open = self.with_timeout(self.open()).await??;
-        let answer = self.with_timeout(self.ask(connection.insert(open))).await?;
+        let answer = self.with_timeout(self.write_and_wait(connection.insert(open))).await?;
         self.check_reply(&answer.map_err(failed)?)
     }
 
@@ -112,7 +112,7 @@ impl ConfirmRequest {
     }
 
     /// Writes the dummy key and waits for its confirmation.
-    async fn ask(&self, connection: &MultiplexedConnection) -> RedisResult<Value> {
+    async fn write_and_wait(&self, connection: &MultiplexedConnection) -> RedisResult<Value> {
         let millis = u64::try_from(self.wanted.within.as_millis()).unwrap_or(u64::MAX).max(1);
         let mut wait = redis::cmd(if self.wanted.on_disk { "WAITAOF" } else { "WAIT" });
         if self.wanted.on_disk {

@@ -130,9 +130,9 @@ impl Node {
     async fn reach_by(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
-        let (node, pushing) = (Arc::downgrade(self), server.clone());
+        let (node, push_source) = (Arc::downgrade(self), server.clone());
         let (connection, lender) =
-            connector.open(move |push: PushInfo| deliver(&node, &pushing, generation, &push)).await?;
+            connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
         let identity =
             health::identify(&connection).await.map_err(|error| connect_error(error, &server, connector.is_tls()))?;
         Ok(NewConnection { connection, lender, server, identity, generation, connector })
@@ -142,7 +142,7 @@ impl Node {
     async fn set_up(self: &Arc<Self>, reached: NewConnection) -> Result<Arc<Live>> {
         let run_id = reached.run_id().to_owned();
         let NewConnection { connection, lender, server, identity, generation, connector } = reached;
-        let channel = format!("{}push:{}", self.spec.key_format.own(), self.process());
+        let channel = format!("{}push:{}", self.spec.key_format.internal_prefix(), self.process());
         let mut subscribing = connection.clone();
         let loads = join_all(self.scripts.iter().map(|script| async {
             // If this fails, the script is loaded on first use.
@@ -157,22 +157,22 @@ impl Node {
             identify_session(&connection, &run_id),
             loads
         );
-        *lock(&self.last) = session;
+        *lock(&self.last_session) = session;
         subscribed.map_err(|error| failed(error).no_effect(true))?;
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
-                let key = format!("{}confirm", self.spec.key_format.own());
+                let key = format!("{}confirm", self.spec.key_format.internal_prefix());
                 Some(Confirmer::start(ConfirmRequest { connector, run_id: run_id.clone(), key, wanted }).await?)
             }
             None => None,
         };
         self.compare_identity(&server, identity.as_ref());
         let sent = self.now();
-        self.mark(&connection).await;
+        self.ensure_flush_marker(&connection).await;
         let silence = Silence::new(self.now().since(sent));
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
-            conn: Conn::One(Dispatcher::new(connection, lender)),
+            conn: Conn::SingleServer(Dispatcher::new(connection, lender)),
             server,
             run_id,
             generation,
@@ -186,19 +186,22 @@ impl Node {
     /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones, such as
     /// an acquire after the release that undoes it.
     async fn kill_previous_connection(&self, connection: &MultiplexedConnection, run_id: &str) {
-        let Some(before) = lock(&self.last).clone().filter(|before| before.run_id == run_id) else { return };
+        let Some(previous) = lock(&self.last_session).clone().filter(|previous| previous.run_id == run_id) else {
+            return;
+        };
         let mut kill = redis::cmd("CLIENT");
-        kill.arg("KILL").arg("ID").arg(before.id).arg(before.address.map(|address| ("ADDR", address)));
+        kill.arg("KILL").arg("ID").arg(previous.id).arg(previous.address.map(|address| ("ADDR", address)));
         if let Err(error) = exchange(connection, &kill).await {
             tracing::debug!(%error, "can't close the previous connection");
         }
     }
 }
 
-/// Returns what identifies a connection on its server. Client ids start over with each run of the server, so an id needs
-/// the run id or the client's address.
+/// Returns what identifies a connection on its server. Client ids start over with each run of the server, so an id is
+/// only unique together with the run id or the client's address.
 async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> Option<Session> {
-    let query = |what: &'static str| async move { exchange(connection, redis::cmd("CLIENT").arg(what)).await };
+    let query =
+        |subcommand: &'static str| async move { exchange(connection, redis::cmd("CLIENT").arg(subcommand)).await };
     let (Ok(Value::Int(id)), info) = tokio::join!(query("ID"), query("INFO")) else { return None };
     let info = info.map(text).unwrap_or_default();
     // All clients of a Unix socket have the same address, with port 0.
@@ -214,7 +217,8 @@ async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> O
 /// Handles a push message from a single server.
 fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), Infallible> {
     if let Some(node) = node.upgrade() {
-        // During a loan, this runs on a caller's runtime. Tasks that it spawns must not depend on that runtime.
+        // While the connection is lent (see `loan.rs`), this runs on a caller's runtime. Tasks that it spawns must not
+        // depend on that runtime.
         let _entered = node.runtime.get().map(Handle::enter);
         match push.kind {
             PushKind::Disconnection => {
@@ -226,7 +230,7 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
             }
             // Messages may still arrive on a discarded connection.
             _ if lock(&node.live).as_ref().is_some_and(|live| live.generation != generation) => {}
-            _ => node.pushes.take(push),
+            _ => node.pushes.handle(push),
         }
     }
     Ok(())
@@ -250,7 +254,7 @@ pub(super) async fn with_timeout<T>(
         let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
         Err(Error::unavailable(format!("can't connect to Redis within {limit:?}"))
             .with_advice(match spec.tls {
-                // A plain server may mistake the TLS handshake for an incomplete command, and stay silent.
+                // A server without TLS may mistake the TLS handshake for an incomplete command, and stay silent.
                 Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
                 None => "check that the server runs and can be reached from here",
             })

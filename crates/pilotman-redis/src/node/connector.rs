@@ -28,7 +28,7 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The driver's queue has no limit, because requests that wait for room could change their order. A connection that
 /// stops draining it is replaced.
-const BUFFER: usize = tokio::sync::Semaphore::MAX_PERMITS;
+const DRIVER_QUEUE_SIZE: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
 /// A connection, and the future that does its I/O unless the driver has spawned it.
 type Opened = (MultiplexedConnection, Option<BoxFuture<'static, ()>>);
@@ -39,7 +39,7 @@ type Handshake = (TlsConnector, ServerName<'static>);
 pub(super) struct Connector {
     pub(super) info: ConnectionInfo,
     pub(super) password: Option<Password>,
-    /// The handshake is ours, because the driver takes no certificate verifier.
+    /// This crate performs the TLS handshake itself, because the driver takes no certificate verifier.
     tls: Option<Tls>,
     /// The server's name in messages.
     pub(super) server: String,
@@ -157,7 +157,8 @@ impl Connector {
                 return (error.kind() == io::ErrorKind::InvalidData).then(|| error.into());
             }
         }
-        // The driver pipelines its login commands, and discards the reason if it is the only reply. So send only one.
+        // The driver pipelines its login commands, and discards the server's error if the other commands get no reply.
+        // So send only one command.
         let error = self.connect(tls, RedisConnectionInfo::default().set_skip_set_lib_name(), config()).await.err()?;
         matches!(failure::code(&error), Some("DENIED" | "MAXCLIENTS")).then_some(error)
     }
@@ -168,7 +169,7 @@ fn config() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
-        .set_pipeline_buffer_size(BUFFER)
+        .set_pipeline_buffer_size(DRIVER_QUEUE_SIZE)
 }
 
 fn tcp_settings() -> TcpSettings {

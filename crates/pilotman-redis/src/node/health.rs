@@ -14,7 +14,7 @@ use crate::failure;
 use crate::incident::{Incident, IncidentKind};
 
 /// A clock that deviates from its expected time by more than this has been stepped.
-const STEP: Duration = Duration::from_millis(100);
+const CLOCK_STEP_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The role and ids that a server reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(super) struct ServerIdentity {
     pub(super) run_id: String,
     replication: String,
     /// The previous replication id, after a promotion.
-    former: String,
+    previous_replication_id: String,
     pub(super) primary: bool,
     /// `standalone`, `sentinel` or `cluster`.
     pub(super) mode: String,
@@ -37,7 +37,7 @@ struct History {
     server: String,
     identity: Option<ServerIdentity>,
     /// The value of our marker key, which a flush removes.
-    mark: Option<Vec<u8>>,
+    marker: Option<Vec<u8>>,
     clock: Option<Reading>,
 }
 
@@ -72,7 +72,7 @@ pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<
     Ok(Some(ServerIdentity {
         run_id: field(&server, "run_id"),
         replication: field(&replication, "master_replid"),
-        former: field(&replication, "master_replid2"),
+        previous_replication_id: field(&replication, "master_replid2"),
         primary: field(&replication, "role") != "slave",
         // Valkey has renamed the field.
         mode: field(&server, if server.contains("redis_mode:") { "redis_mode" } else { "server_mode" }),
@@ -92,7 +92,7 @@ fn parse_hello(value: Value) -> ServerIdentity {
     ServerIdentity {
         run_id: String::new(),
         replication: String::new(),
-        former: String::new(),
+        previous_replication_id: String::new(),
         primary: !["replica", "slave"].contains(&&*field("role")),
         mode: field("mode"),
     }
@@ -128,23 +128,24 @@ impl Node {
     pub(super) fn compare_identity(&self, server: &str, identity: Option<&ServerIdentity>) {
         let Some(identity) = identity else { return };
         let incident = {
-            let mut known = lock(&self.health.0);
-            let before = known.identity.replace(identity.clone());
-            let moved = std::mem::replace(&mut known.server, server.to_owned()) != server;
-            if moved {
-                known.clock = None;
+            let mut history = lock(&self.health.0);
+            let before = history.identity.replace(identity.clone());
+            let is_other_server = std::mem::replace(&mut history.server, server.to_owned()) != server;
+            if is_other_server {
+                history.clock = None;
             }
             match before {
                 None => None,
-                Some(before) if before.run_id == identity.run_id && !moved => {
+                Some(before) if before.run_id == identity.run_id && !is_other_server => {
                     // A primary also gets a new replication id when its first replica connects.
-                    let promoted = before.replication != identity.replication && identity.former == before.replication;
+                    let promoted = before.replication != identity.replication
+                        && identity.previous_replication_id == before.replication;
                     (promoted || !before.primary).then_some(IncidentKind::Promoted)
                 }
-                Some(_) if moved => Some(IncidentKind::Promoted),
+                Some(_) if is_other_server => Some(IncidentKind::Promoted),
                 Some(_) => {
                     // The data was reloaded or lost, so the old marker proves nothing.
-                    known.mark = None;
+                    history.marker = None;
                     Some(IncidentKind::Restarted)
                 }
             }
@@ -155,8 +156,8 @@ impl Node {
     }
 
     /// Creates the marker key that reveals a flush, or reads the existing one.
-    pub(super) async fn mark(&self, connection: &MultiplexedConnection) {
-        let key = format!("{}mark", self.spec.key_format.own());
+    pub(super) async fn ensure_flush_marker(&self, connection: &MultiplexedConnection) {
+        let key = format!("{}mark", self.spec.key_format.internal_prefix());
         let (mut set, mut get) = (redis::cmd("SET"), redis::cmd("GET"));
         set.arg(&key).arg(format!("{:016x}", self.random())).arg("NX");
         get.arg(&key);
@@ -165,14 +166,14 @@ impl Node {
             // The server may be full, for example. A flush before the next check then goes unnoticed.
             tracing::debug!(%error, "can't write the flush marker");
         }
-        if let Ok(Value::BulkString(mark)) = get {
-            lock(&self.health.0).mark = Some(mark);
+        if let Ok(Value::BulkString(marker)) = get {
+            lock(&self.health.0).marker = Some(marker);
         }
     }
 
     /// Starts a health check if one is due.
     pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
-        let Conn::One(dispatcher) = &live.conn else { return };
+        let Conn::SingleServer(dispatcher) = &live.conn else { return };
         let now = self.now();
         let last_check = live.last_check.load(Ordering::Relaxed);
         if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
@@ -194,10 +195,10 @@ impl Node {
 
     async fn check_health(self: &Arc<Self>, live: &Live, connection: &MultiplexedConnection) {
         let mut get = redis::cmd("GET");
-        get.arg(format!("{}mark", self.spec.key_format.own()));
+        get.arg(format!("{}mark", self.spec.key_format.internal_prefix()));
         let clock = redis::cmd("TIME");
         let sent = self.now();
-        let (identity, mark, time) =
+        let (identity, marker, time) =
             tokio::join!(identify(connection), exchange(connection, &get), exchange(connection, &clock));
         if let Ok(Value::Array(parts)) = time {
             self.read_clock(&live.server, &parts, sent);
@@ -217,7 +218,7 @@ impl Node {
                 return;
             }
         }
-        let gone = match (&lock(&self.health.0).mark, &mark) {
+        let gone = match (&lock(&self.health.0).marker, &marker) {
             (Some(_), Ok(Value::Nil)) => true,
             (Some(ours), Ok(Value::BulkString(now))) => ours != now,
             _ => false,
@@ -225,8 +226,8 @@ impl Node {
         if gone {
             self.report(&live.server, IncidentKind::Flushed);
         }
-        if gone || matches!(mark, Ok(Value::Nil)) {
-            self.mark(connection).await;
+        if gone || matches!(marker, Ok(Value::Nil)) {
+            self.ensure_flush_marker(connection).await;
         }
     }
 
@@ -240,12 +241,12 @@ impl Node {
         let (Some(seconds), Some(micros)) = (number(0), number(1)) else { return };
         let now = Reading { server: seconds * 1_000_000 + micros, sent, received: self.now() };
         let step = {
-            let mut known = lock(&self.health.0);
-            let current = known.server == server;
+            let mut history = lock(&self.health.0);
+            let current = history.server == server;
             if !current {
                 return;
             }
-            known.clock.replace(now).and_then(|before| before.step_to(now))
+            history.clock.replace(now).and_then(|before| before.step_to(now))
         };
         if let Some((by, forward)) = step {
             self.report(server, IncidentKind::ClockStepped { by, forward });
@@ -255,7 +256,7 @@ impl Node {
     /// Compares the clock of the currently connected server with ours.
     pub(crate) fn read_current_clock(&self, parts: &[Value], sent: Time) {
         let Some(live) = self.current() else { return };
-        if matches!(live.conn, Conn::One(_)) {
+        if matches!(live.conn, Conn::SingleServer(_)) {
             self.read_clock(&live.server, parts, sent);
         }
     }
@@ -266,11 +267,11 @@ impl Reading {
     fn step_to(self, later: Self) -> Option<(Duration, bool)> {
         let micros = |time: Time| i128::from(time.as_nanos() / 1000);
         let server = later.server - self.server;
-        // The server read its clocks somewhere between sending and receiving.
+        // The server took each reading at some point between our request and its reply.
         let least = micros(later.sent) - micros(self.received);
         let most = micros(later.received) - micros(self.sent);
         // Clocks run at slightly different rates. Slewing adds up to 0.05 %.
-        let slack = STEP.as_micros() as i128 + most.max(0) / 1000;
+        let slack = CLOCK_STEP_THRESHOLD.as_micros() as i128 + most.max(0) / 1000;
         let (by, forward) = match server {
             _ if server > most + slack => (server - most, true),
             _ if server < least - slack => (least - server, false),

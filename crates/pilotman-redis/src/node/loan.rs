@@ -7,10 +7,10 @@
 //! A connection that several tasks use concurrently is not lent: the I/O thread batches their requests, which is
 //! faster.
 //!
-//! No hold depends on the borrower. The I/O thread ends the loan without its help:
+//! No hold depends on the borrower. The I/O thread ends the loan without the borrower's help:
 //!
 //! - at once, when a request comes from anywhere else, such as a renewal;
-//! - after an [`INTERVAL`] without a poll, because the borrower is idle, blocked, starved or gone.
+//! - after a [`CHECK_INTERVAL`] without a poll, because the borrower is idle, blocked, starved or gone.
 
 use std::future::{Future, poll_fn};
 use std::sync::{Arc, Mutex, Weak};
@@ -24,12 +24,13 @@ use tokio::task;
 
 use super::lock;
 
-/// The number of consecutive requests from one task that starts a loan, if they average at least one per [`INTERVAL`].
-const STREAK: u32 = 8;
+/// The number of consecutive requests from one task that starts a loan, if they average at least one per
+/// [`CHECK_INTERVAL`].
+const MIN_STREAK: u32 = 8;
 /// How often the I/O thread checks that the borrower polls the connection.
-const INTERVAL: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause after a loan that ended within one interval. Such loans cost more than they save.
-const PAUSE: Duration = Duration::from_millis(50);
+const SHORT_LOAN_PAUSE: Duration = Duration::from_millis(50);
 
 /// Decides which runtime drives a connection.
 pub(super) struct Lender {
@@ -81,23 +82,26 @@ impl Lender {
         streak.requests += 1;
         if streak.task != task {
             self.borrower.send_if_modified(|borrower| borrower.take().is_some());
-        } else if streak.requests < STREAK {
+        } else if streak.requests < MIN_STREAK {
             return;
-        } else if caller.is_some() && self.borrower.borrow().is_none() && streak.since.elapsed() < STREAK * INTERVAL {
+        } else if caller.is_some()
+            && self.borrower.borrow().is_none()
+            && streak.since.elapsed() < MIN_STREAK * CHECK_INTERVAL
+        {
             self.borrower.send_replace(caller);
         }
         *streak = Streak { task, requests: 0, since: Instant::now() };
     }
 }
 
-/// The task of the owner. It drives the connection between loans.
+/// The task on the runtime that owns the connection. It drives the connection between loans.
 async fn run_owner(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<Option<Handle>>) {
     let mut changes = borrower.subscribe();
     let mut needs_pause = false;
     loop {
         let next_borrower = async {
             if needs_pause {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(SHORT_LOAN_PAUSE).await;
             }
             borrower.send_replace(None);
             changes.wait_for(|next| next.as_ref().is_some_and(has_io_driver)).await.ok()?.clone()
@@ -109,7 +113,7 @@ async fn run_owner(connection: Arc<Mutex<Connection>>, borrower: watch::Sender<O
         };
         let task = runtime.spawn(take_over(&connection));
         needs_pause = true;
-        while tokio::time::timeout(INTERVAL, changes.changed()).await.is_err()
+        while tokio::time::timeout(CHECK_INTERVAL, changes.changed()).await.is_err()
             && std::mem::take(&mut lock(&connection).was_polled)
         {
             needs_pause = false;
@@ -145,8 +149,8 @@ fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + 
 /// cached.
 #[cfg(all(unix, panic = "unwind"))]
 fn has_io_driver(runtime: &Handle) -> bool {
-    static WITHOUT: Mutex<Vec<Id>> = Mutex::new(Vec::new());
-    let mut without = lock(&WITHOUT);
+    static RUNTIMES_WITHOUT_IO: Mutex<Vec<Id>> = Mutex::new(Vec::new());
+    let mut without = lock(&RUNTIMES_WITHOUT_IO);
     if without.contains(&runtime.id()) {
         return false;
     }

@@ -56,7 +56,7 @@ impl Router {
 pub(super) struct Dialer {
     id: String,
     spec: RedisNode,
-    /// The driver discards connect errors, or reduces them to text.
+    /// A connect error, kept here because the driver discards such errors or reduces them to text.
     error: Mutex<Option<Error>>,
     /// How long the first successful connect took.
     first_connect: watch::Sender<Option<Duration>>,
@@ -100,7 +100,8 @@ impl Dialer {
     }
 
     /// Limits the time for connecting to one node. The driver waits for all seeds, and then for all nodes, so a hung node
-    /// may only use a third of the timeout. But a node only counts as hung once another has been much faster.
+    /// may only use a third of the timeout. But a node only counts as hung once another node has connected in at most
+    /// half the time.
     async fn with_node_timeout<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
         let (started, limit) = (Instant::now(), self.spec.connect_timeout);
         let mut open = pin!(with_timeout(&self.spec, limit, open));

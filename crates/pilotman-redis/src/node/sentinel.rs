@@ -19,7 +19,7 @@ use crate::options::Topology;
 use crate::waiting::REQUEST_TIMEOUT;
 
 /// The pause before subscribing to the next Sentinel.
-const PAUSE: Duration = Duration::from_secs(1);
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
 /// Queries all Sentinels concurrently, and uses the first server that confirms it is the primary.
@@ -28,7 +28,7 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
         unreachable!("only called for Sentinels")
     };
     let query = |sentinel: ConnectionAddr| async move {
-        (sentinel.to_string(), async { ask(node, &listen(node, sentinel).await?.0).await }.await)
+        (sentinel.to_string(), async { query_primary(node, &connect(node, sentinel).await?.0).await }.await)
     };
     let mut queries: FuturesUnordered<_> = sentinels.iter().cloned().map(query).collect();
     // The candidates are tried concurrently too: a stale Sentinel may name a server that hangs.
@@ -61,7 +61,7 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
 }
 
 /// Connects to a Sentinel.
-pub(super) async fn listen(
+pub(super) async fn connect(
     node: &Arc<Node>,
     sentinel: ConnectionAddr,
 ) -> Result<(MultiplexedConnection, mpsc::UnboundedReceiver<PushInfo>)> {
@@ -80,7 +80,7 @@ pub(super) async fn listen(
 }
 
 /// Asks a Sentinel for the address of the primary.
-async fn ask(node: &Node, connection: &MultiplexedConnection) -> Result<ConnectionAddr> {
+async fn query_primary(node: &Node, connection: &MultiplexedConnection) -> Result<ConnectionAddr> {
     let Topology::Sentinel { service, .. } = &node.spec.topology else { unreachable!("only called for Sentinels") };
     let mut cmd = redis::cmd("SENTINEL");
     cmd.arg("GET-MASTER-ADDR-BY-NAME").arg(service);
@@ -106,10 +106,10 @@ fn watch(node: &Arc<Node>, sentinels: Vec<ConnectionAddr>) {
     let mut closed = node.closed.subscribe();
     let node = Arc::downgrade(node);
     let watch_all = async move {
-        let mut pause = PAUSE;
+        let mut pause = FIRST_PAUSE;
         for sentinel in sentinels.into_iter().cycle() {
             match watch_one(&node, sentinel).await {
-                Ok(()) => pause = PAUSE,
+                Ok(()) => pause = FIRST_PAUSE,
                 Err(error) => tracing::debug!(%error, "can't watch a Sentinel"),
             }
             tokio::time::sleep(pause).await;
@@ -128,11 +128,11 @@ fn watch(node: &Arc<Node>, sentinels: Vec<ConnectionAddr>) {
 async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
     let Some(node) = weak.upgrade() else { return Ok(()) };
     let subscribe = async {
-        let (mut connection, pushes) = listen(&node, sentinel).await?;
+        let (mut connection, pushes) = connect(&node, sentinel).await?;
         if let Err(error) = connection.subscribe("+switch-master").await {
             tracing::debug!(%error, "can't subscribe to a Sentinel");
         }
-        node.follow(&ask(&node, &connection).await?.to_string());
+        node.follow(&query_primary(&node, &connection).await?.to_string());
         Ok((connection, pushes))
     };
     let (connection, mut pushes) = with_timeout(&node.spec, node.spec.connect_timeout, subscribe).await?;
@@ -151,7 +151,7 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
             // Also poll while locks are in use: the subscription may be forbidden, or its connection silent.
             () = health_checked.notified() => {
                 let Some(node) = weak.upgrade() else { return Ok(()) };
-                let primary = with_timeout(&node.spec, REQUEST_TIMEOUT, ask(&node, &connection)).await?;
+                let primary = with_timeout(&node.spec, REQUEST_TIMEOUT, query_primary(&node, &connection)).await?;
                 if node.follow(&primary.to_string()) {
                     node.renew_all();
                     // Move on to the next Sentinel, in case this one is stale.
@@ -174,7 +174,7 @@ impl Node {
         }
     }
 
-    /// Drops the connection unless it goes to `primary`. Returns whether it did.
+    /// Drops the connection unless it goes to `primary`. Returns whether it was dropped.
     fn follow(&self, primary: &str) -> bool {
         let Some(live) = self.current().filter(|live| live.server != primary) else { return false };
         tracing::info!(old = live.server, new = primary, "the primary has changed");

@@ -23,14 +23,14 @@ pub(crate) struct ServerConnection {
 }
 
 enum Transport {
-    One(MultiplexedConnection),
+    SingleServer(MultiplexedConnection),
     /// The primary that serves this slot, reached through the lock connection.
     Slot(Router, u16),
 }
 
 /// A server that takes writes.
 pub(crate) struct Primary {
-    pub(crate) line: ServerConnection,
+    pub(crate) connection: ServerConnection,
     /// Whether the connection is encrypted. `None` if a user-supplied client hides that.
     pub(crate) tls: Option<bool>,
     /// The login. `None` if a user-supplied client hides it.
@@ -49,7 +49,7 @@ impl ServerConnection {
     /// Sends one command and returns its reply.
     pub(crate) async fn ask(&self, cmd: &Cmd) -> RedisResult<Value> {
         match &self.transport {
-            Transport::One(connection) => exchange(connection, cmd).await,
+            Transport::SingleServer(connection) => exchange(connection, cmd).await,
             Transport::Slot(connection, slot) => {
                 let route = SingleNodeRoutingInfo::SpecificNode(Route::new(*slot, SlotAddr::Master));
                 connection.route(cmd, RoutingInfo::SingleNode(route)).await
@@ -72,7 +72,10 @@ impl Node {
                 user: settings.username().map(str::to_owned),
                 password: settings.password().is_some() || reached.connector.password.is_some(),
             }),
-            line: ServerConnection { server: reached.server, transport: Transport::One(reached.connection) },
+            connection: ServerConnection {
+                server: reached.server,
+                transport: Transport::SingleServer(reached.connection),
+            },
         };
         Ok(vec![primary])
     }
@@ -91,7 +94,7 @@ impl Node {
         Ok(found
             .into_iter()
             .map(|(server, slot)| Primary {
-                line: ServerConnection { server, transport: Transport::Slot(cluster.commands.clone(), slot) },
+                connection: ServerConnection { server, transport: Transport::Slot(cluster.commands.clone(), slot) },
                 tls: (!is_user_supplied).then_some(self.spec.tls.is_some()),
                 login: (!is_user_supplied).then(|| login.clone()),
             })
@@ -119,7 +122,7 @@ impl Node {
     pub(crate) async fn connect_to_server(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
         let reached =
             with_timeout(&self.spec, self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
-        Ok(ServerConnection { server: reached.server, transport: Transport::One(reached.connection) })
+        Ok(ServerConnection { server: reached.server, transport: Transport::SingleServer(reached.connection) })
     }
 
     /// Connects to each Sentinel, if there are any.
@@ -130,9 +133,9 @@ impl Node {
             let node = node.clone();
             async move {
                 let server = address.to_string();
-                let connecting = async { Ok(sentinel::listen(&node, address).await?.0) };
+                let connecting = async { Ok(sentinel::connect(&node, address).await?.0) };
                 let connection = with_timeout(&node.spec, node.spec.connect_timeout, connecting).await?;
-                Ok(ServerConnection { server, transport: Transport::One(connection) })
+                Ok(ServerConnection { server, transport: Transport::SingleServer(connection) })
             }
         })
         .await

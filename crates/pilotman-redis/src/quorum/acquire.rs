@@ -1,8 +1,9 @@
 //! Acquires a lock on a quorum, either in one round of requests or by waiting in the nodes' queues.
 //!
-//! A vote's lease starts just before its request was sent. For a pushed vote, that is the last request that the node
-//! refused. A vote stops counting when the attempt offers to yield it to an earlier waiter. A quorum of simultaneous
-//! votes holds the lock until the first of them expires.
+//! A vote's lease is measured from just before its request was sent. If the vote arrives as a notification, that is the
+//! last request that the node refused. To resolve split votes, an attempt offers to *yield* its votes: a node may then
+//! pass its grant to an earlier waiter. A vote on offer doesn't count. A quorum of simultaneous votes holds the lock
+//! until the first of them expires.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -22,11 +23,11 @@ use super::lock::{NodeReply, NodeSet, PendingReplies, QuorumLock, Reply, bit, le
 use super::nodes::{Quorum, no_quorum};
 use super::request::{QueueEntry, Requests};
 use super::{follow_up, release, tokens};
-use crate::lock::{first_lease, grant_deadline};
+use crate::lock::{grant_deadline, initial_lease};
 use crate::push::{Mail, Registration};
 use crate::waiting::{
-    EXPIRY_DELAY, LEAVE_FREE, POLL_FIRST, POLL_LONGEST, REFRESH_INTERVAL, RETRY_FIRST, RETRY_LONGEST, WAITER_STAGGER,
-    no_answer, within,
+    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, REFRESH_INTERVAL, RETRY_FIRST, RETRY_LONGEST,
+    WAITER_STAGGER, no_answer, within,
 };
 
 mod tally;
@@ -45,13 +46,13 @@ struct QuorumAcquire<'a> {
     lock: &'a QuorumLock,
     nodes: Vec<NodeState>,
     pending: PendingReplies,
-    /// The position in the queues; `None` while the attempt is not queued.
+    /// The time at which the wait began, which orders the queues; `None` while the attempt is not queued.
     ticket: Option<u64>,
     /// The lease that the requests ask for.
     grant_lease: Duration,
     /// How long one answer may take.
     limit: Duration,
-    /// The deadline of a single attempt.
+    /// The deadline of a single attempt (one that doesn't wait for the lock).
     ends: Time,
     /// When to offer the votes to earlier waiters.
     tie_break_at: Option<Time>,
@@ -74,6 +75,7 @@ struct NodeState {
     in_flight: Option<u64>,
     next_request: Time,
     error: Option<Error>,
+    /// When the node began to fail, and the pause before the next retry.
     failing: Option<(Time, Duration)>,
     /// When the unanswered offers to yield this grant expire, in ms on the node's clock.
     may_yield_until: u64,
@@ -105,7 +107,7 @@ struct NodeGrant {
 
 struct Refusal {
     sent: Time,
-    place: u64,
+    entry_number: u64,
     holder: String,
 }
 
@@ -178,12 +180,13 @@ impl<'a> QuorumAcquire<'a> {
         })
     }
 
-    /// Lets a new client admit a majority. Earlier votes wouldn't count, and the ticket needs the nodes' clocks.
+    /// In a new client, waits until a majority of the nodes has passed [`Quorum::admit`]. Earlier votes wouldn't count,
+    /// and the ticket needs the nodes' clocks.
     async fn wait_for_admission(&mut self) {
         let quorum = self.quorum;
         let is_new = quorum.members.iter().filter(|member| member.was_ever_admitted()).count() < quorum.majority();
         if is_new && Box::pin(within(&quorum.members[0].node, self.limit, quorum.ready())).await.is_err() {
-            // This counts as a timed-out request, so the acquire gives up no later.
+            // This counts as a timed-out request, so waiting here doesn't postpone the acquire's failure.
             self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));
         }
     }
@@ -191,18 +194,18 @@ impl<'a> QuorumAcquire<'a> {
     /// Takes a ticket, so that later requests join the nodes' queues.
     fn take_ticket(&mut self) {
         self.ticket = Some(self.quorum.median_time());
-        self.grant_lease = first_lease(lease(self.attempt));
+        self.grant_lease = initial_lease(lease(self.attempt));
     }
 
-    fn refresh(&self) -> Duration {
+    fn refresh_interval(&self) -> Duration {
         (self.grant_lease / 3).min(REFRESH_INTERVAL)
     }
 
     /// Sends a request to each node that is due.
     fn send_due(&mut self, now: Time) {
         let mut request = None;
-        for at in 0..self.nodes.len() {
-            let node = &mut self.nodes[at];
+        for index in 0..self.nodes.len() {
+            let node = &mut self.nodes[index];
             if node.in_flight.is_some() || node.next_request > now {
                 continue;
             }
@@ -210,34 +213,34 @@ impl<'a> QuorumAcquire<'a> {
             node.in_flight = Some(node.number);
             // The vote doesn't count until the reply confirms it.
             node.yields_until = match (node.vote.take(), node.clock) {
-                (Some(_), Some((node_time, at))) => {
-                    let passed = now.since(at) + self.limit;
+                (Some(_), Some((node_time, received))) => {
+                    let passed = now.since(received) + self.limit;
                     node_time.saturating_add(passed.as_millis() as u64)
                 }
                 _ => 0,
             };
             let entry = self.ticket.map(|ticket| QueueEntry { ticket, yields_until: node.yields_until });
             // Requests that don't queue share one timer, in `request_all`.
-            let timeout = self.quorum.members[at].node.spec.response_timeout;
+            let timeout = self.quorum.members[index].node.spec.response_timeout;
             let limit = timeout.or(self.ticket.map(|_| self.limit)).map(|limit| limit.min(self.limit));
             let request = request.get_or_insert_with(|| {
-                // A queued request may hand the lock to another waiter, and free turns are scheduled from token
+                // A queued request may hand the lock to another waiter, and `leave-free` is scheduled from token
                 // timestamps.
                 let needs_token = entry.is_some()
                     || self.quorum.options.leave_free > 0
                     || !self.attempt.spec.options.declines_token();
                 self.requests.prepare(now, self.grant_lease, if needs_token { self.quorum.median_time() } else { 0 })
             });
-            self.pending.push(request.clone().send(at, node.number, entry, limit));
+            self.pending.push(request.clone().send(index, node.number, entry, limit));
         }
     }
 
-    fn on_reply(&mut self, NodeReply { at, number, sent, reply }: NodeReply) {
+    fn on_reply(&mut self, NodeReply { index, number, sent, reply }: NodeReply) {
         let now = self.quorum.now();
-        let refresh = self.refresh();
+        let refresh_interval = self.refresh_interval();
         let longest_poll = self.attempt.spec.options.retry.unwrap_or(POLL_LONGEST).max(Duration::from_millis(1));
         let quarantine = self.quorum.options.quarantine;
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[index];
         if node.in_flight != Some(number) {
             return;
         }
@@ -256,7 +259,7 @@ impl<'a> QuorumAcquire<'a> {
                 self.lock.turns.set_free(now, free);
                 node.failing = None;
                 node.is_quarantined = is_quarantined && quarantine;
-                node.next_request = sent.after(refresh);
+                node.next_request = sent.after(refresh_interval);
                 if node.may_yield_until == 0 {
                     node.vote = Some(NodeGrant { from: sent, token });
                 } else {
@@ -265,20 +268,20 @@ impl<'a> QuorumAcquire<'a> {
                     node.next_request = node.next_request.min(now.after(rest));
                 }
             }
-            Ok((Reply::Contended { is_quarantined, left, place, other, holder, position }, _)) => {
+            Ok((Reply::Contended { is_quarantined, left, entry_number, holder_kind, holder, position }, _)) => {
                 node.failing = None;
                 node.is_quarantined = is_quarantined && quarantine;
-                if other.is_foreign() {
+                if holder_kind.is_foreign() {
                     self.quorum.has_foreign_holders.store(true, Ordering::Relaxed);
                     self.poll = next_pause(self.quorum.random(), self.poll, POLL_FIRST.min(longest_poll), longest_poll);
                     node.next_request = now.after(left.map_or(self.poll, |left| self.poll.min(left + EXPIRY_DELAY)));
                 } else {
-                    let apart = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
-                    let regular = sent.after(refresh);
+                    let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
+                    let regular = sent.after(refresh_interval);
                     node.next_request =
-                        left.map_or(regular, |left| regular.min(now.after(left + EXPIRY_DELAY + apart)));
+                        left.map_or(regular, |left| regular.min(now.after(left + EXPIRY_DELAY + stagger)));
                 }
-                node.refusal = Some(Refusal { sent, place, holder });
+                node.refusal = Some(Refusal { sent, entry_number, holder });
             }
             Ok((Reply::NotMember, _)) => node.next_request = now.after(RETRY_FIRST),
             Err(error) => {
@@ -295,42 +298,43 @@ impl<'a> QuorumAcquire<'a> {
 
     /// Fails the requests that are still in flight.
     fn on_timeout(&mut self, sent: Time) {
-        for at in 0..self.nodes.len() {
-            if let Some(number) = self.nodes[at].in_flight {
+        for index in 0..self.nodes.len() {
+            if let Some(number) = self.nodes[index].in_flight {
                 let error = no_answer(self.limit);
-                self.quorum.members[at].node.check_after_timeout();
-                self.quorum.set_error(at, Some(&error));
-                self.on_reply(NodeReply { at, number, sent, reply: Err(error) });
+                self.quorum.members[index].node.check_after_timeout();
+                self.quorum.set_error(index, Some(&error));
+                self.on_reply(NodeReply { index, number, sent, reply: Err(error) });
             }
         }
     }
 
     /// Handles a node's notifications.
-    fn on_push(&mut self, at: usize, mail: Mail) {
+    fn on_push(&mut self, index: usize, mail: Mail) {
         let now = self.quorum.now();
-        let refresh = self.refresh();
-        let leave_free = LEAVE_FREE + Duration::from_nanos(self.quorum.random() % LEAVE_FREE.as_nanos() as u64);
-        let confirms = self.quorum.members[at].node.spec.confirm.is_some();
-        let node = &mut self.nodes[at];
-        if mail.ask {
+        let refresh_interval = self.refresh_interval();
+        let leave_free =
+            FOREIGN_HEAD_START + Duration::from_nanos(self.quorum.random() % FOREIGN_HEAD_START.as_nanos() as u64);
+        let confirms = self.quorum.members[index].node.spec.confirm.is_some();
+        let node = &mut self.nodes[index];
+        if mail.must_query {
             // The connection ended. The node may have restarted, so its earlier replies are void.
             node.vote = None;
             node.refusal = None;
         }
-        if mail.ask || mail.quarantined {
+        if mail.must_query || mail.quarantined {
             node.next_request = now;
         }
         let Some(refusal) = &node.refusal else { return };
         // A grant for an earlier queue entry may have expired. Only the entry of the last refusal can have been granted
         // after that refusal.
-        if let Some(&(_, token)) = mail.granted.iter().find(|(place, _)| *place == refusal.place) {
+        if let Some(&(_, token)) = mail.granted.iter().find(|(entry_number, _)| *entry_number == refusal.entry_number) {
             if confirms || node.may_yield_until > 0 || now >= grant_deadline(refusal.sent, self.grant_lease) {
                 node.next_request = now;
                 return;
             }
             node.vote = Some(NodeGrant { from: refusal.sent, token });
             node.refusal = None;
-            node.next_request = now.after(refresh);
+            node.next_request = now.after(refresh_interval);
         } else if mail.free {
             let pause =
                 if self.quorum.has_foreign_holders.load(Ordering::Relaxed) { leave_free } else { Duration::ZERO };
@@ -443,8 +447,8 @@ impl<'a> QuorumAcquire<'a> {
                 if let Poll::Ready(Some(answer)) = self.pending.poll_next_unpin(cx) {
                     return Poll::Ready(Event::Answer(answer));
                 }
-                if let Poll::Ready((mail, at, _)) = mails.poll_unpin(cx) {
-                    return Poll::Ready(Event::Mail(at, mail));
+                if let Poll::Ready((mail, index, _)) = mails.poll_unpin(cx) {
+                    return Poll::Ready(Event::Mail(index, mail));
                 }
                 timer.poll_unpin(cx).map(|()| Event::Time)
             })
@@ -453,7 +457,7 @@ impl<'a> QuorumAcquire<'a> {
             let has_reply = matches!(event, Event::Answer(_));
             match event {
                 Event::Answer(answer) => self.on_reply(answer),
-                Event::Mail(at, mail) => self.on_push(at, mail),
+                Event::Mail(index, mail) => self.on_push(index, mail),
                 Event::Time => {}
             }
             if has_reply && self.nodes.iter().all(|node| node.in_flight.is_none()) {
@@ -474,8 +478,8 @@ impl<'a> QuorumAcquire<'a> {
         self.last_vote_count = grant_count;
         match self.tie_break_at {
             _ if grant_count == 0 => self.tie_break_at = None,
-            Some(at) if !has_new_grant && now >= at => {
-                self.tie_break_interval = (self.tie_break_interval * 2).min(self.refresh());
+            Some(due) if !has_new_grant && now >= due => {
+                self.tie_break_interval = (self.tie_break_interval * 2).min(self.refresh_interval());
                 self.tie_break_at = Some(now.after(self.tie_break_interval));
                 for node in &mut self.nodes {
                     // A failing node has its own back-off.
@@ -492,11 +496,11 @@ impl<'a> QuorumAcquire<'a> {
         }
     }
 
-    /// Turns a quorum of votes into a hold. Returns `None` if the votes end before the nodes agree on a token.
+    /// Turns a quorum of votes into a hold. Returns `None` if the votes expire before the nodes agree on a token.
     async fn make_hold(&mut self) -> Result<Option<Grant>> {
         let now = self.quorum.now();
         let mut votes: Vec<_> = self.votes(now).collect();
-        let tokens: Vec<_> = votes.iter().map(|(at, vote)| (*at, vote.token)).collect();
+        let tokens: Vec<_> = votes.iter().map(|(index, vote)| (*index, vote.token)).collect();
         let Some(token) = tokens::agree(self.quorum, self.attempt, &tokens, self.limit).await else {
             // Some grants may be gone.
             let now = self.quorum.now();
@@ -520,9 +524,9 @@ impl<'a> QuorumAcquire<'a> {
                 }
             };
         }
-        let counted = votes.iter().fold(0, |nodes, (at, _)| nodes | bit(*at));
-        let touched = |nodes: NodeSet, (at, node): (usize, &NodeState)| {
-            nodes | if node.touched || node.in_flight.is_some() { bit(at) } else { 0 }
+        let counted = votes.iter().fold(0, |nodes, (index, _)| nodes | bit(*index));
+        let touched = |nodes: NodeSet, (index, node): (usize, &NodeState)| {
+            nodes | if node.touched || node.in_flight.is_some() { bit(index) } else { 0 }
         };
         let queued: NodeSet = match self.ticket {
             Some(_) => self.nodes.iter().enumerate().fold(0, touched),
@@ -562,11 +566,11 @@ impl<'a> QuorumAcquire<'a> {
         self.pending.clear();
         let was_queued = self.ticket.is_some();
         let mut nodes: NodeSet = 0;
-        for (at, node) in self.nodes.iter().enumerate() {
+        for (index, node) in self.nodes.iter().enumerate() {
             let known_empty = node.refusal.is_some() && !was_queued;
             let refused = node.error.as_ref().is_some_and(Error::has_no_effect) && !was_queued;
             if (node.touched || node.in_flight.is_some()) && !known_empty && !refused {
-                nodes |= bit(at);
+                nodes |= bit(index);
             }
         }
         release::in_background(self.quorum, self.attempt, nodes & reached, was_queued);

@@ -86,11 +86,11 @@ impl RedlockBackend {
         QuorumLock::new(&self.quorum.members, target)
     }
 
-    /// Prepares a lock, including its free-turn schedule.
+    /// Prepares a lock, including its `leave-free` schedule.
     fn prepared(&self, target: &Target) -> Result<QuorumLock> {
         let mut lock = self.lock(target)?;
         if lock.kind == Kind::Mutex {
-            // The minimum doesn't depend on the order of the nodes.
+            // The slot staggers the schedule. Use the smallest, so that the order of the nodes doesn't matter.
             let slot = lock.keys.iter().map(|keys| keys.slot).min().unwrap_or(0);
             lock.turns = LockTurns::new(FreeTurns::with_share(self.quorum.options.leave_free)?, slot);
         }

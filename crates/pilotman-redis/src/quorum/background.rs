@@ -1,4 +1,5 @@
-//! Work that continues after the caller has its result, such as releases and fills. It runs on the I/O thread.
+//! Work that continues after the caller has its result, such as releasing a hold or copying it to more nodes. It runs
+//! on the I/O thread.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -53,7 +54,8 @@ impl State {
 impl Background {
     /// Spawns a job.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
-        // The first call comes from the I/O thread, because callers only send requests after nodes were admitted.
+        // The first call comes from the I/O thread, because callers only send requests after that thread has checked
+        // the nodes.
         let Some(runtime) = self.runtime.get().cloned().or_else(|| Handle::try_current().ok()) else { return };
         self.runtime.get_or_init(|| runtime).spawn(self.state.counted(work));
     }

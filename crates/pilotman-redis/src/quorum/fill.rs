@@ -1,8 +1,8 @@
 //! Fills nodes: copies a hold to the nodes that lack it, so that it survives the failure of any minority.
 //!
 //! A filled node doesn't count toward the quorum at once, because another holder may have come and gone before the
-//! fill. It counts once a renewal succeeds on it and on a quorum of counted nodes. It can also stand in for counted
-//! nodes that don't reply, as long as none has reported the hold gone.
+//! fill. It counts once a renewal succeeds on it and on a quorum of the nodes that already count. It can also stand in
+//! for such nodes that don't reply, as long as none has reported the hold gone.
 
 use std::sync::Arc;
 
@@ -19,40 +19,40 @@ use crate::waiting::within;
 
 /// Fills the nodes on which a renewal didn't find the hold.
 pub(super) fn missing_nodes(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>, round: &Round) {
-    for at in round.missing(quorum.members.len()) {
-        if !quorum.members[at].node.is_connected() {
+    for index in round.missing(quorum.members.len()) {
+        if !quorum.members[index].node.is_connected() {
             continue;
         }
-        let Some(number) = hold.begin_fill(round, at) else { continue };
-        let (filling, hold) = (quorum.clone(), hold.clone());
+        let Some(number) = hold.begin_fill(round, index) else { continue };
+        let (task_quorum, hold) = (quorum.clone(), hold.clone());
         quorum.background.run(async move {
-            if let Err(error) = fill(&filling, &hold, at, number).await {
-                tracing::debug!(%error, server = filling.members[at].label, "can't fill a node");
+            if let Err(error) = fill(&task_quorum, &hold, index, number).await {
+                tracing::debug!(%error, server = task_quorum.members[index].label, "can't fill a node");
             }
-            hold.end_fill(at);
+            hold.end_fill(index);
             // The fill may have arrived after the release.
             if hold.is_ended() {
-                release::in_background(&filling, &hold.attempt, bit(at), true);
+                release::in_background(&task_quorum, &hold.attempt, bit(index), true);
             }
         });
     }
 }
 
-async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, at: usize, number: u64) -> Result<()> {
+async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, number: u64) -> Result<()> {
     let attempt = &hold.attempt;
     let lock: &QuorumLock = attempt.spec.prepared();
-    let node = &quorum.members[at].node;
+    let node = &quorum.members[index].node;
     let duration = lease(attempt);
     let work = async {
         for _ in 0..2 {
-            quorum.admit(at).await?;
+            quorum.admit(index).await?;
             if hold.is_ended() {
                 return Ok(());
             }
-            let prefix = quorum.members[at].record_prefix();
+            let prefix = quorum.members[index].record_prefix();
             let (token, number) = (hold.token.to_string(), number.to_string());
             let (member, lease) = (lock.hold_id(attempt.id), millis(duration).to_string());
-            let entry = lock.entry(at, attempt.id, quorum.process());
+            let entry = lock.entry(index, attempt.id, quorum.process());
             let proposed = quorum.median_time().to_string();
             let arguments = [
                 &*prefix,
@@ -60,20 +60,20 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, at: usize, number: u64) -
                 &member,
                 quorum.process(),
                 &lease,
-                node.publish(),
+                node.publish_command(),
                 &lock.permits,
                 &entry,
                 &token,
                 &number,
             ];
-            let keys = lock.script_keys(at);
-            let answer = node.run(&lock.scripts().fill, lock.keys[at].slot, &keys, &arguments).await?;
+            let keys = lock.script_keys(index);
+            let answer = node.run(&lock.scripts().fill, lock.keys[index].slot, &keys, &arguments).await?;
             let lacks_record = matches!(&answer.value, Value::Array(parts) if parts.first() == Some(&Value::Int(-1)));
             if !lacks_record {
                 break;
             }
             // The node may have been flushed.
-            quorum.join(at).await?;
+            quorum.join(index).await?;
         }
         Ok(())
     };

@@ -1,4 +1,5 @@
-//! Renews a new hold at once if some nodes lack it. The renewal fills those nodes.
+//! Renews a new hold at once if some nodes lack it. This *follow-up* renewal *fills* those nodes: it copies the hold to
+//! them.
 
 use std::sync::Arc;
 
@@ -27,8 +28,8 @@ fn schedule_all(quorum: &Arc<Quorum>, holds: impl IntoIterator<Item = NewHold>) 
         was_empty && !new_holds.is_empty()
     };
     if is_first {
-        let filling = quorum.clone();
-        quorum.background.run(async move { while fill_due(&filling).await {} });
+        let task_quorum = quorum.clone();
+        quorum.background.run(async move { while fill_due(&task_quorum).await {} });
     }
 }
 
@@ -40,14 +41,15 @@ async fn fill_due(quorum: &Arc<Quorum>) -> bool {
     let due: Vec<_> = new_holds.extract_if(.., |new| now.since(new.since) >= BATCH_DELAY).collect();
     let has_more = !new_holds.is_empty();
     drop(new_holds);
-    let connected = |all: NodeSet, at: usize| if quorum.members[at].node.is_connected() { all | bit(at) } else { all };
+    let connected =
+        |all: NodeSet, index: usize| if quorum.members[index].node.is_connected() { all | bit(index) } else { all };
     let nodes = (0..quorum.members.len()).fold(0, connected);
     let due = due.into_iter().filter_map(|new| Some((new.hold.upgrade()?, new.rounds)));
     let due: Vec<_> = due.filter(|(hold, _)| !hold.is_complete(nodes)).collect();
     if !due.is_empty() {
-        let filling = quorum.clone();
+        let task_quorum = quorum.clone();
         // A hung node must not delay later holds.
-        quorum.background.run(async move { fill_all(&filling, due, nodes).await });
+        quorum.background.run(async move { fill_all(&task_quorum, due, nodes).await });
     }
     has_more
 }

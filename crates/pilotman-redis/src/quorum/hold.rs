@@ -1,4 +1,7 @@
 //! Tracks which nodes count toward a hold's quorum.
+//!
+//! A *round* is one renewal on all nodes. A *fill* copies the hold to a node that lacks it. A node *yields* a grant by
+//! passing it to an earlier waiter, which the attempt may have offered while the votes were split.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -35,7 +38,8 @@ pub(super) struct QuorumHold {
 }
 
 struct State {
-    /// The nodes that voted for the hold, and those that a renewal confirmed together with a quorum of them.
+    /// The nodes that voted for the hold, and those that had it in a round in which a quorum of counted nodes had it
+    /// too.
     counted: NodeSet,
     /// A counted node has lost the hold, and no renewal has succeeded since.
     is_doubted: bool,
@@ -48,7 +52,7 @@ struct State {
     /// The hold was released or lost.
     is_ended: bool,
     votes: Vec<Vote>,
-    /// The number of the last request.
+    /// The sequence number of the last request.
     number: u64,
 }
 
@@ -61,7 +65,7 @@ pub(super) struct HoldStart {
     pub(super) reached: NodeSet,
     pub(super) votes: Vec<Vote>,
     pub(super) may_yield_until: Vec<u64>,
-    /// The number of the last request.
+    /// The sequence number of the last request.
     pub(super) number: u64,
     /// The requests in flight. A node runs them before any later request.
     pub(super) late: Option<PendingReplies>,
@@ -88,7 +92,7 @@ impl Round {
     /// Returns the nodes that lack the hold.
     pub(super) fn missing(&self, nodes: usize) -> impl Iterator<Item = usize> + use<> {
         let gone = self.gone & !self.held;
-        (0..nodes).filter(move |at| gone & bit(*at) != 0)
+        (0..nodes).filter(move |index| gone & bit(*index) != 0)
     }
 }
 
@@ -132,22 +136,22 @@ impl QuorumHold {
     }
 
     /// Counts a node's reply to a renewal.
-    pub(super) fn count_reply(&self, round: &mut Round, at: usize, found: Found, node_time: u64) -> RoundResult {
+    pub(super) fn count_reply(&self, round: &mut Round, index: usize, found: Found, node_time: u64) -> RoundResult {
         let mut state = self.state();
         match found {
             Found::Held => {
-                round.held |= bit(at);
-                if node_time <= self.may_yield_until[at] {
-                    round.may_yield |= bit(at);
+                round.held |= bit(index);
+                if node_time <= self.may_yield_until[index] {
+                    round.may_yield |= bit(index);
                 }
-                state.votes[at] = Vote::Granted;
+                state.votes[index] = Vote::Granted;
             }
             Found::Gone => {
-                round.gone |= bit(at);
+                round.gone |= bit(index);
                 // The node counts again after a fill and a renewal.
-                state.is_doubted |= state.counted & bit(at) != 0;
-                state.counted &= !bit(at);
-                state.votes[at] = Vote::Conflicted;
+                state.is_doubted |= state.counted & bit(index) != 0;
+                state.counted &= !bit(index);
+                state.votes[index] = Vote::Conflicted;
             }
         }
         let count = |nodes: NodeSet| nodes.count_ones() as usize;
@@ -179,25 +183,25 @@ impl QuorumHold {
     }
 
     /// Records that a request to a node failed.
-    pub(super) fn set_error(&self, at: usize, error: &pilotman_core::Error) {
-        self.state().votes[at] = Vote::Failed(error.clone());
+    pub(super) fn set_error(&self, index: usize, error: &pilotman_core::Error) {
+        self.state().votes[index] = Vote::Failed(error.clone());
     }
 
     /// Returns the request number if this node should be filled now. Each node gets one fill at a time.
-    pub(super) fn begin_fill(&self, round: &Round, at: usize) -> Option<u64> {
+    pub(super) fn begin_fill(&self, round: &Round, index: usize) -> Option<u64> {
         let mut state = self.state();
         let may_be_held = round.succeeded || !state.is_doubted;
-        if !may_be_held || round.held & bit(at) != 0 || state.filling & bit(at) != 0 || state.is_ended {
+        if !may_be_held || round.held & bit(index) != 0 || state.filling & bit(index) != 0 || state.is_ended {
             return None;
         }
-        state.filling |= bit(at);
-        state.queued |= bit(at);
+        state.filling |= bit(index);
+        state.queued |= bit(index);
         state.number += 1;
         Some(state.number)
     }
 
-    pub(super) fn end_fill(&self, at: usize) {
-        self.state().filling &= !bit(at);
+    pub(super) fn end_fill(&self, index: usize) {
+        self.state().filling &= !bit(index);
     }
 
     /// Returns the nodes that count toward the quorum.
@@ -214,8 +218,9 @@ impl QuorumHold {
             Vote::Failed(error) => error.has_no_effect(),
             _ => false,
         };
-        let answered =
-            (0..state.votes.len()).filter(|at| !left_no_state(&state.votes[*at])).fold(0, |all, at| all | bit(at));
+        let answered = (0..state.votes.len())
+            .filter(|index| !left_no_state(&state.votes[*index]))
+            .fold(0, |all, index| all | bit(index));
         state.counted | state.queued | (answered & self.reached)
     }
 
@@ -223,15 +228,15 @@ impl QuorumHold {
     /// can have had a quorum in between.
     pub(super) fn count_late_replies(&self) {
         let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
-        // Polling may call observers, so it happens outside the mutex.
+        // Polling may call the user's callbacks, so it happens outside the mutex.
         let Some(mut pending) = late().take() else { return };
-        // Polling repeats a request that got `NOSCRIPT`, and that must not follow the release.
+        // Polling repeats a request that got `NOSCRIPT`, and a repeated acquire must not follow the release.
         if self.is_ended() {
             return;
         }
         let mut cx = Context::from_waker(Waker::noop());
         while let Poll::Ready(answer) = pending.poll_next_unpin(&mut cx) {
-            let Some(NodeReply { at, reply, .. }) = answer else { return };
+            let Some(NodeReply { index, reply, .. }) = answer else { return };
             let (vote, node_time) = match reply {
                 Ok((Reply::Granted { is_quarantined: true, .. }, time)) => (Vote::SetAside, time),
                 Ok((Reply::Granted { .. }, time)) => (Vote::Granted, time),
@@ -239,10 +244,10 @@ impl QuorumHold {
                 Err(error) => (Vote::Failed(error), 0),
             };
             let mut state = self.state();
-            if matches!(vote, Vote::Granted) && node_time > self.may_yield_until[at] {
-                state.counted |= bit(at);
+            if matches!(vote, Vote::Granted) && node_time > self.may_yield_until[index] {
+                state.counted |= bit(index);
             }
-            state.votes[at] = vote;
+            state.votes[index] = vote;
         }
         *late() = Some(pending);
     }
@@ -273,9 +278,9 @@ impl QuorumHold {
     pub(super) fn votes(&self, labels: impl Iterator<Item = String>) -> Votes {
         self.count_late_replies();
         let state = self.state();
-        let vote = |(at, vote): (usize, &Vote)| match vote {
+        let vote = |(index, vote): (usize, &Vote)| match vote {
             // The node has the hold, but no quorum has confirmed it yet.
-            Vote::Granted if state.counted & bit(at) == 0 => Vote::SetAside,
+            Vote::Granted if state.counted & bit(index) == 0 => Vote::SetAside,
             vote => vote.clone(),
         };
         Votes::new(self.needed, labels.zip(state.votes.iter().enumerate().map(vote)))
@@ -284,7 +289,8 @@ impl QuorumHold {
     /// Returns the votes of one renewal.
     pub(super) fn votes_in(&self, round: &Round, labels: impl Iterator<Item = String>) -> Votes {
         let state = self.state();
-        let vote = |(at, last): (usize, &Vote)| match (round.held & bit(at) != 0, state.counted & bit(at) != 0) {
+        let vote = |(index, last): (usize, &Vote)| match (round.held & bit(index) != 0, state.counted & bit(index) != 0)
+        {
             (true, true) => Vote::Granted,
             (true, false) => Vote::SetAside,
             // That vote belongs to another round.
@@ -321,11 +327,11 @@ impl HoldRegistry {
     }
 
     /// Handles a forced release on one node.
-    pub(super) fn on_broken(&self, at: usize, id: AttemptId) {
+    pub(super) fn on_broken(&self, index: usize, id: AttemptId) {
         let Some(hold) = self.holds().get(&id).and_then(Weak::upgrade) else { return };
         let is_lost = {
             let mut state = hold.state();
-            state.lost |= bit(at);
+            state.lost |= bit(index);
             (state.counted & !state.lost).count_ones() < hold.needed as u32
         };
         if is_lost {
@@ -350,7 +356,7 @@ mod tests {
     use super::*;
 
     fn hold(counted: &[usize], nodes: usize) -> Arc<QuorumHold> {
-        let counted = counted.iter().map(|at| bit(*at)).sum();
+        let counted = counted.iter().map(|index| bit(*index)).sum();
         let (votes, may_yield_until) = (vec![Vote::Open; nodes], vec![0; nodes]);
         let start = HoldStart { counted, queued: 0, reached: counted, votes, may_yield_until, number: 0, late: None };
         let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
@@ -364,11 +370,11 @@ mod tests {
         let hold = hold(&[0, 1], 3);
         let mut round = Round::default();
         assert_eq!(hold.count_reply(&mut round, 2, Found::Held, 1), RoundResult::Open);
-        assert_eq!(hold.count_reply(&mut round, 0, Found::Held, 1), RoundResult::Open, "2 has not voted for it");
+        assert_eq!(hold.count_reply(&mut round, 0, Found::Held, 1), RoundResult::Open, "node 2 has not voted for it");
         assert_eq!(
             hold.count_reply(&mut round, 1, Found::Gone, 1),
             RoundResult::Lost,
-            "2 may have been taken after others had it"
+            "another client may have held the lock before node 2 was filled"
         );
     }
 
@@ -379,7 +385,7 @@ mod tests {
         let mut round = Round::default();
         hold.count_reply(&mut round, 0, Found::Held, 1);
         hold.count_reply(&mut round, 2, Found::Held, 1);
-        assert_eq!(granted(), 1, "2 does not count yet");
+        assert_eq!(granted(), 1, "node 2 does not count yet");
         assert_eq!(hold.count_reply(&mut round, 1, Found::Held, 1), RoundResult::Kept);
         assert_eq!(granted(), 3);
         let mut round = Round::default();

@@ -29,8 +29,9 @@ struct NodeView {
 }
 
 /// Runs a script on all nodes. Returns their replies, or the votes as an error if no majority replied.
-/// `is_decided` takes the replies of a majority and the number of pending ones.
-async fn everywhere(
+/// Once a majority has replied, `is_decided` gets those replies and the number of pending ones, and returns whether the
+/// outcome is certain.
+async fn run_on_all_nodes(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
     script: impl Fn(&'static Scripts) -> &'static Script,
@@ -38,17 +39,17 @@ async fn everywhere(
     is_decided: impl Fn(&[Value], usize) -> bool,
 ) -> Result<Vec<Value>> {
     let script = script(lock.scripts());
-    let answers = (0..quorum.members.len()).map(|at| {
-        let arguments = arguments(at);
+    let answers = (0..quorum.members.len()).map(|index| {
+        let arguments = arguments(index);
         async move {
-            let node = &quorum.members[at].node;
+            let node = &quorum.members[index].node;
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             let work = async {
-                let answer = node.run(script, lock.keys[at].slot, &lock.script_keys(at), &arguments).await?;
+                let answer = node.run(script, lock.keys[index].slot, &lock.script_keys(index), &arguments).await?;
                 node.confirm(&answer.live).await?;
                 Ok(answer.value)
             };
-            (at, with_admin_timeout(node, work).await)
+            (index, with_admin_timeout(node, work).await)
         }
     });
     let mut pending: FuturesUnordered<_> = answers.collect();
@@ -58,8 +59,8 @@ async fn everywhere(
             true => tokio::time::timeout(STRAGGLER_TIMEOUT, pending.next()).await.unwrap_or_default(),
             false => pending.next().await,
         };
-        let Some((at, answer)) = next else { break };
-        votes[at] = answer.map_or_else(Vote::Failed, |value| {
+        let Some((index, answer)) = next else { break };
+        votes[index] = answer.map_or_else(Vote::Failed, |value| {
             values.push(value);
             Vote::Granted
         });
@@ -105,13 +106,13 @@ fn with_quorum(needed: usize, view: impl IntoIterator<Item = (String, Holder)>) 
         holders.entry(name).or_default().push(holder);
     }
     let mut found = Vec::new();
-    for (name, mut known) in holders.into_iter().filter(|(_, known)| known.len() >= needed) {
-        let mut left: Vec<_> = known.iter().filter_map(|holder| holder.remaining).collect();
+    for (name, mut copies) in holders.into_iter().filter(|(_, copies)| copies.len() >= needed) {
+        let mut left: Vec<_> = copies.iter().filter_map(|holder| holder.remaining).collect();
         // The hold lasts as long as a quorum of its grants.
         left.sort_unstable_by(|a, b| b.cmp(a));
-        let token = known.iter().filter_map(|holder| holder.token).max();
-        let since = known.iter().filter_map(|holder| holder.since).min();
-        let Some(mut holder) = known.pop() else { continue };
+        let token = copies.iter().filter_map(|holder| holder.token).max();
+        let since = copies.iter().filter_map(|holder| holder.since).min();
+        let Some(mut holder) = copies.pop() else { continue };
         holder.remaining = left.get(needed - 1).copied();
         holder.token = token;
         holder.since = since;
@@ -129,7 +130,8 @@ async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String
         }
         counts.into_values().all(|count| count >= lock.needed || count + pending < lock.needed)
     };
-    let values = everywhere(quorum, lock, |scripts| &scripts.inspect, |_| vec!["0".to_owned()], is_decided).await?;
+    let values =
+        run_on_all_nodes(quorum, lock, |scripts| &scripts.inspect, |_| vec!["0".to_owned()], is_decided).await?;
     let (mut holds, mut waiters) = (Vec::new(), None);
     for value in &values {
         let view = read(lock.kind, value).ok_or_else(|| unexpected_reply("an inspection", value))?;
@@ -170,14 +172,14 @@ pub(super) async fn force_release(
         return Ok(Vec::new());
     }
     let proposed = quorum.median_time().to_string();
-    let arguments = |at: usize| {
-        let publish = quorum.members[at].node.publish().to_owned();
+    let arguments = |index: usize| {
+        let publish = quorum.members[index].node.publish_command().to_owned();
         let names = holders.iter().map(|(name, _)| name.clone());
-        [proposed.clone(), publish, lock.keys[at].channels.clone()].into_iter().chain(names).collect()
+        [proposed.clone(), publish, lock.keys[index].channels.clone()].into_iter().chain(names).collect()
     };
-    let values = everywhere(quorum, lock, |scripts| &scripts.force_release, arguments, |_, _| true).await?;
-    if let Some(odd) = values.iter().find(|value| !matches!(value, Value::Array(_))) {
-        return Err(unexpected_reply("a forced release", odd));
+    let values = run_on_all_nodes(quorum, lock, |scripts| &scripts.force_release, arguments, |_, _| true).await?;
+    if let Some(unexpected) = values.iter().find(|value| !matches!(value, Value::Array(_))) {
+        return Err(unexpected_reply("a forced release", unexpected));
     }
     // The first nodes notify the holder, which may then release on the others. So the replies don't show who ended a
     // hold.

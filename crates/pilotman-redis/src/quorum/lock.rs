@@ -21,8 +21,8 @@ use crate::push::format_quorum_id;
 /// A set of nodes, with one bit for each.
 pub(super) type NodeSet = u64;
 
-pub(super) fn bit(at: usize) -> NodeSet {
-    1 << at
+pub(super) fn bit(index: usize) -> NodeSet {
+    1 << index
 }
 
 /// Up to `N` keys or arguments of a script, without an allocation.
@@ -79,7 +79,9 @@ pub(super) type PendingReplies = FuturesUnordered<BoxFuture<'static, NodeReply>>
 
 /// The result of one acquire request.
 pub(super) struct NodeReply {
-    pub(super) at: usize,
+    /// The index of the node.
+    pub(super) index: usize,
+    /// The sequence number of the request.
     pub(super) number: u64,
     pub(super) sent: Time,
     /// The reply, and the node's time in ms.
@@ -94,16 +96,16 @@ pub(super) enum Reply {
     Granted {
         token: u64,
         is_quarantined: bool,
-        /// The time left in the current free turn.
+        /// The time left in the current free turn, during which `leave-free` suspends hand-offs.
         free: Duration,
     },
     Contended {
         is_quarantined: bool,
         /// The holder's remaining lease, or `None` if the key has no expiry.
         left: Option<Duration>,
-        /// The number of the request that added our queue entry; 0 without an entry.
-        place: u64,
-        other: HolderKind,
+        /// The sequence number of the request that added our queue entry; 0 without an entry.
+        entry_number: u64,
+        holder_kind: HolderKind,
         /// A hash of the holder; empty if there are several.
         holder: String,
         /// The number of waiters ahead.
@@ -111,7 +113,7 @@ pub(super) enum Reply {
     },
 }
 
-/// Returns the quorum size: the smallest at which the nodes can't issue enough grants for more holders than permits.
+/// Returns the quorum size: the smallest number of votes that keeps the number of holders within the permits.
 pub(super) fn needed(nodes: usize, primitive: Primitive) -> usize {
     let permits = match primitive {
         Primitive::Permit(permits) => permits.get() as usize,
@@ -161,19 +163,19 @@ impl QuorumLock {
     }
 
     /// Returns the keys that the scripts take on a node, with room for one more.
-    pub(super) fn script_keys(&self, at: usize) -> Parts<'_, 8> {
-        let Keys { lock, queue, waiters, counter, meta, details, .. } = &*self.keys[at];
-        [lock, queue, waiters, counter, meta, details]
+    pub(super) fn script_keys(&self, index: usize) -> Parts<'_, 8> {
+        let Keys { lock, queue, waiters, counter, membership, details, .. } = &*self.keys[index];
+        [lock, queue, waiters, counter, membership, details]
             .into_iter()
-            .chain(self.writers.get(at))
+            .chain(self.writers.get(index))
             .map(String::as_str)
             .collect()
     }
 
     /// Returns the keys that the renewal script takes on a node.
-    pub(super) fn renewal_keys(&self, at: usize) -> impl Iterator<Item = &str> {
-        let details = (self.layout != Layout::Mutex).then_some(&self.keys[at].details);
-        [Some(&self.keys[at].lock), self.writers.get(at), details].into_iter().flatten().map(String::as_str)
+    pub(super) fn renewal_keys(&self, index: usize) -> impl Iterator<Item = &str> {
+        let details = (self.layout != Layout::Mutex).then_some(&self.keys[index].details);
+        [Some(&self.keys[index].lock), self.writers.get(index), details].into_iter().flatten().map(String::as_str)
     }
 
     /// Returns the name of a hold on the nodes.
@@ -185,8 +187,8 @@ impl QuorumLock {
     }
 
     /// Returns the entry of an attempt in a node's queue.
-    pub(super) fn entry(&self, at: usize, id: AttemptId, process: &str) -> String {
-        let (member, channels) = (self.hold_id(id), &self.keys[at].channels);
+    pub(super) fn entry(&self, index: usize, id: AttemptId, process: &str) -> String {
+        let (member, channels) = (self.hold_id(id), &self.keys[index].channels);
         format!("{member}|{channels}{process}|{process}|{}", self.permits)
     }
 
@@ -227,16 +229,18 @@ pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> 
             is_quarantined: *quarantined != Value::Int(0),
             free: Duration::from_millis(number(free)?),
         },
-        [Value::Int(0), _, _, quarantined, Value::Int(left), place, other, holder, position] => Reply::Contended {
-            is_quarantined: *quarantined != Value::Int(0),
-            // Negative if the hold never expires.
-            left: u64::try_from(*left).ok().map(Duration::from_millis),
-            place: number(place)?,
-            other: HolderKind::read(other),
-            holder: text(holder)?.to_owned(),
-            // Nil if the entry has left the queue. The next request adds it again.
-            position: number(position).unwrap_or(0),
-        },
+        [Value::Int(0), _, _, quarantined, Value::Int(left), entry_number, holder_kind, holder, position] => {
+            Reply::Contended {
+                is_quarantined: *quarantined != Value::Int(0),
+                // Negative if the hold never expires.
+                left: u64::try_from(*left).ok().map(Duration::from_millis),
+                entry_number: number(entry_number)?,
+                holder_kind: HolderKind::read(holder_kind),
+                holder: text(holder)?.to_owned(),
+                // Nil if the entry has left the queue. The next request adds it again.
+                position: number(position).unwrap_or(0),
+            }
+        }
         _ => return None,
     };
     Some((reply, node_micros(&parts[1], &parts[2])?))
@@ -308,8 +312,8 @@ mod tests {
         let expected = Reply::Contended {
             is_quarantined: false,
             left: None,
-            place: 4,
-            other: HolderKind::Plain,
+            entry_number: 4,
+            holder_kind: HolderKind::OtherProgram,
             holder: "abc".to_owned(),
             position: 2,
         };

@@ -1,4 +1,8 @@
 //! What this process knows about one node: its clock, its quarantine and its last error.
+//!
+//! The node stores a *membership record* with its node set, its quarantine, and its clock's *deviation* from the median
+//! of all nodes. A connection is *admitted* once that record has been checked. It is *distinct* once the duplicate
+//! check has found that no other node is the same server.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,7 +17,7 @@ use crate::node::{Live, Node};
 /// How long a clock reading or check stays valid. They expire because the clock may be stepped afterwards.
 const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
 /// The minimum interval between updates of the membership record's last-use time.
-const USE_INTERVAL: Duration = Duration::from_secs(2);
+const LAST_USE_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a failed connection attempt. It doubles up to [`RETRY_LONGEST`].
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(1);
@@ -135,10 +139,10 @@ impl Member {
         Some((i128::from(reading.micros) + now.since(reading.at).as_micros() as i128, reading.round_trip / 2))
     }
 
-    /// Returns `true` once per [`USE_INTERVAL`].
+    /// Returns whether to update the record's last-use time, which is due once per [`LAST_USE_INTERVAL`].
     pub(super) fn is_use_due(&self, now: Time) -> bool {
         let mut state = self.state();
-        let due = now >= state.last_use.after(USE_INTERVAL) && self.node.is_connected();
+        let due = now >= state.last_use.after(LAST_USE_INTERVAL) && self.node.is_connected();
         if due {
             state.last_use = now;
         }

@@ -1,4 +1,7 @@
 //! All nodes of a quorum, and the state that its locks share.
+//!
+//! Each node stores a *membership record* with its node set and its quarantine. A node is *admitted* once it has passed
+//! the checks in [`Quorum::admit`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -43,7 +46,7 @@ pub(super) struct Quorum {
     new_holds: Mutex<Vec<NewHold>>,
     /// A program that ignores our queues has held a lock.
     pub(super) has_foreign_holders: AtomicBool,
-    /// The nodes seen out of quarantine, and the time at which they became a majority.
+    /// The bitmask of the nodes known to be out of quarantine, and the time at which they became a majority.
     voting: AtomicU64,
     voting_since: AtomicU64,
     joining: tokio::sync::Mutex<()>,
@@ -81,13 +84,13 @@ impl Quorum {
     pub(super) fn start(self: &Arc<Self>, environment: Environment) {
         self.holds.report_to(environment.events.clone());
         let process = process::name(&environment);
-        for (at, member) in self.members.iter().enumerate() {
+        for (index, member) in self.members.iter().enumerate() {
             let holds = self.holds.clone();
-            member.node.start(environment.clone(), process.clone(), move |id| holds.on_broken(at, id));
+            member.node.start(environment.clone(), process.clone(), move |id| holds.on_broken(index, id));
             let quorum = Arc::downgrade(self);
             member.node.notify(move |notice| {
                 if let Some(quorum) = quorum.upgrade() {
-                    quorum.on_notice(at, notice);
+                    quorum.on_notice(index, notice);
                 }
             });
         }
@@ -106,7 +109,7 @@ impl Quorum {
             .ok_or_else(|| Error::new(ErrorKind::Internal, "a backend was used before its engine had started it"))
     }
 
-    /// Returns the holds that await their follow-up.
+    /// Returns the new holds that may still have to be copied to further nodes; see `follow_up.rs`.
     pub(super) fn new_holds(&self) -> MutexGuard<'_, Vec<NewHold>> {
         self.new_holds.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -130,11 +133,11 @@ impl Quorum {
     }
 
     /// Records that a node is not quarantined.
-    pub(super) fn set_voting(&self, at: usize) {
-        if self.voting.load(Ordering::Relaxed) & (1 << at) != 0 {
+    pub(super) fn set_voting(&self, index: usize) {
+        if self.voting.load(Ordering::Relaxed) & (1 << index) != 0 {
             return;
         }
-        let voting = self.voting.fetch_or(1 << at, Ordering::AcqRel) | 1 << at;
+        let voting = self.voting.fetch_or(1 << index, Ordering::AcqRel) | 1 << index;
         if voting.count_ones() as usize >= self.majority() {
             self.voting_since.fetch_min(self.now().as_nanos(), Ordering::AcqRel);
         }
@@ -163,9 +166,9 @@ impl Quorum {
     }
 
     /// Handles a new connection or an incident.
-    fn on_notice(self: &Arc<Self>, at: usize, notice: Notice) {
+    fn on_notice(self: &Arc<Self>, index: usize, notice: Notice) {
         use IncidentKind::{ClockStepped, Disconnected, Promoted};
-        let member = &self.members[at];
+        let member = &self.members[index];
         match notice {
             Notice::Connected => {
                 member.set_connect_error(self.now(), None);
@@ -189,7 +192,7 @@ impl Quorum {
                     if matches!(incident, Promoted | ClockStepped { .. }) {
                         let quorum = self.clone();
                         self.background.run(async move {
-                            if let Err(error) = quorum.update_record(at, Action::Reset).await {
+                            if let Err(error) = quorum.update_record(index, Action::Reset).await {
                                 tracing::debug!(%error, "can't record a quarantine on its node");
                             }
                         });
@@ -201,15 +204,15 @@ impl Quorum {
     }
 
     /// Records the result of a request, and reports a change.
-    pub(super) fn set_error(&self, at: usize, error: Option<&Error>) {
-        if self.members[at].set_error(error.cloned()) {
+    pub(super) fn set_error(&self, index: usize, error: Option<&Error>) {
+        if self.members[index].set_error(error.cloned()) {
             self.report_status();
         }
     }
 
     /// Returns the connection to a node. After a failure, returns the same error until the next retry is due.
-    pub(super) async fn connect(&self, at: usize) -> Result<Arc<Live>> {
-        let member = &self.members[at];
+    pub(super) async fn connect(&self, index: usize) -> Result<Arc<Live>> {
+        let member = &self.members[index];
         if !member.node.is_connected()
             && let Some(error) = member.recent_connect_error(self.now())
         {
@@ -221,23 +224,23 @@ impl Quorum {
     }
 
     /// Connects a node, and runs the checks that it must pass before it votes on new locks.
-    pub(super) async fn admit(self: &Arc<Self>, at: usize) -> Result<()> {
-        let member = &self.members[at];
-        let live = self.connect(at).await?;
+    pub(super) async fn admit(self: &Arc<Self>, index: usize) -> Result<()> {
+        let member = &self.members[index];
+        let live = self.connect(index).await?;
         if !member.is_admitted(&live) {
             let (quorum, live) = (self.clone(), live.clone());
             // A caller may stop polling, so its future must not hold the mutex.
-            self.background.finish(async move { quorum.admit_connection(at, &live).await }).await?;
+            self.background.finish(async move { quorum.admit_connection(index, &live).await }).await?;
         }
-        if !member.is_clock_checked(self.now()) && self.deviation(at).is_some() {
-            self.check_clock(at).await?;
+        if !member.is_clock_checked(self.now()) && self.deviation(index).is_some() {
+            self.check_clock(index).await?;
         }
-        self.ensure_distinct(at, &live).await
+        self.ensure_distinct(index, &live).await
     }
 
-    async fn admit_connection(self: &Arc<Self>, at: usize, live: &Live) -> Result<()> {
-        let member = &self.members[at];
-        let _turn = member.admitting.lock().await;
+    async fn admit_connection(self: &Arc<Self>, index: usize, live: &Live) -> Result<()> {
+        let member = &self.members[index];
+        let _guard = member.admitting.lock().await;
         if member.is_admitted(live) {
             return Ok(());
         }
@@ -245,8 +248,8 @@ impl Quorum {
             return Err(refusal);
         }
         let checks = async {
-            self.ensure_distinct(at, live).await?;
-            self.join(at).await
+            self.ensure_distinct(index, live).await?;
+            self.join(index).await
         };
         checks.await.inspect_err(|error| {
             if error.kind() == ErrorKind::Misconfigured {
@@ -265,13 +268,13 @@ impl Quorum {
     }
 
     /// Updates the last-use time in a node's membership record, if an update is due.
-    pub(super) fn record_use(self: &Arc<Self>, at: usize, now: Time) {
-        if !self.members[at].is_use_due(now) {
+    pub(super) fn record_use(self: &Arc<Self>, index: usize, now: Time) {
+        if !self.members[index].is_use_due(now) {
             return;
         }
         let quorum = self.clone();
         self.background.run(async move {
-            if let Err(error) = quorum.update_record(at, Action::Check).await {
+            if let Err(error) = quorum.update_record(index, Action::Check).await {
                 tracing::debug!(%error, "can't record the use of the set on a node");
             }
         });
@@ -280,14 +283,14 @@ impl Quorum {
     /// Waits until a majority of the nodes is admitted, or too many have failed.
     pub(super) async fn ready(self: &Arc<Self>) -> Result<()> {
         let mut connecting: FuturesUnordered<_> =
-            (0..self.members.len()).map(|at| async move { (at, self.admit(at).await) }).collect();
+            (0..self.members.len()).map(|index| async move { (index, self.admit(index).await) }).collect();
         let (mut up, mut errors) = (0, Vec::new());
-        while let Some((at, result)) = connecting.next().await {
+        while let Some((index, result)) = connecting.next().await {
             match result {
                 Ok(()) => up += 1,
                 Err(error) => {
-                    self.set_error(at, Some(&error));
-                    errors.push((at, error));
+                    self.set_error(index, Some(&error));
+                    errors.push((index, error));
                 }
             }
             if up >= self.majority() || errors.len() > self.members.len() - self.majority() {
@@ -313,49 +316,49 @@ impl Quorum {
 
     /// Checks all nodes.
     pub(super) async fn check(self: &Arc<Self>) -> Result<()> {
-        let joined = (0..self.members.len()).map(|at| async move {
+        let joined = (0..self.members.len()).map(|index| async move {
             let joined = async {
-                self.admit(at).await?;
-                self.join(at).await
+                self.admit(index).await?;
+                self.join(index).await
             };
-            crate::waiting::with_admin_timeout(&self.members[at].node, joined).await
+            crate::waiting::with_admin_timeout(&self.members[index].node, joined).await
         });
         let joined = join_all(joined).await;
         // Now that all clocks are known, compare them.
-        let compared = joined.into_iter().enumerate().map(|(at, joined)| async move {
+        let compared = joined.into_iter().enumerate().map(|(index, joined)| async move {
             joined?;
-            crate::waiting::with_admin_timeout(&self.members[at].node, self.admit(at)).await
+            crate::waiting::with_admin_timeout(&self.members[index].node, self.admit(index)).await
         });
         let mut down = Vec::new();
-        for (at, result) in join_all(compared).await.into_iter().enumerate() {
-            self.set_error(at, result.as_ref().err());
+        for (index, result) in join_all(compared).await.into_iter().enumerate() {
+            self.set_error(index, result.as_ref().err());
             match result {
                 Ok(()) => {}
                 // Report it even with a majority, because it won't fix itself.
                 Err(error) if error.kind() == ErrorKind::Misconfigured => {
-                    return Err(with_node_label(&self.members[at].label, &error));
+                    return Err(with_node_label(&self.members[index].label, &error));
                 }
-                Err(error) => down.push((at, error)),
+                Err(error) => down.push((index, error)),
             }
         }
         if self.members.len() - down.len() >= self.majority() {
             return Ok(());
         }
         let mut votes = vec![Vote::Open; self.members.len()];
-        for (at, error) in down {
-            votes[at] = Vote::Failed(error);
+        for (index, error) in down {
+            votes[index] = Vote::Failed(error);
         }
         Err(no_quorum(self.votes(self.majority(), votes)))
     }
 
-    /// Labels one vote per node.
+    /// Pairs each vote with the name of its node.
     pub(super) fn votes(&self, needed: usize, votes: impl IntoIterator<Item = Vote>) -> Votes {
         Votes::new(needed, self.members.iter().map(|member| member.label.clone()).zip(votes))
     }
 
     /// Returns the indices of these nodes.
     pub(super) fn indices(&self, nodes: NodeSet) -> impl Iterator<Item = usize> + use<> {
-        (0..self.members.len()).filter(move |at| nodes & bit(*at) != 0)
+        (0..self.members.len()).filter(move |index| nodes & bit(*index) != 0)
     }
 
     /// Ends all connections.
@@ -382,8 +385,8 @@ impl Quorum {
     /// Returns whether this release should skip the hand-off to give other programs a chance. Once such a program has
     /// been seen, one release in sixteen skips it.
     pub(super) fn leaves_free(&self) -> bool {
-        let is_left_longer = self.options.leave_free > 0;
-        !is_left_longer && self.has_foreign_holders.load(Ordering::Relaxed) && self.random().is_multiple_of(16)
+        let has_free_turns = self.options.leave_free > 0;
+        !has_free_turns && self.has_foreign_holders.load(Ordering::Relaxed) && self.random().is_multiple_of(16)
     }
 }
 

@@ -130,7 +130,7 @@ impl Redlock {
             )));
         }
         FreeTurns::with_share(self.leave_free)?;
-        for (at, node) in self.nodes.iter().enumerate() {
+        for (index, node) in self.nodes.iter().enumerate() {
             let label = node.label();
             node.check().map_err(|error| with_node_label(&label, &error))?;
             if node.leave_free > 0 {
@@ -146,7 +146,7 @@ impl Redlock {
                 return Err(Error::misconfigured(format!("only one of the nodes {first} and {label} has rw=dotnet"))
                     .with_advice("set it for the whole quorum"));
             }
-            if let Some(first) = self.nodes[..at].iter().find(|other| other.has_same_address(node)) {
+            if let Some(first) = self.nodes[..index].iter().find(|other| other.has_same_address(node)) {
                 return Err(Error::misconfigured(format!("the nodes {} and {label} are the same", first.label()))
                     .with_advice("one server would have two votes; name each node once"));
             }
@@ -160,7 +160,11 @@ impl Redlock {
                 bounds.end()
             )));
         }
-        if self.name.as_ref().is_some_and(|name| name.is_empty() || name.len() > 64 || !name.bytes().all(is_plain)) {
+        if self
+            .name
+            .as_ref()
+            .is_some_and(|name| name.is_empty() || name.len() > 64 || !name.bytes().all(is_name_character))
+        {
             return Err(Error::misconfigured("the name of a quorum has 1 to 64 letters, digits, dots, dashes or _"));
         }
         Ok(())
@@ -183,7 +187,7 @@ impl Redlock {
     }
 }
 
-fn is_plain(byte: u8) -> bool {
+fn is_name_character(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b".-_".contains(&byte)
 }
 
@@ -223,19 +227,19 @@ mod tests {
 
     #[test]
     fn invalid_options_are_refused() {
-        let why = |redlock: Redlock| redlock.check().unwrap_err().to_string();
-        assert!(why(nodes(&[])).contains("without nodes"));
-        assert!(why(nodes(&["a", "b", "a:6379"])).contains("the same"));
-        assert!(why(nodes(&["a"]).longest_lease(Duration::ZERO)).contains("longest lease"));
-        assert!(why(nodes(&["a"]).name("")).contains("name"));
-        assert!(why(nodes(&["a"]).leave_free(91)).contains("91 %"));
+        let error_of = |redlock: Redlock| redlock.check().unwrap_err().to_string();
+        assert!(error_of(nodes(&[])).contains("without nodes"));
+        assert!(error_of(nodes(&["a", "b", "a:6379"])).contains("the same"));
+        assert!(error_of(nodes(&["a"]).longest_lease(Duration::ZERO)).contains("longest lease"));
+        assert!(error_of(nodes(&["a"]).name("")).contains("name"));
+        assert!(error_of(nodes(&["a"]).leave_free(91)).contains("91 %"));
         let node = RedisNode::endpoint("a").unwrap().leave_free(20);
-        assert!(why(Redlock::new([node])).contains("for the quorum"));
+        assert!(error_of(Redlock::new([node])).contains("for the quorum"));
         let node = |host| RedisNode::endpoint(host).unwrap();
-        assert!(why(Redlock::new([node("a"), node("b").dotnet_rw(true)])).contains("whole quorum"));
-        assert!(why(Redlock::new([node("a").dotnet_semaphore(true)])).contains("semaphore=dotnet"));
+        assert!(error_of(Redlock::new([node("a"), node("b").dotnet_rw(true)])).contains("whole quorum"));
+        assert!(error_of(Redlock::new([node("a").dotnet_semaphore(true)])).contains("semaphore=dotnet"));
         let clustered = RedisNode::cluster(["a"]).unwrap().database(3);
-        assert!(why(Redlock::new([clustered])).contains("database 0"));
+        assert!(error_of(Redlock::new([clustered])).contains("database 0"));
         for good in [&["a"][..], &["a", "b"], &["a", "b", "c", "d"]] {
             nodes(good).check().unwrap();
         }

@@ -21,21 +21,21 @@ impl Quorum {
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let mut pending: FuturesUnordered<_> = (0..self.members.len())
-            .map(|at| {
-                let (quorum, reply) = (self.clone(), request(self.members[at].node.clone()));
+            .map(|index| {
+                let (quorum, reply) = (self.clone(), request(self.members[index].node.clone()));
                 self.background
                     .finish(async move {
-                        quorum.admit(at).await?;
-                        within(&quorum.members[at].node, OPERATION_LIMIT, reply).await
+                        quorum.admit(index).await?;
+                        within(&quorum.members[index].node, OPERATION_LIMIT, reply).await
                     })
-                    .map(move |answer| (at, answer))
+                    .map(move |answer| (index, answer))
             })
             .collect();
         let (mut answers, mut votes) = (Vec::new(), vec![Vote::Granted; self.members.len()]);
-        while let Some((at, answer)) = pending.next().await {
+        while let Some((index, answer)) = pending.next().await {
             match answer {
                 Ok(answer) => answers.push(answer),
-                Err(error) => votes[at] = Vote::Failed(error),
+                Err(error) => votes[index] = Vote::Failed(error),
             }
             if answers.len() >= self.majority() {
                 return Ok(answers);
@@ -72,9 +72,9 @@ impl RecordStore for RedlockBackend {
         Box::pin(async move {
             let quorum = &self.quorum;
             let mut changes: FuturesUnordered<_> = (0..quorum.members.len())
-                .map(|at| async move {
-                    quorum.admit(at).await?;
-                    records::changed(&quorum.members[at].node, key, seen).await
+                .map(|index| async move {
+                    quorum.admit(index).await?;
+                    records::changed(&quorum.members[index].node, key, seen).await
                 })
                 .collect();
             // Wait for a majority, because a read may miss a record that only a minority has.

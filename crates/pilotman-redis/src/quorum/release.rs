@@ -57,23 +57,24 @@ impl QuorumRelease {
     }
 
     /// Returns whether the attempt held the lock on this node.
-    async fn send(&self, at: usize) -> Result<bool> {
+    async fn send(&self, index: usize) -> Result<bool> {
         let (lock, id): (&QuorumLock, _) = (self.attempt.spec.prepared(), self.attempt.id);
-        let node = &self.quorum.members[at].node;
+        let node = &self.quorum.members[index].node;
         if !node.is_connected() {
-            Box::pin(self.quorum.connect(at)).await?;
+            Box::pin(self.quorum.connect(index)).await?;
         }
-        let entry = if self.queued & bit(at) == 0 { String::new() } else { lock.entry(at, id, self.quorum.process()) };
-        let mut arguments = Parts::<8>::from_iter([self.proposal.as_str(), &self.hold_id, node.publish()]);
+        let entry =
+            if self.queued & bit(index) == 0 { String::new() } else { lock.entry(index, id, self.quorum.process()) };
+        let mut arguments = Parts::<8>::from_iter([self.proposal.as_str(), &self.hold_id, node.publish_command()]);
         // Omit unused arguments to save server time.
         if self.leaves_free || !entry.is_empty() || lock.turns.arguments().next().is_some() {
             arguments.extend([if self.leaves_free { "1" } else { "0" }, &entry]);
             arguments.extend(lock.turns.arguments());
         }
-        let released = node.spec.is_clustered().then(|| lock.keys[at].released(id));
-        let mut keys = lock.script_keys(at);
+        let released = node.spec.is_clustered().then(|| lock.keys[index].released(id));
+        let mut keys = lock.script_keys(index);
         keys.extend(released.as_deref());
-        let answer = node.run(&lock.scripts().release, lock.keys[at].slot, &keys, &arguments).await?;
+        let answer = node.run(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // On a retry, the first request may have released the hold.
@@ -83,12 +84,12 @@ impl QuorumRelease {
     }
 
     /// Releases on one node, and retries until the lease has ended.
-    async fn send_until_done(self: Arc<Self>, at: usize) {
-        let (member, lease) = (&self.quorum.members[at], lease(&self.attempt));
+    async fn send_until_done(self: Arc<Self>, index: usize) {
+        let (member, lease) = (&self.quorum.members[index], lease(&self.attempt));
         let until = self.quorum.now().after(lease);
         let mut pause = RETRY_FIRST;
         while member.was_ever_admitted() && self.quorum.now() < until {
-            match within(&member.node, operation_limit(Some(lease)), self.send(at)).await {
+            match within(&member.node, operation_limit(Some(lease)), self.send(index)).await {
                 Err(error) if error.is_retryable() => tracing::debug!(%error, "a release failed on a node; retrying"),
                 _ => return,
             }
@@ -104,8 +105,8 @@ pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Node
         return;
     }
     let release = QuorumRelease::new(quorum, attempt, if was_queued { NodeSet::MAX } else { 0 });
-    for at in quorum.indices(nodes) {
-        quorum.background.start(release.clone().send_until_done(at));
+    for index in quorum.indices(nodes) {
+        quorum.background.start(release.clone().send_until_done(index));
     }
 }
 
@@ -118,9 +119,9 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         hold.map_or((0, NodeSet::MAX, NodeSet::MAX), |hold| (hold.counted(), hold.touched(), hold.end()));
     let (needed, limit) = (attempt.spec.prepared::<QuorumLock>().needed, request_limit(attempt));
     let release = QuorumRelease::new(quorum, attempt, queued);
-    let send = |at| {
+    let send = |index| {
         let release = release.clone();
-        async move { (at, release.send(at).await) }
+        async move { (index, release.send(index).await) }
     };
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
     let (mut held, mut replied, mut missing) = (0, 0, 0);
@@ -136,18 +137,18 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
                 })
                 .await
             }
-            // This also keeps later replies from waking the caller.
+            // Take only the replies that have arrived. This poll also keeps later ones from waking the caller.
             false => tokio::task::unconstrained(pending.next()).now_or_never().flatten(),
         };
-        let Some((at, result)) = next else { break };
+        let Some((index, result)) = next else { break };
         if is_final(&result) {
-            unfinished &= !bit(at);
+            unfinished &= !bit(index);
         }
-        votes[at] = match result {
+        votes[index] = match result {
             Ok(was_held) => {
                 replied += 1;
                 held += usize::from(was_held);
-                missing |= if was_held { 0 } else { bit(at) };
+                missing |= if was_held { 0 } else { bit(index) };
                 if was_held { Vote::Granted } else { Vote::Conflicted }
             }
             Err(error) => Vote::Failed(error),
@@ -161,16 +162,16 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
     if unfinished != 0 {
         quorum.background.defer(Box::pin(async move {
             let drain = async {
-                while let Some((at, result)) = pending.next().await {
+                while let Some((index, result)) = pending.next().await {
                     if is_final(&result) {
-                        unfinished &= !bit(at);
+                        unfinished &= !bit(index);
                     }
                 }
                 Ok(())
             };
             // After a timeout, the silent nodes remain unfinished.
             let _ = within(&release.quorum.members[0].node, limit, drain).await;
-            join_all(release.quorum.indices(unfinished).map(|at| release.clone().send_until_done(at))).await;
+            join_all(release.quorum.indices(unfinished).map(|index| release.clone().send_until_done(index))).await;
         }));
     }
     if held >= needed || replied >= needed && (counted & !missing).count_ones() as usize >= needed {

@@ -49,21 +49,21 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         sent: quorum.now(),
     });
     // Each node has a task, so a hung node delays nothing, and a late reply counts for the next round.
-    let nodes = Arc::new(Mutex::new(quorum.members.len()));
-    for at in 0..quorum.members.len() {
-        let (renewing, round, nodes) = (quorum.clone(), renewals.clone(), nodes.clone());
+    let unfinished_nodes = Arc::new(Mutex::new(quorum.members.len()));
+    for index in 0..quorum.members.len() {
+        let (task_quorum, round, unfinished_nodes) = (quorum.clone(), renewals.clone(), unfinished_nodes.clone());
         quorum.background.run(async move {
-            on_node(&renewing, at, &round, limit).await;
-            *nodes.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+            renew_on_node(&task_quorum, index, &round, limit).await;
+            *unfinished_nodes.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
             round.changed.notify_one();
         });
-        quorum.record_use(at, renewals.sent);
+        quorum.record_use(index, renewals.sent);
     }
     let decided = async {
         loop {
             let changed = renewals.changed.notified();
             let open = renewals.rounds().iter().any(|(_, result)| *result == RoundResult::Open);
-            if !open || *nodes.lock().unwrap_or_else(PoisonError::into_inner) == 0 {
+            if !open || *unfinished_nodes.lock().unwrap_or_else(PoisonError::into_inner) == 0 {
                 return Ok(());
             }
             changed.await;
@@ -102,23 +102,23 @@ fn answer(quorum: &Arc<Quorum>, hold: &QuorumHold, round: &Round, result: RoundR
 }
 
 /// Renews all holds on one node.
-async fn on_node(quorum: &Arc<Quorum>, at: usize, renewals: &Arc<Renewals>, limit: Duration) {
-    let node = &quorum.members[at].node;
+async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewals>, limit: Duration) {
+    let node = &quorum.members[index].node;
     let clustered = node.spec.is_clustered();
     let mut groups: BTreeMap<(Layout, Duration, u16), Vec<usize>> = BTreeMap::new();
     for (nth, hold) in renewals.holds.iter().enumerate() {
         let lock: &QuorumLock = hold.attempt.spec.prepared();
-        let slot = if clustered { lock.keys[at].slot } else { 0 };
+        let slot = if clustered { lock.keys[index].slot } else { 0 };
         groups.entry((lock.layout, lease(&hold.attempt), slot)).or_default().push(nth);
     }
     let batches = groups.values().flat_map(|group| group.chunks(BATCH_SIZE));
     let requests = batches.map(|batch| async move {
-        let result = within(node, limit, renew_batch(quorum, at, renewals, batch)).await;
+        let result = within(node, limit, renew_batch(quorum, index, renewals, batch)).await;
         match result {
-            Ok((found, node_time)) => count_replies(quorum, at, renewals, batch, &found, node_time),
+            Ok((found, node_time)) => count_replies(quorum, index, renewals, batch, &found, node_time),
             Err(error) => {
-                batch.iter().for_each(|nth| renewals.holds[*nth].set_error(at, &error));
-                tracing::debug!(%error, server = quorum.members[at].label, "a node did not renew");
+                batch.iter().for_each(|nth| renewals.holds[*nth].set_error(index, &error));
+                tracing::debug!(%error, server = quorum.members[index].label, "a node did not renew");
             }
         }
     });
@@ -127,12 +127,12 @@ async fn on_node(quorum: &Arc<Quorum>, at: usize, renewals: &Arc<Renewals>, limi
 
 async fn renew_batch(
     quorum: &Arc<Quorum>,
-    at: usize,
+    index: usize,
     renewals: &Renewals,
     batch: &[usize],
 ) -> Result<(Vec<Found>, u64)> {
     let Some(first) = batch.first().map(|nth| &renewals.holds[*nth].attempt) else { return Ok((Vec::new(), 0)) };
-    let (node, scripts) = (&quorum.members[at].node, first.spec.prepared::<QuorumLock>().scripts());
+    let (node, scripts) = (&quorum.members[index].node, first.spec.prepared::<QuorumLock>().scripts());
     let lease = millis(lease(first)).to_string();
     let mut members = Vec::with_capacity(batch.len());
     let mut keys = Vec::with_capacity(2 * batch.len());
@@ -140,29 +140,29 @@ async fn renew_batch(
         let attempt = &renewals.holds[*nth].attempt;
         let lock: &QuorumLock = attempt.spec.prepared();
         members.push(lock.hold_id(attempt.id));
-        keys.extend(lock.renewal_keys(at));
+        keys.extend(lock.renewal_keys(index));
     }
     let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(members.iter().map(String::as_str)).collect();
-    let slot = first.spec.prepared::<QuorumLock>().keys[at].slot;
+    let slot = first.spec.prepared::<QuorumLock>().keys[index].slot;
     let sent = quorum.now();
-    let live = quorum.connect(at).await?;
-    quorum.ensure_distinct(at, &live).await?;
+    let live = quorum.connect(index).await?;
+    quorum.ensure_distinct(index, &live).await?;
     let answer = node.run(scripts.renew, slot, &keys, &arguments).await?;
     let Value::Array(parts) = &answer.value else { return Err(unexpected_reply("a renewal", &answer.value)) };
     if parts.len() != batch.len() + 2 {
         return Err(unexpected_reply("a renewal", &answer.value));
     }
     let micros = node_micros(&parts[0], &parts[1]).ok_or_else(|| unexpected_reply("a renewal", &answer.value))?;
-    quorum.members[at].read_clock(&answer.live, micros, sent);
+    quorum.members[index].read_clock(&answer.live, micros, sent);
     node.confirm(&answer.live).await?;
     let found = parts[2..].iter().map(|found| if *found == Value::Int(1) { Found::Held } else { Found::Gone });
     Ok((found.collect(), micros / 1000))
 }
 
-/// Counts a node's replies, and fills the nodes that lack a hold.
+/// Counts a node's replies, and copies each hold to the nodes that lack it.
 fn count_replies(
     quorum: &Arc<Quorum>,
-    at: usize,
+    index: usize,
     renewals: &Arc<Renewals>,
     batch: &[usize],
     found: &[Found],
@@ -174,7 +174,7 @@ fn count_replies(
         let hold = &renewals.holds[*nth];
         let (round, result) = &mut rounds[*nth];
         let before = *result;
-        let now = hold.count_reply(round, at, *found, node_time);
+        let now = hold.count_reply(round, index, *found, node_time);
         if before == RoundResult::Open && now != RoundResult::Open {
             *result = now;
             decided = true;

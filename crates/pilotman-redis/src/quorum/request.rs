@@ -32,7 +32,7 @@ pub(super) struct Requests {
 pub(super) struct Request {
     requests: Arc<Requests>,
     started: Time,
-    /// The proposed token; 0 asks for none.
+    /// The proposed token; 0 if the attempt needs no token.
     proposal: u64,
     proposal_text: String,
     lease: String,
@@ -41,6 +41,7 @@ pub(super) struct Request {
 /// Asks a node to queue the attempt if it can't grant the lock.
 #[derive(Clone, Copy)]
 pub(super) struct QueueEntry {
+    /// The time at which the wait began, which orders the queue.
     pub(super) ticket: u64,
     /// Until this time (in ms on its clock), the node may pass our grant to an earlier waiter. 0 forbids that.
     pub(super) yields_until: u64,
@@ -70,7 +71,7 @@ impl Request {
     /// Returns the future that sends this request to a node. `number` counts the attempt's requests to that node.
     pub(super) fn send(
         self: Arc<Self>,
-        at: usize,
+        index: usize,
         number: u64,
         entry: Option<QueueEntry>,
         limit: Option<Duration>,
@@ -78,71 +79,80 @@ impl Request {
         Box::pin(async move {
             let Requests { quorum, is_stopped, .. } = &*self.requests;
             let reply = match limit {
-                Some(limit) => Box::pin(within(&quorum.members[at].node, limit, self.run(at, number, entry))).await,
-                None => self.run(at, number, entry).await,
+                Some(limit) => {
+                    Box::pin(within(&quorum.members[index].node, limit, self.run(index, number, entry))).await
+                }
+                None => self.run(index, number, entry).await,
             };
             // A cancelled request says nothing about the node.
             if !is_stopped.load(Ordering::Acquire) {
-                quorum.set_error(at, reply.as_ref().err());
+                quorum.set_error(index, reply.as_ref().err());
             }
-            NodeReply { at, number, sent: self.started, reply }
+            NodeReply { index, number, sent: self.started, reply }
         })
     }
 
     /// Returns the node's reply and its time in ms.
-    async fn run(&self, at: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
+    async fn run(&self, index: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
         let quorum = &self.requests.quorum;
         for _ in 0..3 {
             let now = quorum.now();
-            if !quorum.members[at].is_ready(now) {
-                Box::pin(quorum.admit(at)).await?;
+            if !quorum.members[index].is_ready(now) {
+                Box::pin(quorum.admit(index)).await?;
             }
-            quorum.record_use(at, now);
-            match self.exchange(at, number, entry).await? {
+            quorum.record_use(index, now);
+            match self.exchange(index, number, entry).await? {
                 (Reply::NotMember, _) => {}
                 reply => return Ok(reply),
             }
-            Box::pin(quorum.join(at)).await?;
+            Box::pin(quorum.join(index)).await?;
         }
         Err(Error::unavailable("the node keeps losing its membership record")
             .with_advice("check whether a program flushes it")
             .no_effect(true))
     }
 
-    async fn exchange(&self, at: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
+    async fn exchange(&self, index: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
         let Requests { quorum, attempt, hold_id, is_single, is_stopped, reached } = &*self.requests;
-        let (lock, member): (&QuorumLock, _) = (attempt.spec.prepared(), &quorum.members[at]);
-        let (node, keys) = (&member.node, &lock.keys[at]);
+        let (lock, member): (&QuorumLock, _) = (attempt.spec.prepared(), &quorum.members[index]);
+        let (node, keys) = (&member.node, &lock.keys[index]);
         let mut queueing = Vec::new();
         if let Some(QueueEntry { ticket, yields_until }) = entry {
             Box::pin(node.listen(keys.slot, &keys.channels)).await?;
-            queueing.push(lock.entry(at, attempt.id, quorum.process()));
+            queueing.push(lock.entry(index, attempt.id, quorum.process()));
             queueing.extend([ticket, number, yields_until].map(|number| number.to_string()));
         }
         let prefix = member.record_prefix();
-        let arguments: Parts<'_, 12> =
-            [&*prefix, &self.proposal_text, hold_id, quorum.process(), &self.lease, node.publish(), &lock.permits]
-                .into_iter()
-                .chain(queueing.iter().map(String::as_str))
-                .chain(is_single.then_some(if entry.is_some() { "1" } else { "" }))
-                .collect();
+        let arguments: Parts<'_, 12> = [
+            &*prefix,
+            &self.proposal_text,
+            hold_id,
+            quorum.process(),
+            &self.lease,
+            node.publish_command(),
+            &lock.permits,
+        ]
+        .into_iter()
+        .chain(queueing.iter().map(String::as_str))
+        .chain(is_single.then_some(if entry.is_some() { "1" } else { "" }))
+        .collect();
         if is_stopped.load(Ordering::Acquire) {
             return Err(Error::unavailable("the attempt ended before the node was ready").no_effect(true));
         }
-        reached.fetch_or(bit(at), Ordering::AcqRel);
+        reached.fetch_or(bit(index), Ordering::AcqRel);
         let sent = quorum.now();
-        let answer = node.run(&lock.scripts().acquire, keys.slot, &lock.script_keys(at), &arguments).await?;
+        let answer = node.run(&lock.scripts().acquire, keys.slot, &lock.script_keys(index), &arguments).await?;
         let (reply, micros) =
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match reply {
             Reply::NotMember => return Ok((reply, 0)),
-            Reply::Contended { other: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
+            Reply::Contended { holder_kind: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
                 return Err(not_a_lock(&keys.lock).no_effect(entry.is_none()));
             }
             Reply::Granted { is_quarantined, .. } | Reply::Contended { is_quarantined, .. } => {
                 member.read_clock(&answer.live, micros, sent);
                 if !is_quarantined {
-                    quorum.set_voting(at);
+                    quorum.set_voting(index);
                 }
             }
         }

@@ -28,7 +28,9 @@ pub(super) struct Scripts {
     pub(super) release: Script,
     /// Shared with the single-node backend.
     pub(super) renew: &'static Script,
+    /// Copies a hold to a node that lacks it.
     pub(super) fill: Script,
+    /// Raises a node's token counter.
     pub(super) raise: Script,
     pub(super) next_token: Script,
     pub(super) inspect: Script,
@@ -70,7 +72,8 @@ impl Layout {
 impl Scripts {
     fn new(keys: &str, layout: &[&str], [fast_acquire, fast_release]: [&str; 2], renew: &'static Script) -> Self {
         let library = [keys, lua!("prelude"), &layout.concat(), lua!("common")].concat();
-        let plain = |name, fast, body: &str| Script::new(name, &[fast, "local PROPOSAL = ARGV[1]\n", &library, body]);
+        let non_granting =
+            |name, fast, body: &str| Script::new(name, &[fast, "local PROPOSAL = ARGV[1]\n", &library, body]);
         let granting = |name, fast, body| {
             let parts = [fast, "local PREFIX, PROPOSAL = ARGV[1], ARGV[2]\n", &library, lua!("check_membership"), body];
             // A repeated grant could arrive after its release.
@@ -78,13 +81,13 @@ impl Scripts {
         };
         Self {
             acquire: granting("quorum_acquire", fast_acquire, lua!("acquire")),
-            release: plain("quorum_release", fast_release, &[RELEASED, lua!("release")].concat()),
+            release: non_granting("quorum_release", fast_release, &[RELEASED, lua!("release")].concat()),
             renew,
             fill: granting("quorum_fill", "", lua!("fill")),
-            raise: plain("quorum_raise", "", lua!("raise")),
-            next_token: plain("quorum_next_token", "", lua!("next_token")),
-            inspect: plain("quorum_inspect", "", lua!("inspect")),
-            force_release: plain("quorum_break", "", lua!("break")),
+            raise: non_granting("quorum_raise", "", lua!("raise")),
+            next_token: non_granting("quorum_next_token", "", lua!("next_token")),
+            inspect: non_granting("quorum_inspect", "", lua!("inspect")),
+            force_release: non_granting("quorum_break", "", lua!("break")),
         }
     }
 }

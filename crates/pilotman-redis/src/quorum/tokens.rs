@@ -21,21 +21,22 @@ use crate::free_turns::left_free;
 use crate::lock::number;
 use crate::waiting::within;
 
-/// Returns the largest of the given tokens, or `None` if too few nodes could be raised to it.
+/// Returns the largest of the given tokens, or `None` if too few nodes' counters could be raised to it.
 pub(super) async fn agree(
     quorum: &Arc<Quorum>,
     attempt: &Attempt,
-    given: &[(usize, u64)],
+    node_tokens: &[(usize, u64)],
     limit: Duration,
 ) -> Option<u64> {
     let lock: &QuorumLock = attempt.spec.prepared();
-    let token = given.iter().map(|(_, token)| *token).max()?;
-    let mut raised = given.iter().filter(|(_, node_token)| *node_token == token).count();
+    let token = node_tokens.iter().map(|(_, token)| *token).max()?;
+    let mut raised = node_tokens.iter().filter(|(_, node_token)| *node_token == token).count();
     if raised >= lock.needed {
         return Some(token);
     }
-    let behind = given.iter().filter(|(_, node_token)| *node_token < token).map(|(at, _)| *at);
-    let mut raising: FuturesUnordered<_> = behind.map(|at| raise(quorum, lock, attempt, at, token, limit)).collect();
+    let behind = node_tokens.iter().filter(|(_, node_token)| *node_token < token).map(|(index, _)| *index);
+    let mut raising: FuturesUnordered<_> =
+        behind.map(|index| raise(quorum, lock, attempt, index, token, limit)).collect();
     while let Some(result) = raising.next().await {
         match result {
             Ok(true) => raised += 1,
@@ -54,15 +55,15 @@ async fn raise(
     quorum: &Quorum,
     lock: &QuorumLock,
     attempt: &Attempt,
-    at: usize,
+    index: usize,
     token: u64,
     limit: Duration,
 ) -> Result<bool> {
-    let node = &quorum.members[at].node;
+    let node = &quorum.members[index].node;
     let (member, token) = (lock.hold_id(attempt.id), token.to_string());
     let arguments = ["0", member.as_str(), token.as_str()];
-    let keys = lock.script_keys(at);
-    let work = node.run(&lock.scripts().raise, lock.keys[at].slot, &keys, &arguments);
+    let keys = lock.script_keys(index);
+    let work = node.run(&lock.scripts().raise, lock.keys[index].slot, &keys, &arguments);
     let answer = within(node, limit, work).await?;
     node.confirm(&answer.live).await?;
     match answer.value {
@@ -77,15 +78,15 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
     let (member, proposed) = (lock.hold_id(attempt.id), quorum.median_time().to_string());
     let (member, proposed) = (&member, &proposed);
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len())
-        .map(|at| async move {
-            let node = &quorum.members[at].node;
+        .map(|index| async move {
+            let node = &quorum.members[index].node;
             let mut arguments = vec![proposed.as_str(), member.as_str()];
             arguments.extend(lock.turns.arguments());
-            let keys = lock.script_keys(at);
+            let keys = lock.script_keys(index);
             let work = async {
-                let live = quorum.connect(at).await?;
-                quorum.ensure_distinct(at, &live).await?;
-                node.run(&lock.scripts().next_token, lock.keys[at].slot, &keys, &arguments).await
+                let live = quorum.connect(index).await?;
+                quorum.ensure_distinct(index, &live).await?;
+                node.run(&lock.scripts().next_token, lock.keys[index].slot, &keys, &arguments).await
             };
             let answer = within(node, limit, work).await;
             let token = match answer {
@@ -97,35 +98,35 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
                 },
                 Err(error) => Err(error),
             };
-            (at, token)
+            (index, token)
         })
         .collect();
-    let mut given = Vec::new();
+    let mut node_tokens = Vec::new();
     let mut votes = vec![Vote::Open; quorum.members.len()];
     let mut gone = 0;
-    while let Some((at, token)) = pending.next().await {
-        votes[at] = match token {
+    while let Some((index, token)) = pending.next().await {
+        votes[index] = match token {
             Ok(0) => {
                 gone += 1;
                 Vote::Conflicted
             }
             Ok(token) => {
-                given.push((at, token));
+                node_tokens.push((index, token));
                 Vote::Granted
             }
             Err(error) => Vote::Failed(error),
         };
-        if given.len() >= lock.needed {
+        if node_tokens.len() >= lock.needed {
             break;
         }
     }
     drop(pending);
-    if given.len() < lock.needed {
+    if node_tokens.len() < lock.needed {
         let lost = gone > quorum.members.len() - lock.needed;
         let votes = quorum.votes(lock.needed, votes);
         return Err(if lost { Error::lost(LossReason::Gone) } else { no_quorum(votes) });
     }
-    match agree(quorum, attempt, &given, limit).await {
+    match agree(quorum, attempt, &node_tokens, limit).await {
         Some(token) => Ok(token),
         None => Err(no_quorum(quorum.votes(lock.needed, votes))),
     }

@@ -1,6 +1,7 @@
 -- Runs N requests for distinct locks. `run_one` is the script of a single request. `run_all` is the fast path for
 -- uncontended locks, which returns nil if it doesn't apply.
--- KEYS and ARGV hold the requests column by column: N words for a column marked 'n', and one shared word for any other.
+-- KEYS and ARGV hold the requests column by column: N values for a position that KEY_COLUMNS or ARGUMENT_COLUMNS marks
+-- 'n', and one shared value for any other.
 -- Returns an array of N replies, or one reply that applies to all requests.
 local succeeded, reply = pcall(run_all)
 if succeeded and reply then return reply end
@@ -16,7 +17,7 @@ local function row(words, columns, nth)
   return found
 end
 
--- If `run_all` failed halfway, `run_one` recognizes the holds that it granted.
+-- If `run_all` failed halfway, `run_one` recognizes the holds that `run_all` granted.
 local replies = {}
 for nth = 1, N do
   succeeded, reply = pcall(run_one, row(KEYS, KEY_COLUMNS, nth), row(ARGV, ARGUMENT_COLUMNS, nth))

@@ -1,7 +1,8 @@
 -- Shared functions. This file is prepended to the scripts, after the names of their keys.
 
--- Returns a token larger than all earlier ones. The clock is its floor, in case a failover rolled the counter back.
--- Both are compared as digit strings, because converting them would be the slowest step.
+-- Returns a token larger than all earlier ones. It is at least the current time, in case a failover rolled the counter
+-- back.
+-- Time and counter are compared as digit strings, because converting them would be the slowest step.
 local function next_token()
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)
@@ -23,15 +24,15 @@ local function keep(key, ms)
   if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
 end
 
--- Adds or refreshes a queue entry and returns its ticket. Tickets never repeat, whatever the clock does, because a
--- waiter uses them to match a grant to its entry.
+-- Adds or refreshes a queue entry and returns its ticket, the number that orders the queue. Tickets never repeat,
+-- whatever the clock does, because a waiter uses them to match a grant to its entry.
 local function enqueue(entry, ms)
   local ticket = redis.call('ZSCORE', QUEUE, entry)
   if not ticket then
     ticket = next_token()
     redis.call('ZADD', QUEUE, ticket, entry)
   else
-    -- A full server allows this write, and then allows the script's later writes.
+    -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('HSET', WAITERS, entry, string.format('%.0f', math.floor(micros_now() / 1000) + ms))
@@ -45,13 +46,13 @@ local function leave(entry)
   return redis.call('ZREM', QUEUE, entry) == 1
 end
 
--- Returns whether a process is subscribed on this server. Check before publishing: a message can reach an uncounted
--- subscriber through a replica, which would then believe that it holds the lock.
+-- Returns whether a process is subscribed on this server. Check before publishing: PUBLISH doesn't count a subscriber
+-- on a replica, but that process would get the message and believe that it holds the lock.
 local function listens(publish, channel)
   return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- Returns the first live waiter from position `at`, and its position. Removes dead waiters.
+-- Returns the first live waiter from position `at` on, and its ticket. Removes dead waiters.
 local function living(at, now)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')

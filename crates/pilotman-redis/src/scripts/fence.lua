@@ -17,7 +17,7 @@ if seen then
     return {'stale', seen_epoch, seen_token}
   end
 end
--- Locks live in plain keys, too: data of the same name would end the lock.
+-- A mutex is an ordinary string key, so writing data to that key would destroy the lock.
 if redis.call('TYPE', key).ok == 'string' then
   local start = redis.call('GETRANGE', key, 0, 99)
   if string.match(start, '^pm:%x+:%d+:%d+:') or string.match(start, '^pq:%x+:%d+:') then

@@ -1,7 +1,7 @@
--- Takes the lock if it is free and no waiter is ahead. Otherwise joins the queue if a first lease is given. During a
--- free turn, only single attempts get the lock.
--- ARGV: id, owner, lease in ms, publish command, and to wait: entry, first lease in ms. The entry is empty for a single
--- attempt, and absent for the first request of a wait.
+-- Takes the lock if it is free and no waiter is ahead. Otherwise joins the queue if an entry is given. During a free
+-- turn (a period in which `leave-free` suspends hand-offs), only single attempts, which don't wait, get the lock.
+-- ARGV: id, owner, lease in ms, publish command, and to wait: queue entry, initial lease (what a hand-off grants) in
+-- ms. The entry is empty for a single attempt, and absent for the first request of a wait.
 -- Returns a token, {token, ms left in the free turn}, or {ms the holder has left, position, holder, ticket}.
 -- The holder is 0 (pilotman), 1 (another program), 2 (data, not a lock) or 3 (none, during a free turn).
 local value = redis.call('GET', LOCK)

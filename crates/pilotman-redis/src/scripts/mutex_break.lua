@@ -1,5 +1,5 @@
 -- Force-releases the given hold and hands the lock to the first waiter.
--- ARGV: publish command, prefix of the holders' channels, displayed value
+-- ARGV: publish command, prefix of the holders' channels, the mutex's value as shown.lua displays it
 -- Returns 1, or 0 if that hold has already ended.
 local value = redis.call('GET', LOCK)
 if not value or shown(value, redis.call('PTTL', LOCK)) ~= ARGV[3] then return 0 end

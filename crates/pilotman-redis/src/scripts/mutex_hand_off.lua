@@ -1,13 +1,16 @@
--- A mutex is a string: pm:<id>:<token>:<hand-offs in a row>:<owner>. Another program's plain string excludes as well.
--- An entry of the queue is pm:<id>|<first lease in ms>|<channel>|<owner>; of these only the channel can have a |.
+-- A mutex is a string: pm:<id>:<token>:<hand-offs in a row>:<owner>. Another program's string in this key also counts
+-- as a holder.
+-- An entry of the queue is pm:<id>|<initial lease in ms>|<channel>|<owner>; of these only the channel can have a |.
 
--- Returns the ms left in the free turn, which lasts while TURN exists. Only single attempts may acquire during it.
+-- Returns the ms left in the free turn, a period in which only attempts that don't wait may acquire. It lasts while the
+-- key TURN exists.
 local function left_free()
   return math.max(redis.call('PTTL', TURN), 0)
 end
 
--- Leaves the lock free for `length` ms if a period has ended since the holder got this token. All times are in ms by this
--- server's clock, which `shift` moves so that not all locks are left free at once.
+-- Leaves the lock free for `length` ms if a period has ended since the holder got this token. The token is a timestamp;
+-- the other arguments are in ms. `shift` offsets the periods on this server's clock, so that not all locks are left
+-- free at once.
 local function leave_free_if_due(token, period, shift, length)
   local function periods(micros)
     return math.floor((micros / 1000 + shift) / period)

@@ -1,4 +1,4 @@
--- Returns {displayed value or '', ms left, number of live waiters, the server's time in ms}.
+-- Returns {the value as shown.lua displays it or '', ms left, number of live waiters, the server's time in ms}.
 local now = math.floor(micros_now() / 1000)
 local count = 0
 for _, lapses in ipairs(redis.call('HVALS', WAITERS)) do

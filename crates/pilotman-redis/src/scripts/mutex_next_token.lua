@@ -1,11 +1,11 @@
 -- Makes a new token for a local hand-off.
--- ARGV: id, and optionally the schedule of free turns (see leave_free_if_due)
--- Returns the token, 0 if the hold is gone, or -1 if the caller must release for a free turn.
+-- ARGV: id, and optionally the `leave-free` schedule (see leave_free_if_due)
+-- Returns the token, 0 if the hold is gone, or -1 if the caller must release so that the lock is left free.
 local value = redis.call('GET', LOCK)
 if not value or string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 0 end
 local left = redis.call('PTTL', LOCK)
 if left == 0 then return 0 end
--- A full server allows this write, and then allows the script's later writes.
+-- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
 if left > 0 then redis.call('PEXPIRE', LOCK, left) end
 local last, count, owner = string.match(value, '^pm:%x+:(%d+):(%d+):(.*)$')
 leave_free_if_due(last, ARGV[2], ARGV[3], ARGV[4])

@@ -1,9 +1,9 @@
 -- Leaves the queue and, if the caller holds the lock, releases it or hands it to the first waiter.
--- ARGV: id, publish command, entry or '' (optional), the schedule of free turns (optional, see leave_free_if_due)
--- KEYS: see released.lua for the sixth.
+-- ARGV: id, publish command, entry or '' (optional), the `leave-free` schedule (optional, see leave_free_if_due)
+-- KEYS: the optional sixth key is DONE; see released.lua.
 -- Returns 1 if the caller held the lock, 0 if it was free, or 2 if another client holds it.
 -- After HAND_OFFS consecutive hand-offs, the lock is briefly left free for programs that don't use our queue. Clients
--- with free turns skip this.
+-- with `leave-free` skip this.
 local HAND_OFFS = 16
 
 local value = redis.call('GET', LOCK)
@@ -14,7 +14,7 @@ if not value then
   return 0
 end
 if string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 2 end
--- Delete first: after this write, a full server allows the others.
+-- Delete first: after this write, even a server that is out of memory allows the script's other writes.
 redis.call('DEL', LOCK)
 note_release()
 if redis.call('EXISTS', QUEUE) == 1 then

@@ -1,6 +1,7 @@
--- A reader-writer lock or a semaphore is a sorted set: <mode>:pm:<id> by the server's time in ms at which the hold ends.
--- Modes: r(ead), w(rite), p(ermit). DETAILS has <token>:<owner> of each. An entry of the queue is
--- <member>|<first lease in ms>|<channel>|<owner>|<permits>.
+-- A reader-writer lock or a semaphore is a sorted set of <mode>:pm:<id>, scored by the server's time in ms at which the
+-- hold ends.
+-- Modes: r(ead), w(rite), p(ermit). DETAILS has <token>:<owner> of each hold. An entry of the queue is
+-- <member>|<initial lease in ms>|<channel>|<owner>|<permits>.
 
 -- In the .NET layout, HOLDERS is the lock's plain name. A semaphore always has an expiry, so anything else is data.
 if string.find(DETAILS, 'pilotman:dotnet:', 1, true) and redis.call('PTTL', HOLDERS) == -1 then

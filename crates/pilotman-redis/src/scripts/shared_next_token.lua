@@ -4,7 +4,7 @@
 local now = math.floor(micros_now() / 1000)
 local ends = redis.call('ZSCORE', HOLDERS, ARGV[1])
 if not ends or ends + 0 <= now then return 0 end
--- A full server allows this write, and then allows the script's later writes.
+-- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
 redis.call('PEXPIRE', HOLDERS, math.max(redis.call('PTTL', HOLDERS), 1))
 local token = next_token()
 local details = redis.call('HGET', DETAILS, ARGV[1]) or '0:'

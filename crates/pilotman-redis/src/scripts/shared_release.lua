@@ -1,5 +1,5 @@
 -- Releases a hold, leaves the queue and admits waiters.
--- ARGV: member, publish command, and if it may have waited: entry
+-- ARGV: member (the hold's id), publish command, and the queue entry if the caller may have waited
 -- Returns 1 if the hold existed, otherwise 0.
 local now = math.floor(micros_now() / 1000)
 prune(now)

@@ -1,7 +1,7 @@
--- Renews holds of reader-writer locks and semaphores, and never recreates one. KEYS are the holders and details of
--- each.
--- ARGV: lease in ms, then the member for each
--- Returns the server's time in seconds and microseconds, then for each 1 (renewed) or 0 (gone).
+-- Renews holds of reader-writer locks and semaphores, and never recreates one. KEYS are the holders and details of each
+-- lock.
+-- ARGV: lease in ms, then the member (the id) of each hold
+-- Returns the server's time in seconds and microseconds, then for each hold 1 (renewed) or 0 (gone).
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local lease = tonumber(ARGV[1])
@@ -10,7 +10,7 @@ for i = 1, #KEYS / 2 do
   local holders, member = KEYS[2 * i - 1], ARGV[i + 1]
   local ends = redis.pcall('ZSCORE', holders, member)
   if type(ends) == 'string' and ends + 0 > now then
-    -- A full server allows this write, and then allows the script's later writes.
+    -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
     for _, key in ipairs({holders, KEYS[2 * i]}) do
       redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), lease))
     end

@@ -23,7 +23,7 @@ pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
 /// The options of a connection string, translated to those of a URL.
 #[derive(Default)]
 struct Options {
-    seen: Vec<String>,
+    seen_keys: Vec<String>,
     pairs: Vec<(String, String)>,
     ssl: bool,
     ssl_host: bool,
@@ -40,7 +40,7 @@ impl Options {
                 .with_advice("list the servers first; for a password with a comma, use a URL and write %2C"));
         };
         let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
-        if self.seen.contains(&key) {
+        if self.seen_keys.contains(&key) {
             return Err(Error::misconfigured("an option of this connection string is given twice"));
         }
         match key.as_str() {
@@ -78,11 +78,11 @@ impl Options {
                     .with_advice(format!("the options are {KNOWN}; use a redis:// URL for others")));
             }
         }
-        self.seen.push(key);
+        self.seen_keys.push(key);
         Ok(())
     }
 
-    /// Ignores an empty value, which templates often leave behind.
+    /// Sets a URL option. Ignores an empty value, which configuration templates often leave behind.
     fn set(&mut self, option: &str, value: &str) {
         if !value.is_empty() {
             self.pairs.push((option.to_owned(), value.to_owned()));

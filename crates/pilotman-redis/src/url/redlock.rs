@@ -105,11 +105,11 @@ fn nodes_from_hosts(address: &mut Address) -> Result<Vec<RedisNode>> {
         return Err(error.with_advice(format!("{EXAMPLE}; for nodes that differ, {EXAMPLE_OF_NODES}")));
     }
     let db = super::database(&scheme, address.segments()?.into_iter())?;
-    let given = address.query.clone();
+    let original_query = address.query.clone();
     let mut nodes = Vec::new();
     for host in hosts {
         // Each node takes the same options, so it needs a fresh copy of the query.
-        address.query = given.clone();
+        address.query = original_query.clone();
         nodes.push(super::with_options(RedisNode::endpoint(host)?, address, db.clone(), is_tls)?);
     }
     Ok(nodes)
@@ -118,8 +118,8 @@ fn nodes_from_hosts(address: &mut Address) -> Result<Vec<RedisNode>> {
 /// Returns a node for each URL.
 fn nodes_from_urls(address: &Address, urls: &[String]) -> Result<Vec<RedisNode>> {
     let scheme = address.url.scheme();
-    let conflict = |what: &str| {
-        Err(Error::misconfigured(format!("this {scheme}:// URL has both {what} and node=…")).with_advice(format!(
+    let conflict = |part: &str| {
+        Err(Error::misconfigured(format!("this {scheme}:// URL has both {part} and node=…")).with_advice(format!(
             "list all hosts before the question mark, or {EXAMPLE_OF_NODES}, and put the options of each \
              node in its URL"
         )))
@@ -140,7 +140,7 @@ fn nodes_from_urls(address: &Address, urls: &[String]) -> Result<Vec<RedisNode>>
         return Err(error.with_advice(format!("write it into the URL of each node; the quorum's options are {known}")));
     }
     let nodes = urls.iter().enumerate();
-    nodes.map(|(at, url)| node(url).map_err(|error| with_node_number(at + 1, &error))).collect()
+    nodes.map(|(index, url)| node(url).map_err(|error| with_node_number(index + 1, &error))).collect()
 }
 
 fn node(url: &str) -> Result<RedisNode> {
@@ -162,7 +162,7 @@ mod tests {
 
     fn read(text: &str) -> Result<Redlock> {
         let mut address = REDLOCK_URL_FORMAT.address(text)?;
-        // `from_url` would refuse these.
+        // `from_url` would refuse lock options such as `lease`.
         address.query.take_lock_options()?;
         let quorum = quorum(&mut address)?;
         address.query.finish()?;
@@ -226,17 +226,17 @@ mod tests {
 
     #[test]
     fn quorum_options_match_typed_options() {
-        let plain = || nodes(&["a", "b", "c"], |node| node);
+        let defaults = || nodes(&["a", "b", "c"], |node| node);
         let limit = std::time::Duration::from_secs(120);
-        assert_parses("redlock://a,b,c?longest-lease=2m", plain().longest_lease(limit));
-        assert_parses("redlock://a,b,c?max-lease=2m", plain().longest_lease(limit));
-        assert_parses("redlock://a,b,c?quarantine=false", plain().quarantine(false));
-        assert_parses("redlock://a,b,c?semaphores", plain().semaphores(true));
-        assert_parses("redlock://a,b,c?rw=dotnet", plain().dotnet_rw(true));
-        assert_parses("redlock://?node=a:6379&node=b:6379&node=c:6379&rw=dotnet", plain().dotnet_rw(true));
-        assert_parses("redlock://a,b,c?quorum-name=orders", plain().name("orders"));
-        assert_parses("redlock://a,b,c?leave-free=20%", plain().leave_free(20));
-        let all = || plain().longest_lease(limit).quarantine(false).semaphores(true).name("orders");
+        assert_parses("redlock://a,b,c?longest-lease=2m", defaults().longest_lease(limit));
+        assert_parses("redlock://a,b,c?max-lease=2m", defaults().longest_lease(limit));
+        assert_parses("redlock://a,b,c?quarantine=false", defaults().quarantine(false));
+        assert_parses("redlock://a,b,c?semaphores", defaults().semaphores(true));
+        assert_parses("redlock://a,b,c?rw=dotnet", defaults().dotnet_rw(true));
+        assert_parses("redlock://?node=a:6379&node=b:6379&node=c:6379&rw=dotnet", defaults().dotnet_rw(true));
+        assert_parses("redlock://a,b,c?quorum-name=orders", defaults().name("orders"));
+        assert_parses("redlock://a,b,c?leave-free=20%", defaults().leave_free(20));
+        let all = || defaults().longest_lease(limit).quarantine(false).semaphores(true).name("orders");
         let options = "longest-lease=2m&quarantine=0&semaphores=1&quorum-name=orders";
         assert_parses(&format!("redlock://a,b,c?{options}"), all());
         assert_parses(&format!("redlock://?node=a:6379&node=b:6379&{options}&node=c:6379"), all());

@@ -41,8 +41,8 @@ fn join_ports(ports: &[u16]) -> String {
 }
 
 impl ServerLocation {
-    fn parse(place: &str) -> Self {
-        let (before, sentinels) = place.split_once('@').unwrap_or((place, ""));
+    fn parse(location: &str) -> Self {
+        let (before, sentinels) = location.split_once('@').unwrap_or((location, ""));
         let (before, random) = before.split_once('-').unwrap_or((before, ""));
         // Use a dummy port until the servers start. At that stage the suite only reads the capabilities.
         let mut nodes = ports(before);
@@ -64,8 +64,8 @@ impl ServerLocation {
         }
         let format = format!("{}{{}}", self.prefix());
         let nodes = nodes.into_iter().map(|node| node.key_format(&format).unwrap());
-        // Each run has its own membership records, so each is a first use. With a node down, that would quarantine the
-        // others.
+        // Each run has its own membership records, so its nodes are always new. If one of them is down, the others
+        // would start in quarantine.
         let redlock = Redlock::new(nodes).quarantine(down == 0).semaphores(down == 0);
         redlock.longest_lease(Duration::from_secs(3600))
     }
@@ -84,8 +84,8 @@ pub(crate) fn fixture(setting: QuorumConfig) -> Option<UnderTest> {
     if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
         return None;
     }
-    let under_test = UnderTest::new(name, move |place| {
-        RedlockBackend::new(ServerLocation::parse(place).redlock(down).dotnet_rw(dotnet_rw))
+    let under_test = UnderTest::new(name, move |location| {
+        RedlockBackend::new(ServerLocation::parse(location).redlock(down).dotnet_rw(dotnet_rw))
             .expect("these options are right")
     })
     .each_case(move || {
@@ -94,41 +94,41 @@ pub(crate) fn fixture(setting: QuorumConfig) -> Option<UnderTest> {
         let mut ports: Vec<u16> = servers.ports()[..nodes - usize::from(sentinel) - down].to_vec();
         let closed: Vec<_> = (0..down).map(|_| closed_port()).collect();
         ports.extend(closed.iter().map(|socket| socket.local_addr().unwrap().port()));
-        let mut place = format!("{}-{}", join_ports(&ports), unique());
+        let mut location = format!("{}-{}", join_ports(&ports), unique());
         if let Some(sentinels) = &sentinels {
-            place.push_str(&format!("@{}", join_ports(&sentinels.ports())));
+            location.push_str(&format!("@{}", join_ports(&sentinels.ports())));
         }
-        (place, Box::new(closed) as Box<dyn Any>)
+        (location, Box::new(closed) as Box<dyn Any>)
     })
     .lose(move |hold| {
-        let place = ServerLocation::parse(hold.place);
+        let location = ServerLocation::parse(hold.place);
         if hold.primitive != Primitive::Mutex {
             return false;
         }
         // Remove the lock from all nodes that are up.
-        let up = place.ports.len() - down;
-        let removed = place.ports[..up].iter().filter(|port| {
+        let up = location.ports.len() - down;
+        let removed = location.ports[..up].iter().filter(|port| {
             let mut client = Client::connect(**port).expect("the server answers");
             client.call(&["DEL", hold.physical]).expect("a key can be removed").integer() == Some(1)
         });
         removed.count() > 0
     })
-    .clean_up(move |place| nothing_left(&ServerLocation::parse(place), down));
+    .clean_up(move |location| wait_for_keys_to_expire(&ServerLocation::parse(location), down));
     Some(under_test)
 }
 
 /// Waits until the keys of killed processes have expired.
-fn nothing_left(place: &ServerLocation, down: usize) {
-    let stays = [":token", ":mark", ":quorum"];
-    for port in &place.ports[..place.ports.len() - down] {
+fn wait_for_keys_to_expire(location: &ServerLocation, down: usize) {
+    let permanent_suffixes = [":token", ":mark", ":quorum"];
+    for port in &location.ports[..location.ports.len() - down] {
         let Ok(mut client) = Client::connect(*port) else { continue };
         let start = Instant::now();
         loop {
-            let reply = client.call(&["KEYS", &format!("{}*", place.prefix())]).expect("keys can be listed");
+            let reply = client.call(&["KEYS", &format!("{}*", location.prefix())]).expect("keys can be listed");
             let left: Vec<_> = reply.items().iter().filter_map(|key| key.text()).collect();
             let others: Vec<_> = left
                 .iter()
-                .filter(|key| !stays.iter().any(|end| key.ends_with(end)))
+                .filter(|key| !permanent_suffixes.iter().any(|end| key.ends_with(end)))
                 .filter(|key| !key.contains("pilotman:quorum:token:") && !key.contains("pilotman:record:"))
                 .collect();
             if others.is_empty() {

@@ -13,7 +13,7 @@ use crate::common::{
     LONG, SHORT_TIMEOUT, assert_error, at, get, granted, keys, locks, locks_at, ms, nothing_left, retrying_waiter,
 };
 
-async fn refused(locks: &Locks) -> pilotman_core::Error {
+async fn acquire_error(locks: &Locks) -> pilotman_core::Error {
     let start = Instant::now();
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}: {error}", start.elapsed());
@@ -35,7 +35,7 @@ async fn wrong_password_is_misconfigured() {
         at(node.port()).username("nobody").password("right-secret"),
     ];
     for node in wrong {
-        let error = refused(&locks(node)).await;
+        let error = acquire_error(&locks(node)).await;
         assert_error(&error, ErrorKind::Misconfigured, &words);
         assert!(!error.is_retryable() && error.has_no_effect());
     }
@@ -50,11 +50,11 @@ async fn tls_and_plain_text_are_told_apart() {
     let ca = std::fs::read(&tls.certificates.ca).unwrap();
     let user = |node: RedisNode| node.username(LOCKER).password(LOCKER_PASSWORD);
     // Depending on the random bytes in the TLS hello, a plaintext server either rejects it or waits for more input.
-    let error = refused(&locks(at(plain.port()).ca(ca.clone()).connect_timeout(ms(1500)))).await;
+    let error = acquire_error(&locks(at(plain.port()).ca(ca.clone()).connect_timeout(ms(1500)))).await;
     assert!([ErrorKind::Misconfigured, ErrorKind::Unavailable].contains(&error.kind()));
     assert_error(&error, error.kind(), &["port speaks TLS"]);
     assert!(error.has_no_effect());
-    let error = refused(&locks(user(at(tls.node.port())).connect_timeout(ms(1500)))).await;
+    let error = acquire_error(&locks(user(at(tls.node.port())).connect_timeout(ms(1500)))).await;
     assert_error(&error, ErrorKind::Unavailable, &["rediss://"]);
     assert!(error.has_no_effect());
     // An untrusted CA, then a mismatched server name.
@@ -63,10 +63,10 @@ async fn tls_and_plain_text_are_told_apart() {
         (at(tls.node.port()).ca(untrusted_ca), ["TLS", "authority", "ca-file"]),
         (at(tls.node.port()).ca(ca.clone()).server_name("example.com"), ["TLS", "another name", "server-name"]),
     ] {
-        let error = refused(&locks(user(node))).await;
+        let error = acquire_error(&locks(user(node))).await;
         assert_error(&error, ErrorKind::Misconfigured, &words);
     }
-    let error = refused(&locks(user(at(tls.node.port())).ca(&b"no certificate"[..]))).await;
+    let error = acquire_error(&locks(user(at(tls.node.port())).ca(&b"no certificate"[..]))).await;
     assert_error(&error, ErrorKind::Misconfigured, &[]);
     let named = user(at(tls.node.port())).ca(ca).server_name("localhost").key_format("lock:{}").unwrap();
     tls.node.cli(&["ACL", "SETUSER", LOCKER, "&lock:*"]).unwrap();
@@ -81,7 +81,7 @@ async fn error_names_the_missing_right() {
     node.cli(&[&["ACL", "SETUSER", "narrow"], &rules[..]].concat()).unwrap();
     let user =
         |format: &str| locks(at(node.port()).username("narrow").password("user-secret").key_format(format).unwrap());
-    let error = refused(&user("{}")).await;
+    let error = acquire_error(&user("{}")).await;
     assert_error(&error, ErrorKind::Misconfigured, &["lacks a permission", "keys and channels", "prefix"]);
     assert_eq!(keys(&node), [""; 0]);
     let locks = user("mine:{}");
@@ -101,7 +101,7 @@ fn start_fake_server(bytes: &'static [u8]) -> u16 {
             thread::spawn(move || {
                 let mut buffer = [0; 4096];
                 while let Ok(length @ 1..) = stream.read(&mut buffer) {
-                    // Once for each command.
+                    // Send the reply once for each command in the buffer.
                     let lines = buffer[..length].split(|byte| *byte == b'\n');
                     let commands = lines.filter(|line| line.starts_with(b"*")).count();
                     if stream.write_all(&bytes.repeat(commands.max(1))).is_err() {
@@ -154,7 +154,7 @@ async fn non_redis_server_causes_an_error_not_a_panic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_not_there_is_unavailable_at_once() {
+async fn unreachable_server_is_unavailable_at_once() {
     let port = {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().port()
@@ -193,7 +193,7 @@ async fn a_key_of_another_kind_is_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_alone_is_refused_at_once() {
+async fn replica_as_only_endpoint_is_refused_at_once() {
     let set = Replicated::start(1, &[]).unwrap();
     let start = Instant::now();
     let error = locks_at(set.replicas[0].port()).mutex("m").try_acquire().await.unwrap_err();
@@ -216,9 +216,9 @@ async fn a_lease_out_of_bounds_reaches_no_server() {
         assert!(error.has_no_effect());
     }
     let connected = node.info("total_connections_received").unwrap();
-    let counted: u32 = connected.parse().unwrap();
+    let connection_count: u32 = connected.parse().unwrap();
     // The test kit's own requests count too.
-    assert!(counted <= 10, "{counted}");
+    assert!(connection_count <= 10, "{connection_count}");
     for lease in [RedisBackend::SHORTEST_LEASE, RedisBackend::LONGEST_LEASE] {
         let guard = granted("a lease within bounds", LONG, retrying_waiter(&locks.mutex("m").lease(lease))).await;
         guard.release().await.unwrap();
@@ -238,7 +238,7 @@ fn a_key_format_without_one_placeholder_is_refused() {
 async fn echoed_unknown_command_leaks_no_password() {
     let server = Node::start(&["--rename-command", "HELLO", ""]).unwrap();
     let locks = locks(at(server.port()).password("hunter2"));
-    let error = refused(&locks).await;
+    let error = acquire_error(&locks).await;
     let shown = format!("{error} {error:?} {:?}", std::error::Error::source(&error));
     assert!(!shown.contains("hunter2"), "{shown}");
 }

@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, waiter};
 use crate::redlock::quorum::{redlock, scripts_run};
 
-const COUNT: usize = 20;
+const LOCK_COUNT: usize = 20;
 
 /// Runs a test on a single server and on a quorum. The locks use the test's thread, so batches are deterministic.
 #[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
@@ -31,7 +31,7 @@ async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
 }
 
 async fn try_all(locks: &Locks) -> Vec<Result<Option<Guard>>> {
-    join_all((0..COUNT).map(async |nth| locks.mutex(format!("m{nth}")).try_acquire().await)).await
+    join_all((0..LOCK_COUNT).map(async |nth| locks.mutex(format!("m{nth}")).try_acquire().await)).await
 }
 
 fn guards(results: Vec<Result<Option<Guard>>>) -> Vec<Guard> {
@@ -42,7 +42,7 @@ async fn release_all(guards: Vec<Guard>) -> Vec<bool> {
     join_all(guards.into_iter().map(async |guard| guard.release().await.unwrap() == Release::Released)).await
 }
 
-fn matching(node: &Node, pattern: &str) -> Vec<String> {
+fn keys_matching(node: &Node, pattern: &str) -> Vec<String> {
     node.cli(&["KEYS", pattern]).unwrap().items().iter().map(|key| key.text().unwrap().to_owned()).collect()
 }
 
@@ -57,12 +57,12 @@ async fn concurrent_requests_share_scripts_and_the_fast_path() {
             assert_eq!(get(node, &key).unwrap().split(':').nth(2).unwrap().parse().ok(), guard.token());
             assert!(node.cli(&["PTTL", &key]).unwrap().integer() > Some(0));
         }
-        assert_eq!(release_all(held).await, [true; COUNT]);
-        assert!(matching(node, "m*").is_empty());
+        assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
+        assert!(keys_matching(node, "m*").is_empty());
         assert!(scripts_run(node) < 20, "{} scripts", scripts_run(node));
         let stats = node.cli(&["INFO", "commandstats"]).unwrap().to_string();
         let checks = stats.split_once("cmdstat_exists:calls=").unwrap().1.split(',').next().unwrap();
-        assert!(checks.parse::<usize>().unwrap() < COUNT, "{stats}");
+        assert!(checks.parse::<usize>().unwrap() < LOCK_COUNT, "{stats}");
     })
     .await;
 }
@@ -93,11 +93,11 @@ async fn each_request_gets_its_own_outcome() {
         let _held = others.mutex("m11").acquire().await.unwrap();
         let mut results = try_all(&ours).await;
         assert!(results.remove(11).unwrap().is_none());
-        let alone = ours.mutex("m10").try_acquire().await.unwrap_err();
-        assert_eq!(results.remove(10).unwrap_err().kind(), alone.kind());
+        let unbatched_error = ours.mutex("m10").try_acquire().await.unwrap_err();
+        assert_eq!(results.remove(10).unwrap_err().kind(), unbatched_error.kind());
         node.cli(&["SET", "m9", "another holder"]).unwrap();
-        assert_eq!(release_all(guards(results)).await, (0..COUNT - 2).map(|nth| nth != 9).collect::<Vec<_>>());
-        assert_eq!(matching(node, "m*").len(), 3);
+        assert_eq!(release_all(guards(results)).await, (0..LOCK_COUNT - 2).map(|nth| nth != 9).collect::<Vec<_>>());
+        assert_eq!(keys_matching(node, "m*").len(), 3);
     })
     .await;
 }
@@ -106,15 +106,15 @@ async fn each_request_gets_its_own_outcome() {
 #[ignore = "long: it starts each server release"]
 async fn batches_hand_off_and_overtake_no_waiter() {
     on_both_backends(async |node, ours, others| {
-        let queued = || eventually("the waiter is queued", LONG, || !matching(node, "*queue*").is_empty());
+        let queued = || eventually("the waiter is queued", LONG, || !keys_matching(node, "*queue*").is_empty());
         let held = guards(try_all(&ours).await);
         let waiting = waiter(&others.mutex("m19"));
         queued().await;
-        assert_eq!(release_all(held).await, [true; COUNT]);
-        assert_eq!(matching(node, "m*"), ["m19"]);
+        assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
+        assert_eq!(keys_matching(node, "m*"), ["m19"]);
         let _expired = granted("the hand-off", SHORT_TIMEOUT, waiting).await;
 
-        // Different options bypass the local queue.
+        // A lock with different options bypasses the local queue.
         let waiting = waiter(&others.mutex("m19").retry(LONG));
         queued().await;
         node.cli(&["DEL", "m19"]).unwrap();
@@ -130,12 +130,12 @@ async fn batches_survive_flushed_scripts_and_missing_permissions() {
     on_both_backends(async |node, ours, _| {
         for command in [&["PING"][..], &["SCRIPT", "FLUSH"], &["ACL", "SETUSER", "default", "-mget"]] {
             node.cli(command).unwrap();
-            assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; COUNT], "{command:?}");
+            assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; LOCK_COUNT], "{command:?}");
         }
         node.cli(&["ACL", "SETUSER", "default", "resetkeys", "~pilotman:*", "~m?", "~m1[0-8]"]).unwrap();
         let mut results = try_all(&ours).await;
         assert_eq!(results.remove(19).unwrap_err().kind(), ErrorKind::Misconfigured);
-        assert_eq!(release_all(guards(results)).await, [true; COUNT - 1]);
+        assert_eq!(release_all(guards(results)).await, [true; LOCK_COUNT - 1]);
     })
     .await;
 }
@@ -148,10 +148,10 @@ async fn cancelled_batch_leaves_nothing_behind() {
         release_all(guards(try_all(&ours).await)).await;
         let mut attempts = Box::pin(try_all(&ours));
         assert!(attempts.as_mut().now_or_never().is_none());
-        eventually("the grants", LONG, || matching(node, "m*").len() == COUNT).await;
+        eventually("the grants", LONG, || keys_matching(node, "m*").len() == LOCK_COUNT).await;
         drop(attempts);
         ours.close().await;
-        assert!(matching(node, "m*").is_empty());
+        assert!(keys_matching(node, "m*").is_empty());
     })
     .await;
 }
@@ -173,7 +173,7 @@ async fn batch_checks_the_membership_record() {
 async fn concurrent_requests_work_without_eval() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();
-        assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; COUNT]);
+        assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; LOCK_COUNT]);
     })
     .await;
 }

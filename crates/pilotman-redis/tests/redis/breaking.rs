@@ -28,7 +28,7 @@ async fn force_release_with_lost_reply(ours: &Locks, others: &Locks, breaker: &L
     let next = waiter(&others.mutex("m"));
     wait_until_queued(breaker, "m").await;
     let before = lost_replies(proxies);
-    // Only the force release request names the holder.
+    // Only the force release request contains the holder's token, so only its reply is lost.
     proxies.iter().for_each(|proxy| proxy.lose_reply(guard.token().unwrap().to_string(), 0));
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert!(broken.iter().all(|holder| holder.token == guard.token()), "{broken:?}");
@@ -97,8 +97,10 @@ async fn refused_release_reports_when_the_lock_expires() {
     let error = guard.release().await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["can't save", "free within 20s"]);
     node.cli(&["CONFIG", "SET", "stop-writes-on-bgsave-error", "no"]).unwrap();
-    eventually("it is released behind the error", LONG, || node.cli(&["EXISTS", "held"]).unwrap().integer() == Some(0))
-        .await;
+    eventually("the release is retried after the error", LONG, || {
+        node.cli(&["EXISTS", "held"]).unwrap().integer() == Some(0)
+    })
+    .await;
 }
 
 /// Inspecting a lock never blocks an acquire.
@@ -120,7 +122,7 @@ async fn inspection_takes_no_lock() {
     inspections.await.unwrap();
 }
 
-/// A stopped writer that is handed the lock is shown as its holder, and blocks readers for at most its first lease.
+/// A stopped writer that is handed the lock is shown as its holder, and blocks readers for at most its initial lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
     let node = Node::start(&[]).unwrap();

@@ -10,7 +10,7 @@ use pilotman_testkit::servers::redis::{Cluster, Reply};
 
 use crate::common::{LONG, SHORT_TIMEOUT, eventually, granted, locks, ms, run_isolated, waiter};
 
-const COUNT: usize = 100;
+const LOCK_COUNT: usize = 100;
 const LEASE: Duration = Duration::from_secs(10);
 
 fn locks_of(cluster: &Cluster) -> Locks {
@@ -40,13 +40,13 @@ async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
     }
     let cluster = Cluster::start(&[]).unwrap();
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
-    let names: Vec<String> = (0..COUNT).map(|nth| format!("m{nth}")).collect();
+    let names: Vec<String> = (0..LOCK_COUNT).map(|nth| format!("m{nth}")).collect();
     let mutexes: Vec<_> = names.iter().map(|name| ours.mutex(name).lease(LEASE)).collect();
     let held: Vec<Guard> =
         join_all(mutexes.iter().map(|mutex| mutex.acquire())).await.into_iter().map(Result::unwrap).collect();
     let mut waits: Vec<_> = names.iter().map(|name| waiter(&others.mutex(name).lease(LEASE))).collect();
     let queues = || keys(&cluster).iter().filter(|key| key.contains("queue:mutex:")).count();
-    eventually("all wait", LONG, || queues() == COUNT).await;
+    eventually("all wait", LONG, || queues() == LOCK_COUNT).await;
 
     let slots: BTreeSet<u16> = names.iter().map(|name| cluster.slot(name).unwrap()).collect();
     let start = Instant::now();
@@ -97,11 +97,11 @@ async fn locks_and_notifications_survive_slot_migration() {
     let guard = ours.mutex("m").lease(ms(4500)).acquire().await.unwrap();
     let renewed = async || {
         let before = guard.renewals();
-        eventually("it is renewed", LONG, || guard.renewals() > before).await;
+        eventually("the hold is renewed", LONG, || guard.renewals() > before).await;
         guard.ensure_held().unwrap();
     };
     let next = waiter(&others.mutex("m"));
-    eventually("it waits", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
+    eventually("the waiter is queued", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
     cluster.begin_move(slot, from, to).unwrap();
     renewed().await;
     cluster.finish_move(slot, from, to).unwrap();
@@ -109,7 +109,7 @@ async fn locks_and_notifications_survive_slot_migration() {
     renewed().await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let guard = granted("served at the new place", SHORT_TIMEOUT, next).await;
+    let guard = granted("the waiter is served on the new node", SHORT_TIMEOUT, next).await;
     // Notifications work again: polling couldn't be this fast.
     let mut fastest = Duration::MAX;
     let mut guard = guard;
@@ -119,7 +119,7 @@ async fn locks_and_notifications_survive_slot_migration() {
         tokio::time::sleep(ms(300)).await;
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        guard = granted("handed on", SHORT_TIMEOUT, next).await;
+        guard = granted("the lock is handed off", SHORT_TIMEOUT, next).await;
         fastest = fastest.min(start.elapsed());
     }
     assert!(fastest < ms(500), "pushes don't follow the slot: the fastest of four hand-offs took {fastest:?}");
@@ -136,7 +136,7 @@ async fn holds_and_waiters_survive_shard_failover() {
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
-    eventually("it waits", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
+    eventually("the waiter is queued", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
     let cluster = tokio::task::spawn_blocking(move || {
         cluster.failover(replica).unwrap();
         cluster
@@ -147,7 +147,7 @@ async fn holds_and_waiters_survive_shard_failover() {
     guard.ensure_held().unwrap();
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("handed on after the failover", SHORT_TIMEOUT, next).await;
+    let next = granted("the lock is handed off after the failover", SHORT_TIMEOUT, next).await;
     // A notification that arrives through a replica, whose subscribers aren't counted, must not act as a grant.
     let third = locks_of(&cluster);
     assert!(third.mutex("m").try_acquire().await.unwrap().is_none(), "two holders");
@@ -159,7 +159,7 @@ async fn holds_and_waiters_survive_shard_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: a lease has to pass while the node hangs"]
 async fn holds_on_other_nodes_survive_a_hung_node() {
-    // With full coverage required, the others would refuse everything once they notice.
+    // With full coverage required, the other nodes would refuse all requests once they notice the hung one.
     let mut cluster = Cluster::start(&["--cluster-require-full-coverage", "no"]).unwrap();
     let ours = locks_of(&cluster);
     let lease = Duration::from_secs(6);
@@ -176,7 +176,7 @@ async fn holds_on_other_nodes_survive_a_hung_node() {
     let lost: BTreeSet<String> =
         held.iter().filter(|guard| guard.ensure_held().is_err()).map(|guard| guard.name().to_owned()).collect();
     cluster.nodes[0].thaw().unwrap();
-    assert_eq!(lost, hung, "those on the other nodes go on");
+    assert_eq!(lost, hung, "holds on other nodes must survive");
 }
 
 /// Servers close idle command connections, but not subscribed ones.
@@ -194,6 +194,6 @@ async fn a_hold_outlives_connections_that_idled() {
     };
     eventually("the connection that idles is ended", LONG, idle).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("handed on", LONG, next).await;
+    let next = granted("the lock is handed off", LONG, next).await;
     assert_eq!(next.release().await.unwrap(), Release::Released);
 }

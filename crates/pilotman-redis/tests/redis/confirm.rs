@@ -18,7 +18,7 @@ async fn frozen_replica_prevents_confirmation_on_all_versions() {
         assert_error(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
         eventually("it was released", LONG, || get(&set.primary, "m").is_none()).await;
         set.replicas[0].thaw().unwrap();
-        eventually("the replica hears of it", LONG, || set.primary.info("slave0").unwrap().contains("lag=0")).await;
+        eventually("the replica catches up", LONG, || set.primary.info("slave0").unwrap().contains("lag=0")).await;
         let guard = locks.mutex("m").acquire().await.unwrap();
         assert!(get(&set.replicas[0], "m").is_some(), "{release:?}: the replica has it");
         assert_eq!(guard.release().await.unwrap(), Release::Released);

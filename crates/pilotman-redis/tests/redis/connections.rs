@@ -16,8 +16,8 @@ use crate::tls::tls_cluster;
 #[tokio::test]
 async fn error_quotes_a_server_at_maxclients() {
     let node = Node::start(&[]).unwrap();
-    let mut only = node.connect().unwrap();
-    only.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
+    let mut only_client = node.connect().unwrap();
+    only_client.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
     for options in [at(node.port()), at(node.port()).password("secret").database(1), cluster_at(node.port())] {
         let error = locks(options).mutex("m").try_acquire().await.unwrap_err();
         assert_error(&error, ErrorKind::Unavailable, &["max number of clients reached", "maxclients"]);
@@ -25,7 +25,7 @@ async fn error_quotes_a_server_at_maxclients() {
     }
 }
 
-/// A real server never refuses loopback clients, so a stand-in sends the start of its message.
+/// Protected mode never refuses loopback clients, so a stand-in sends the start of the real error message.
 #[tokio::test]
 async fn error_quotes_a_server_in_protected_mode() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

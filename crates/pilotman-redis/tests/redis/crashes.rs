@@ -64,7 +64,7 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     for (guard, next) in held.iter().zip(waits) {
         // Redis's active expiry would take minutes to reach this key.
         let limit = (LEASE * 5).saturating_sub(died.elapsed());
-        let next = granted("the waiter follows the dead", limit, next).await;
+        let next = granted("the waiter gets the dead holder's lock", limit, next).await;
         assert!(!considers_held(&guard.held()), "{} has two holders", guard.name());
         assert_eq!(guard.ensure_held().unwrap_err().loss(), Some(&LossReason::Expired));
         next.ensure_held().unwrap();

@@ -90,7 +90,7 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
     assert!(findings.iter().any(|finding| finding.what.contains("no service 'other'")), "{findings:?}");
 }
 
-/// The Sentinel manual's user for clients may not subscribe.
+/// The client user that the Sentinel manual suggests has no permission to subscribe.
 #[tokio::test]
 #[ignore = "long: it starts Sentinels"]
 async fn new_primary_is_followed_without_a_message_from_the_sentinel() {

@@ -27,9 +27,9 @@ async fn diagnosed(node: RedisNode) -> Vec<Finding> {
 
 /// Returns the only finding with this code.
 #[track_caller]
-fn finding_by_code<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
-    let found: Vec<_> = findings.iter().filter(|finding| finding.about == about).collect();
-    assert_eq!(found.len(), 1, "{about}: {findings:?}");
+fn finding_by_code<'a>(findings: &'a [Finding], code: &str) -> &'a Finding {
+    let found: Vec<_> = findings.iter().filter(|finding| finding.about == code).collect();
+    assert_eq!(found.len(), 1, "{code}: {findings:?}");
     found[0]
 }
 
@@ -86,10 +86,10 @@ async fn a_server_that_keeps_everything_has_no_warning() {
     assert_eq!(problems(&findings), if old { &["version", "commands"][..] } else { &[] });
 }
 
-/// Waits until the primary reports its replica online. The replica knows it earlier.
+/// Waits until the primary reports its replica online. The replica itself reports that earlier.
 async fn wait_for_replica(primary: &Node) {
     let online = || primary.info("slave0").is_ok_and(|replica| replica.contains("state=online"));
-    eventually("the replica is in step", LONG, online).await;
+    eventually("the replica is in sync", LONG, online).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,8 +176,8 @@ async fn missing_rights(release: ServerRelease) {
         assert_eq!(found, Some(expected), "{rules:?}");
     }
     let replicated = user_with(&["-wait"]).wait_replicas(1, ms(1000));
-    let (what, _) = rights(&diagnosed(replicated).await).unwrap();
-    assert!(what.ends_with("may not run WAIT"), "{what}");
+    let (message, _) = rights(&diagnosed(replicated).await).unwrap();
+    assert!(message.ends_with("may not run WAIT"), "{message}");
     // A missing optional right is no problem.
     let optional = ["-scan", "-client|setname", "-script|load", "-client|kill"];
     if is_supported(&optional) {
@@ -188,7 +188,7 @@ async fn missing_rights(release: ServerRelease) {
             assert!(note.what.contains(name), "{note}");
         }
     }
-    assert_eq!(node.cli(&["DBSIZE"]).unwrap(), Reply::Integer(0), "trying has left something");
+    assert_eq!(node.cli(&["DBSIZE"]).unwrap(), Reply::Integer(0), "the permission checks left keys behind");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +205,7 @@ async fn forbidden_checks_are_notes() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
     let enough = ["~app:*", "&app:*", "+@all"];
     let findings = diagnosed(user(&node, &[&enough[..], &["-config"]].concat())).await;
-    assert_eq!(problems(&findings), ["eviction"], "INFO tells that, too");
+    assert_eq!(problems(&findings), ["eviction"], "INFO also shows the policy");
     assert_eq!(finding_by_code(&findings, "config").severity, Note);
     assert_eq!(finding_by_code(&findings, "persistence").severity, Warning);
     let findings = diagnosed(user(&node, &[&enough[..], &["-config", "-info", "-acl"]].concat())).await;
@@ -226,22 +226,25 @@ async fn diagnosis_uses_the_configured_user_and_tls() {
     assert!(findings.iter().all(|finding| !["tls", "default-user"].contains(&finding.about)), "{findings:?}");
     let open = Node::start(&["--bind", "127.0.0.1", "--protected-mode", "no"]).unwrap();
     let findings = diagnosed(at(open.port())).await;
-    assert!(findings.iter().all(|finding| finding.about != "default-user"), "nobody else gets there: {findings:?}");
+    assert!(
+        findings.iter().all(|finding| finding.about != "default-user"),
+        "only local clients can connect: {findings:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sentinels_must_have_a_quorum() {
     let mut set = Sentinels::start(&[]).unwrap();
-    let named = |sentinels: &[Node]| {
+    let options_for = |sentinels: &[Node]| {
         RedisNode::sentinel(sentinels.iter().map(|node| format!("127.0.0.1:{}", node.port())), SERVICE).unwrap()
     };
     wait_for_replica(set.primary().unwrap()).await;
-    let findings = diagnosed(named(&set.sentinels)).await;
+    let findings = diagnosed(options_for(&set.sentinels)).await;
     assert_eq!(problems(&findings), [""; 0]);
     let sentinels = finding_by_code(&findings, "sentinels");
     assert!(sentinels.severity == Fine && sentinels.what.contains("3 Sentinels, of which 2"), "{sentinels}");
     assert_eq!(finding_by_code(&findings, "replicas").severity, Note);
-    let few = diagnosed(named(&set.sentinels[..1])).await;
+    let few = diagnosed(options_for(&set.sentinels[..1])).await;
     assert!(few.iter().any(|finding| finding.what.contains("1 of 3 Sentinels")), "{few:?}");
 
     for sentinel in &mut set.sentinels[1..] {
@@ -250,7 +253,7 @@ async fn sentinels_must_have_a_quorum() {
     let check = ["SENTINEL", "CKQUORUM", SERVICE];
     let lost = || set.sentinels[0].cli(&check).is_err();
     eventually("the quorum is lost", LONG, lost).await;
-    let findings = diagnosed(named(&set.sentinels)).await;
+    let findings = diagnosed(options_for(&set.sentinels)).await;
     assert_eq!(problems(&findings), ["sentinel-quorum"]);
     let unreachable = findings.iter().filter(|finding| (finding.about, finding.severity) == ("sentinel", Warning));
     assert_eq!(unreachable.count(), 2, "{findings:?}");
@@ -261,21 +264,21 @@ async fn every_cluster_primary_is_checked() {
     let mut cluster = Cluster::start(&[]).unwrap();
     cluster.add_replica(0).unwrap();
     wait_for_replica(&cluster.nodes[0]).await;
-    let named = |cluster: &Cluster| {
+    let options_for = |cluster: &Cluster| {
         RedisNode::cluster(cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()))).unwrap()
     };
     let evicting = &cluster.nodes[1];
     for setting in [["maxmemory", "50mb"], ["maxmemory-policy", "allkeys-lru"]] {
         evicting.cli(&[&["CONFIG", "SET"], &setting[..]].concat()).unwrap();
     }
-    let findings = diagnosed(named(&cluster)).await;
+    let findings = diagnosed(options_for(&cluster)).await;
     let evicts: Vec<_> = findings.iter().filter(|finding| finding.severity == Problem).collect();
     assert_eq!((evicts.len(), evicts[0].about), (1, "eviction"), "{findings:?}");
     assert_eq!(evicts[0].node.as_deref(), Some(&*format!("127.0.0.1:{}", evicting.port())));
     assert_eq!(finding_by_code(&findings, "cluster").severity, Fine);
-    for about in ["rights", "version", "clock"] {
-        let fine = findings.iter().filter(|finding| (finding.about, finding.severity) == (about, Fine));
-        assert_eq!(fine.count(), 3, "{about}: {findings:?}");
+    for code in ["rights", "version", "clock"] {
+        let fine = findings.iter().filter(|finding| (finding.about, finding.severity) == (code, Fine));
+        assert_eq!(fine.count(), 3, "{code}: {findings:?}");
     }
     let replicas = |severity| {
         findings.iter().filter(|finding| (finding.about, finding.severity) == ("replicas", severity)).count()

@@ -5,7 +5,7 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, at, eventually, get, keys, locks, ms, waiter, within};
 
-const THEIRS: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
+const DOTNET_ID: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
 
 fn dotnet(node: &Node) -> Locks {
     locks(at(node.port()).dotnet_rw(true).dotnet_semaphore(true))
@@ -27,14 +27,14 @@ async fn rw_locks_exclude_dotnet_clients() {
     let node = Node::start(&[]).unwrap();
     let catalogue = dotnet(&node).rw_lock("catalogue");
     // A .NET reader.
-    node.cli(&["SADD", "catalogue.readers", THEIRS]).unwrap();
+    node.cli(&["SADD", "catalogue.readers", DOTNET_ID]).unwrap();
     node.cli(&["PEXPIRE", "catalogue.readers", "30000"]).unwrap();
     assert!(catalogue.try_write().await.unwrap().is_none());
     let read = catalogue.try_read().await.unwrap().expect("readers share it");
     assert_eq!(count(&node, &["SCARD", "catalogue.readers"]), 2);
     // Our waiting writer keeps new .NET readers out, and leaves nothing behind.
     let waiting = waiter(catalogue.writer());
-    eventually("it leaves its mark", LONG, || {
+    eventually("the writer marks itself as waiting", LONG, || {
         get(&node, "catalogue.writer").is_some_and(|writer| writer.ends_with("_WRITERWAITING"))
     })
     .await;
@@ -43,14 +43,14 @@ async fn rw_locks_exclude_dotnet_clients() {
     eventually("the mark goes", LONG, || !exists(&node, "catalogue.writer")).await;
     let waiting = waiter(catalogue.writer());
     assert_eq!(read.release().await.unwrap(), Release::Released);
-    node.cli(&["SREM", "catalogue.readers", THEIRS]).unwrap();
+    node.cli(&["SREM", "catalogue.readers", DOTNET_ID]).unwrap();
     let write = within("it follows the readers", LONG, waiting).await.unwrap().unwrap();
     // .NET readers check this key.
     assert!(get(&node, "catalogue.writer").is_some_and(|writer| !writer.ends_with("_WRITERWAITING")));
     write.release().await.unwrap();
     assert!(!exists(&node, "catalogue.writer") && !exists(&node, "catalogue.readers"));
     // A .NET writer, first waiting and then holding.
-    for writer in [format!("{THEIRS}_WRITERWAITING"), THEIRS.to_owned()] {
+    for writer in [format!("{DOTNET_ID}_WRITERWAITING"), DOTNET_ID.to_owned()] {
         node.cli(&["SET", "catalogue.writer", &writer, "PX", "30000"]).unwrap();
         assert!(catalogue.try_read().await.unwrap().is_none());
         assert!(catalogue.try_write().await.unwrap().is_none());
@@ -58,7 +58,7 @@ async fn rw_locks_exclude_dotnet_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn holds_are_renewed_seen_broken_and_lost() {
+async fn holds_can_be_renewed_inspected_and_broken() {
     let node = Node::start(&[]).unwrap();
     let locks = dotnet(&node);
     let mut last = 0;
@@ -68,7 +68,7 @@ async fn holds_are_renewed_seen_broken_and_lost() {
         assert!(guard.token() > last);
         last = guard.token();
         let before = guard.renewals();
-        eventually("it is renewed", LONG, || guard.renewals() > before + 2).await;
+        eventually("the hold is renewed", LONG, || guard.renewals() > before + 2).await;
         guard.ensure_held().unwrap();
         let found = locks.inspect("catalogue", side).await.unwrap();
         assert_eq!((found.holders.len(), found.token), (1, Some(last)), "{found:?}");
@@ -76,7 +76,7 @@ async fn holds_are_renewed_seen_broken_and_lost() {
         assert_eq!(locks.force_release("catalogue", side).await.unwrap().len(), 1);
         assert_eq!(within("the holder sees the loss", LONG, guard.lost()).await, LossReason::Gone);
     }
-    node.cli(&["SADD", "catalogue.readers", THEIRS]).unwrap();
+    node.cli(&["SADD", "catalogue.readers", DOTNET_ID]).unwrap();
     node.cli(&["PEXPIRE", "catalogue.readers", "30000"]).unwrap();
     let found = locks.inspect("catalogue", Primitive::Read).await.unwrap();
     assert_eq!(found.holders[0].owner, "another program", "{found:?}");
@@ -89,7 +89,7 @@ async fn permits_are_shared_with_dotnet_clients() {
     let node = Node::start(&[]).unwrap();
     let locks = dotnet(&node);
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
-    node.cli(&["ZADD", "smtp", &format!("{}.25", now + 60_000), THEIRS]).unwrap();
+    node.cli(&["ZADD", "smtp", &format!("{}.25", now + 60_000), DOTNET_ID]).unwrap();
     node.cli(&["ZADD", "smtp", &format!("{}.25", now - 1), "ended"]).unwrap();
     node.cli(&["PEXPIRE", "smtp", "180000"]).unwrap();
     let two = locks.semaphore("smtp", 2);
@@ -98,8 +98,8 @@ async fn permits_are_shared_with_dotnet_clients() {
     assert_eq!(count(&node, &["ZCARD", "smtp"]), 2);
     assert_eq!(locks.inspect("smtp", Primitive::Permit(2.try_into().unwrap())).await.unwrap().holders.len(), 2);
     let waiting = waiter(&two);
-    node.cli(&["ZREM", "smtp", THEIRS]).unwrap();
-    within("it follows", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
+    node.cli(&["ZREM", "smtp", DOTNET_ID]).unwrap();
+    within("the waiter gets the permit", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
     permit.release().await.unwrap();
     eventually("nothing is left", LONG, || keys(&node).is_empty()).await;
     // The mutex of that name has the same key, in .NET too.

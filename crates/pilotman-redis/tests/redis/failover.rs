@@ -1,4 +1,7 @@
 //! Tests a Sentinel failover while many locks are held and a rival keeps trying to acquire them.
+//!
+//! A lock is *confirmed* if it uses `wait_replicas`. An *overlap* is a lock that the rival acquires while its holder
+//! still considers it held.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +14,7 @@ use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerRelease};
 
 use crate::common::{LONG, considers_held, eventually, locks, ms, run_isolated, within};
 
-const COUNT: usize = 100;
+const LOCKS: usize = 100;
 /// The number of rival tasks, which divide the locks among them.
 const RIVALS: usize = 10;
 /// One lease outlasts a failover, and the other doesn't.
@@ -24,11 +27,11 @@ fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
 }
 
 /// Tries these locks until stopped. Returns those it acquired, and how many of their holders hadn't seen a loss yet.
-async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBool>) -> (Vec<Guard>, usize) {
+async fn run_rival(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBool>) -> (Vec<Guard>, usize) {
     let (mut taken, mut overlaps) = (Vec::new(), 0);
     let mut left = held;
     while !stop.load(Ordering::Relaxed) {
-        let mut still = Vec::new();
+        let mut still_held = Vec::new();
         for held in left {
             match locks.mutex(held.name()).lease(lease).try_acquire().await {
                 Ok(Some(guard)) => {
@@ -37,15 +40,15 @@ async fn take(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBo
                     }
                     taken.push(guard);
                 }
-                Ok(None) => still.push(held),
+                Ok(None) => still_held.push(held),
                 Err(error) => {
                     assert!(error.is_retryable(), "{error}");
                     tokio::time::sleep(ms(5)).await;
-                    still.push(held);
+                    still_held.push(held);
                 }
             }
         }
-        left = still;
+        left = still_held;
         tokio::time::sleep(ms(10)).await;
     }
     (taken, overlaps)
@@ -82,7 +85,9 @@ async fn fail_over(
     let stop = Arc::new(AtomicBool::new(false));
     let rivals: Vec<_> = held
         .chunks(count / RIVALS)
-        .map(|held| tokio::spawn(take(others.clone(), lease, held.iter().map(Guard::held).collect(), stop.clone())))
+        .map(|held| {
+            tokio::spawn(run_rival(others.clone(), lease, held.iter().map(Guard::held).collect(), stop.clone()))
+        })
         .collect();
     tokio::time::sleep(ms(500)).await;
     match trigger {
@@ -91,10 +96,10 @@ async fn fail_over(
             set.primary().unwrap().kill().unwrap();
             set.wait_failed_over(old).unwrap();
             let new = set.primary_port().unwrap();
-            let back = set.nodes.iter_mut().find(|node| node.port() == old).unwrap();
-            back.restart().unwrap();
+            let old_primary = set.nodes.iter_mut().find(|node| node.port() == old).unwrap();
+            old_primary.restart().unwrap();
             // The Sentinels would do this eventually, but until then no write could be confirmed.
-            back.cli(&["REPLICAOF", "127.0.0.1", &new.to_string()]).unwrap();
+            old_primary.cli(&["REPLICAOF", "127.0.0.1", &new.to_string()]).unwrap();
         }
         Trigger::Planned => {
             set.failover().unwrap();
@@ -106,7 +111,7 @@ async fn fail_over(
     stop.store(true, Ordering::Relaxed);
     let mut found = Outcome { kept, taken: 0, overlaps: 0 };
     for rival in rivals {
-        let (taken, overlaps) = within("the takers end", LONG, rival).await.unwrap();
+        let (taken, overlaps) = within("the rivals stop", LONG, rival).await.unwrap();
         found.taken += taken.len();
         found.overlaps += overlaps;
         drop(taken);
@@ -144,10 +149,10 @@ async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
     }
     for lease in LEASES {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Killed, COUNT, true, lease).await;
-        println!("failover with WAIT 1, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
+            fail_over(ServerRelease::Debian, Trigger::Killed, LOCKS, true, lease).await;
+        println!("failover with WAIT 1, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
         assert_eq!(overlaps, 0);
-        assert!(kept + taken <= COUNT, "{kept} kept and {taken} taken");
+        assert!(kept + taken <= LOCKS, "{kept} kept and {taken} taken");
     }
 }
 
@@ -159,8 +164,8 @@ async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted
     }
     for lease in LEASES {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Killed, COUNT, false, lease).await;
-        println!("failover without WAIT, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
+            fail_over(ServerRelease::Debian, Trigger::Killed, LOCKS, false, lease).await;
+        println!("failover without WAIT, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
     }
 }
 
@@ -179,11 +184,11 @@ async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() 
 async fn a_planned_failover_with_confirmed_locks_has_no_overlap() {
     for confirmed in [true, false] {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Planned, COUNT, confirmed, LEASES[1]).await;
-        println!("planned failover, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {COUNT}");
+            fail_over(ServerRelease::Debian, Trigger::Planned, LOCKS, confirmed, LEASES[1]).await;
+        println!("planned failover, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
         if confirmed {
             assert_eq!(overlaps, 0);
-            assert!(kept + taken <= COUNT, "{kept} kept and {taken} taken");
+            assert!(kept + taken <= LOCKS, "{kept} kept and {taken} taken");
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::common::{LONG, at, eventually, get, keys, locks, locks_at, nothing_le
 use crate::redlock::quorum::{Quorum, quorum_locks};
 
 const DATA: &str = "important hunter2";
-const TOKENS: [&str; 2] = ["0123456789abcdef0123456789abcdef", "3f2504e0-4f89-11d3-9a0c-0305e82c3301"];
+const FOREIGN_LOCK_VALUES: [&str; 2] = ["0123456789abcdef0123456789abcdef", "3f2504e0-4f89-11d3-9a0c-0305e82c3301"];
 
 /// Runs every operation on a mutex, and returns the errors.
 async fn errors_from_all_operations(locks: &pilotman_core::Locks, name: &str) -> Vec<Error> {
@@ -65,8 +65,8 @@ async fn data_is_neither_shown_nor_touched() {
 async fn foreign_locks_are_respected_and_broken_without_showing_their_value() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    let forever = TOKENS.map(|token| vec!["SET", "m", token]);
-    for set in forever.into_iter().chain([vec!["SET", "m", DATA, "PX", "60000"]]) {
+    let without_expiry = FOREIGN_LOCK_VALUES.map(|token| vec!["SET", "m", token]);
+    for set in without_expiry.into_iter().chain([vec!["SET", "m", DATA, "PX", "60000"]]) {
         node.cli(&set).unwrap();
         assert!(locks.mutex("m").try_acquire().await.unwrap().is_none(), "{set:?}");
         let holders = locks.inspect("m", Primitive::Mutex).await.unwrap().holders;
@@ -85,7 +85,7 @@ async fn data_on_the_nodes_of_a_quorum_is_neither_shown_nor_touched() {
     let locks = quorum.ready().await;
     for node in &quorum.0 {
         node.cli(&["SET", "users", DATA]).unwrap();
-        node.cli(&["SET", "m", TOKENS[0]]).unwrap();
+        node.cli(&["SET", "m", FOREIGN_LOCK_VALUES[0]]).unwrap();
     }
     assert_refused(&errors_from_all_operations(&locks, "users").await, "users");
     let lenient = quorum_locks(
@@ -107,18 +107,21 @@ async fn lock_of_another_program_is_named_by_its_key() {
     let node = Node::start(&[]).unwrap();
     let ours = locks(at(node.port()).key_format("shop:{}").unwrap());
     let physical = ours.with_physical_names();
-    assert_eq!(node.cli(&["SET", "job-lock:nightly", TOKENS[0], "NX", "PX", "60000"]).unwrap().to_string(), "OK");
+    assert_eq!(
+        node.cli(&["SET", "job-lock:nightly", FOREIGN_LOCK_VALUES[0], "NX", "PX", "60000"]).unwrap().to_string(),
+        "OK"
+    );
     let mutex = physical.mutex("job-lock:nightly");
     assert!(mutex.try_acquire().await.unwrap().is_none());
     assert_eq!(physical.inspect("job-lock:nightly", Primitive::Mutex).await.unwrap().holders.len(), 1);
     node.cli(&["DEL", "job-lock:nightly"]).unwrap();
-    let guard = within("it is free", LONG, mutex.acquire()).await.unwrap();
-    let set = node.cli(&["SET", "job-lock:nightly", TOKENS[0], "NX", "PX", "60000"]).unwrap();
-    assert_eq!(set, Reply::Nil, "ours is met");
+    let guard = within("the lock is free", LONG, mutex.acquire()).await.unwrap();
+    let set = node.cli(&["SET", "job-lock:nightly", FOREIGN_LOCK_VALUES[0], "NX", "PX", "60000"]).unwrap();
+    assert_eq!(set, Reply::Nil, "our hold must exclude the other program");
     guard.release().await.unwrap();
 }
 
-/// In these layouts, a lock's name can be the key of a sorted set, or the start of the key of a set or a string.
+/// The .NET layouts use the keys `NAME`, `NAME.readers` and `NAME.writer`, which may already hold other data.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server"]
 async fn data_under_the_keys_of_dotnet_layouts_is_not_touched() {

@@ -1,4 +1,5 @@
-//! Tests `leave_free`, which periodically reserves a contended mutex for single attempts.
+//! Tests `leave_free`, which periodically reserves a contended mutex for single (non-waiting) attempts. Such a period
+//! is a *free turn*.
 
 use std::time::{Duration, Instant};
 
@@ -33,7 +34,8 @@ fn free_turn_left(node: &Node) -> Option<Duration> {
 
 /// Waits until `condition` holds or the free turn ends. A busy machine may miss the turn.
 async fn wait_during_turn(begun: Instant, condition: impl Fn() -> bool + Send + Sync) {
-    eventually("it is there within the turn", LONG, || begun.elapsed() >= FreeTurns::LENGTH || condition()).await;
+    eventually("the condition holds or the turn ends", LONG, || begun.elapsed() >= FreeTurns::LENGTH || condition())
+        .await;
 }
 
 /// Releases the waiter's guard, and returns the time of its grant.
@@ -47,7 +49,7 @@ fn release_when_granted(waiter: JoinHandle<Result<Guard>>) -> JoinHandle<Instant
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
+async fn single_attempts_get_lock_during_free_turn_and_waiters_after_it() {
     let node = Node::start(&[]).unwrap();
     let (ours, first, second) = (leaving_free(&node), locks_at(node.port()), leaving_free(&node));
     let guard = ours.mutex("m").acquire().await.unwrap();
@@ -66,13 +68,13 @@ async fn single_attempts_get_lock_in_turn_and_waiters_after_it() {
     let queue = || node.cli(&["ZCARD", "pilotman:queue:mutex:{m}"]).unwrap();
     let second = release_when_granted(waiter(&second.mutex("m")));
     wait_during_turn(begun, || queue() == Reply::Integer(2)).await;
-    let plain = locks_at(node.port());
-    let third = release_when_granted(waiter(&plain.mutex("m")));
+    let without_option = locks_at(node.port());
+    let third = release_when_granted(waiter(&without_option.mutex("m")));
     wait_during_turn(begun, || queue() == Reply::Integer(3)).await;
     let in_order = begun.elapsed() < FreeTurns::LENGTH;
 
     // Single attempts succeed, in this process too, and the lock stays free after they release it.
-    for single in [&locks_at(node.port()), &plain, &ours] {
+    for single in [&locks_at(node.port()), &without_option, &ours] {
         let guard = single.mutex("m").try_acquire().await.unwrap();
         if begun.elapsed() < FreeTurns::LENGTH {
             guard.expect("it is left to single attempts").release().await.unwrap();
@@ -103,7 +105,7 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     let (ours, other) = (quorum_locks(quorum.redlock().leave_free(SHARE)), quorum.ready().await);
     let guard = ours.mutex("m").acquire().await.unwrap();
     let first = waiter(&other.mutex("m"));
-    eventually("it stands in the queues", LONG, || queued_everywhere(&quorum, 1)).await;
+    eventually("the waiter is queued on all nodes", LONG, || queued_everywhere(&quorum, 1)).await;
     tokio::time::sleep(period()).await;
     let begun = Instant::now();
     guard.release().await.unwrap();
@@ -131,7 +133,7 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     guard.release().await.unwrap();
     eventually("the lock is left free", LONG, || quorum.0.iter().filter(|node| get(node, "m").is_none()).count() > 1)
         .await;
-    granted("it waits on", SHORT_TIMEOUT, waits).await.release().await.unwrap();
+    granted("the waiter gets the lock after the turn", SHORT_TIMEOUT, waits).await.release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

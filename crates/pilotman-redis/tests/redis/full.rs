@@ -8,13 +8,13 @@ use crate::common::{
     queued, waiter,
 };
 
-fn fill(node: &Node) {
+fn exhaust_memory(node: &Node) {
     node.cli(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
     let refusal = node.cli(&["SET", "anything", "x"]).unwrap_err().to_string();
     assert!(refusal.contains("OOM"), "{refusal}");
 }
 
-fn empty(node: &Node) {
+fn lift_memory_limit(node: &Node) {
     node.cli(&["CONFIG", "SET", "maxmemory", "0"]).unwrap();
 }
 
@@ -42,19 +42,19 @@ async fn full_server_keeps_holds_and_waiters_and_hands_off() {
         waiter(&others.semaphore("s", 1).lease(SAFE_LEASE)),
     ];
     eventually("all wait", LONG, || keys(&node).iter().filter(|key| key.contains(":queue:")).count() == 3).await;
-    fill(&node);
+    exhaust_memory(&node);
     renewed([&mutex, &read, &permit]).await;
     assert!(waits.iter().all(|waiter| !waiter.is_finished()));
     assert_eq!(mutex.release().await.unwrap(), Release::Released);
     let [for_mutex, for_write, for_permit] = waits;
-    let next = granted("the mutex is handed on by a full server", SHORT_TIMEOUT, for_mutex).await;
+    let next = granted("the mutex is handed off by a full server", SHORT_TIMEOUT, for_mutex).await;
     assert_eq!(read.release().await.unwrap(), Release::Released);
     let write = granted("the writer gets in at a full server", SHORT_TIMEOUT, for_write).await;
-    empty(&node);
+    lift_memory_limit(&node);
     renewed([&next, &write, &permit]).await;
-    fill(&node);
+    exhaust_memory(&node);
     assert_eq!(permit.release().await.unwrap(), Release::Released);
-    let permit = granted("the permit is handed on by a full server", SHORT_TIMEOUT, for_permit).await;
+    let permit = granted("the permit is handed off by a full server", SHORT_TIMEOUT, for_permit).await;
     for guard in [next, write, permit] {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
@@ -64,7 +64,7 @@ async fn full_server_keeps_holds_and_waiters_and_hands_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_server_refuses_new_locks_without_leftovers() {
     let node = Node::start(&[]).unwrap();
-    fill(&node);
+    exhaust_memory(&node);
     let locks = locks(at(node.port()).connect_timeout(ms(1000)));
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 1), locks.mutex("m"));
     for lock in [&*mutex, rw.reader(), rw.writer(), &*semaphore] {
@@ -76,12 +76,12 @@ async fn full_server_refuses_new_locks_without_leftovers() {
     let error = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["no memory left", "maxmemory"]);
     assert_eq!(keys(&node), [""; 0]);
-    empty(&node);
+    lift_memory_limit(&node);
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_cannot_save_puts_a_hold_at_risk_and_no_more() {
+async fn failed_save_puts_hold_at_risk_without_losing_it() {
     let node = Node::start(&["--save", "3600 1"]).unwrap();
     let locks = locks_at(node.port());
     let guard = locks.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();

@@ -42,12 +42,12 @@ async fn acquire_and_release_time_out_on_a_frozen_server() {
 /// The waiter fails promptly, however long its connect timeout is.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_fails_when_server_dies_or_hangs() {
-    const CONNECTING: Duration = Duration::from_secs(25);
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
     let (mut dead, mut hung) = (Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let mut waits = Vec::new();
     for node in [&dead, &hung] {
         let held = locks_at(node.port()).mutex("m").acquire().await.unwrap();
-        let waiting = waiter(&locks(at(node.port()).connect_timeout(CONNECTING)).mutex("m"));
+        let waiting = waiter(&locks(at(node.port()).connect_timeout(CONNECT_TIMEOUT)).mutex("m"));
         queued(node, "m", 1).await;
         waits.push((held, waiting));
     }
@@ -55,7 +55,7 @@ async fn waiter_fails_when_server_dies_or_hangs() {
     hung.freeze().unwrap();
     let start = Instant::now();
     for (held, waiting) in waits {
-        let error = within("the waiter hears of it", CONNECTING, waiting).await.unwrap().unwrap_err();
+        let error = within("the waiter fails", CONNECT_TIMEOUT, waiting).await.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         println!("a waiter heard of it after {:?}", start.elapsed());
         drop(held);
@@ -124,12 +124,12 @@ async fn a_connection_that_falls_silent_is_replaced() {
     let lost = ours.mutex("asked for").try_acquire().await;
     assert_eq!(lost.unwrap_err().kind(), ErrorKind::Unavailable);
     let start = Instant::now();
-    drop(within("others are free", SHORT_TIMEOUT, ours.mutex("free").acquire()).await.unwrap());
+    drop(within("another lock can be acquired", SHORT_TIMEOUT, ours.mutex("free").acquire()).await.unwrap());
     println!("works again after {:?}", start.elapsed());
     assert_eq!(awaited.release().await.unwrap(), Release::Released);
     drop(granted("the waiter has kept its place", SHORT_TIMEOUT, waiting).await);
     let before = held.renewals();
-    eventually("it is renewed", LONG, || held.renewals() > before || held.state() == HoldState::Lost).await;
+    eventually("the hold is renewed", LONG, || held.renewals() > before || held.state() == HoldState::Lost).await;
     held.ensure_held().unwrap();
     // Requests stuck in the old connection must not run.
     proxy.unstick();

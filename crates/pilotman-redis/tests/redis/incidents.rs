@@ -1,4 +1,4 @@
-//! Tests that incidents are detected and reported.
+//! Tests that incidents (restarts, promotions, flushes, clock steps and disconnects) are detected and reported.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -100,22 +100,22 @@ async fn flush_is_reported_once() {
 /// Starts a proxy that shifts the server's clock forward once the flag is set.
 fn start_clock_proxy(port: u16) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let own = listener.local_addr().unwrap().port();
+    let proxy_port = listener.local_addr().unwrap().port();
     let ahead = Arc::new(AtomicBool::new(false));
     let is_ahead = ahead.clone();
     thread::spawn(move || {
         for client in listener.incoming() {
             let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", port))) else { return };
             let (requests, replies) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-            thread::spawn(move || pass(requests, server, None));
+            thread::spawn(move || relay(requests, server, None));
             let is_ahead = is_ahead.clone();
-            thread::spawn(move || pass(replies, client, Some(is_ahead)));
+            thread::spawn(move || relay(replies, client, Some(is_ahead)));
         }
     });
-    (own, ahead)
+    (proxy_port, ahead)
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) {
+fn relay(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) {
     let mut buffer = [0; 64 * 1024];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         let bytes = &mut buffer[..length];

@@ -61,7 +61,7 @@ async fn release_survives_a_lost_reply() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         assert!(proxy.wait_lost_replies(round + 1, LONG), "no reply was lost");
         if let Some(next) = next {
-            let next = granted("handed on once", SHORT_TIMEOUT, next).await;
+            let next = granted("the lock is handed off once", SHORT_TIMEOUT, next).await;
             tokio::time::sleep(ms(100)).await;
             next.ensure_held().unwrap();
             assert!(get(&node, "m").is_some(), "the repeated release took the next holder's lock");
@@ -81,7 +81,7 @@ async fn renewal_survives_a_lost_reply() {
         assert!(proxy.wait_lost_replies(round + 1, LONG), "no reply was lost");
     }
     let before = guard.renewals();
-    eventually("it is renewed", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost).await;
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     assert_eq!(node.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0));

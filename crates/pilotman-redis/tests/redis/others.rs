@@ -8,7 +8,7 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, SHORT_TIMEOUT, get, granted, locks_at, ms, nothing_left, queued, waiter};
 
-const PLAIN: [&str; 6] = ["SET", "m", "plain", "NX", "PX", "60000"];
+const FOREIGN_ACQUIRE: [&str; 6] = ["SET", "m", "plain", "NX", "PX", "60000"];
 
 fn ok() -> Reply {
     Reply::Text("OK".to_owned())
@@ -18,7 +18,7 @@ fn ok() -> Reply {
 async fn waiter_polls_until_a_foreign_holder_releases() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    assert_eq!(node.cli(&PLAIN).unwrap(), ok());
+    assert_eq!(node.cli(&FOREIGN_ACQUIRE).unwrap(), ok());
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
     let waits = waiter(&locks.mutex("m"));
     queued(&node, "m", 1).await;
@@ -26,16 +26,16 @@ async fn waiter_polls_until_a_foreign_holder_releases() {
     assert!(!waits.is_finished());
     assert_eq!(get(&node, "m").as_deref(), Some("plain"));
     node.cli(&["DEL", "m"]).unwrap();
-    let guard = granted("the plain holder is followed", SHORT_TIMEOUT, waits).await;
-    assert_eq!(node.cli(&PLAIN).unwrap(), Reply::Nil, "we exclude plain holders");
+    let guard = granted("the waiter gets the released lock", SHORT_TIMEOUT, waits).await;
+    assert_eq!(node.cli(&FOREIGN_ACQUIRE).unwrap(), Reply::Nil, "we exclude plain holders");
     guard.release().await.unwrap();
-    assert_eq!(node.cli(&PLAIN).unwrap(), ok());
+    assert_eq!(node.cli(&FOREIGN_ACQUIRE).unwrap(), ok());
     // Some programs write locks without an expiry.
     node.cli(&["SET", "m", "0123456789abcdef0123456789abcdef"]).unwrap();
     let waits = waiter(&locks.mutex("m"));
     queued(&node, "m", 1).await;
     node.cli(&["DEL", "m"]).unwrap();
-    drop(granted("the endless plain holder is followed", SHORT_TIMEOUT, waits).await);
+    drop(granted("the waiter gets the lock that had no expiry", SHORT_TIMEOUT, waits).await);
     nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
@@ -44,7 +44,7 @@ async fn waiter_gets_lock_after_a_foreign_hold_expires() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     node.cli(&["SET", "m", "plain", "NX", "PX", "1500"]).unwrap();
-    drop(granted("the dead plain holder is followed", SHORT_TIMEOUT, waiter(&locks.mutex("m"))).await);
+    drop(granted("the waiter gets the expired lock", SHORT_TIMEOUT, waiter(&locks.mutex("m"))).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -72,7 +72,7 @@ async fn a_plain_poller_gets_its_turn_among_hand_offs() {
     let polling = tokio::task::spawn_blocking(move || {
         for turn in 0..5 {
             let (start, before) = (Instant::now(), counted.load(Ordering::Relaxed));
-            while client.call(&PLAIN).unwrap() != ok() {
+            while client.call(&FOREIGN_ACQUIRE).unwrap() != ok() {
                 assert!(start.elapsed() < LONG, "turn {turn} never came");
                 std::thread::sleep(ms(3));
             }
@@ -84,7 +84,7 @@ async fn a_plain_poller_gets_its_turn_among_hand_offs() {
             assert_eq!(client.call(&["DEL", "m"]).unwrap(), Reply::Integer(1));
             let (start, before) = (Instant::now(), counted.load(Ordering::Relaxed));
             while counted.load(Ordering::Relaxed) < before + 50 {
-                assert!(start.elapsed() < LONG, "ours don't go on");
+                assert!(start.elapsed() < LONG, "our clients no longer get the lock");
                 std::thread::sleep(ms(1));
             }
         }

@@ -32,7 +32,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
     let next = [waiter(&locks.mutex("m")), waiter(locks.rw_lock("rw").writer())];
     for (next, held) in next.into_iter().zip(&held) {
         let limit = (LEASE * 4).saturating_sub(promoted.elapsed());
-        let next = granted("a stale lock and a dead waiter keep nobody", limit, next).await;
+        let next = granted("a stale lock and a dead waiter block nobody", limit, next).await;
         assert!(!considers_held(&held.held()), "{} has two holders", held.name());
         next.ensure_held().unwrap();
     }
@@ -56,7 +56,7 @@ async fn a_set_without_a_primary_is_an_error_at_once_and_works_after_a_promotion
     }
     set.promote(1).unwrap();
     for locks in [&used, &unused] {
-        let other = locks.mutex("other").try_acquire().await.unwrap().expect("it is free");
+        let other = locks.mutex("other").try_acquire().await.unwrap().expect("the lock is free");
         assert_eq!(other.release().await.unwrap(), Release::Released);
     }
     eventually("the hold goes on at the new primary", LONG, || {
@@ -91,10 +91,10 @@ async fn client_leaves_a_demoted_primary() {
     set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &new]).unwrap();
     // A renewal may have been in flight.
     let demoted = guard.renewals();
-    eventually("it is renewed", LONG, || guard.renewals() >= demoted + 2).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() >= demoted + 2).await;
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("handed on at the new primary", SHORT_TIMEOUT, next).await);
+    drop(granted("the lock is handed off at the new primary", SHORT_TIMEOUT, next).await);
 }
 
 /// Starts a primary and a replica that replicates through a proxy, so that it can be made to lag.

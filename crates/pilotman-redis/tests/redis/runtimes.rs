@@ -1,4 +1,6 @@
 //! Tests that holds survive whatever happens to a runtime that has borrowed the connection.
+//!
+//! The I/O thread lends a connection to a runtime that uses it heavily (the *borrower*); see `src/node/loan.rs`.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -69,25 +71,25 @@ enum Fault {
 fn holds_survive(fault: Fault) {
     let node = Node::start(&[]).unwrap();
     let (locks, borrower, other) = (locks_at(node.port()), runtime(), runtime());
-    let beside = other.block_on(locks.mutex("beside").lease(ms(6000)).acquire()).unwrap();
+    let other_guard = other.block_on(locks.mutex("beside").lease(ms(6000)).acquire()).unwrap();
     let ((send_guard, guard), (_keep_faulty, faulty)) = (mpsc::channel(), mpsc::channel::<()>());
-    let theirs = locks.clone();
+    let borrower_locks = locks.clone();
     borrower.spawn(async move {
-        let guard = theirs.mutex("own").lease(ms(6000)).acquire().await.unwrap();
-        borrow_connection(&theirs).await;
+        let guard = borrower_locks.mutex("own").lease(ms(6000)).acquire().await.unwrap();
+        borrow_connection(&borrower_locks).await;
         send_guard.send(guard).unwrap();
         while fault != Fault::Gone && faulty.recv_timeout(ms(3)) == Err(mpsc::RecvTimeoutError::Timeout) {
             if fault == Fault::Starved {
                 // Keeps the loan alive, with little time to serve it.
-                theirs.mutex("busy").acquire().await.unwrap().release().await.unwrap();
+                borrower_locks.mutex("busy").acquire().await.unwrap().release().await.unwrap();
             }
         }
     });
-    let own = guard.recv().unwrap();
+    let borrower_guard = guard.recv().unwrap();
     if fault == Fault::Gone {
         drop(borrower);
     }
-    for (before, guard) in [own, beside].map(|guard| (guard.renewals(), guard)) {
+    for (before, guard) in [borrower_guard, other_guard].map(|guard| (guard.renewals(), guard)) {
         other.block_on(eventually("a renewal", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost));
         assert_eq!(other.block_on(guard.release()).unwrap(), Release::Released);
     }

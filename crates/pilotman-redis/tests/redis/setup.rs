@@ -16,14 +16,14 @@ async fn refused(node: RedisNode) -> Error {
 
 async fn assert_permanent_errors_are_misconfigured(release: ServerRelease) {
     let node = Node::start_release(release, &["--rename-command", "GETSET", ""]).unwrap();
-    let wrong = |error: &Error, words: &[&str]| assert_error(error, ErrorKind::Misconfigured, words);
-    wrong(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
-    wrong(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
+    let assert_misconfigured = |error: &Error, words: &[&str]| assert_error(error, ErrorKind::Misconfigured, words);
+    assert_misconfigured(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
+    assert_misconfigured(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
     let cluster = RedisNode::cluster([format!("127.0.0.1:{}", node.port())]).unwrap();
-    wrong(&refused(cluster).await, &["not part of a Redis Cluster", "redis://"]);
+    assert_misconfigured(&refused(cluster).await, &["not part of a Redis Cluster", "redis://"]);
     node.cli(&["ACL", "SETUSER", "job", "on", ">job-secret", "~*", "&*", "+@all", "-time"]).unwrap();
     let user = at(node.port()).username("job").password("job-secret");
-    wrong(&refused(user).await, &["lacks a permission", "doctor"]);
+    assert_misconfigured(&refused(user).await, &["lacks a permission", "doctor"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn a_cluster_or_a_sentinel_addressed_as_a_server_is_misconfigured() {
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_and_waiters_survive_password_rotation() {
     let node = Node::start(&[]).unwrap();
-    a_password_changes(&[&node], || at(node.port())).await;
+    assert_rotation_works(&[&node], || at(node.port())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,10 +61,10 @@ async fn a_password_that_changes_is_read_again_for_each_connection_to_a_cluster(
     let cluster = Cluster::start(&[]).unwrap();
     let nodes: Vec<&Node> = cluster.nodes.iter().collect();
     let hosts: Vec<String> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
-    a_password_changes(&nodes, || RedisNode::cluster(&hosts).unwrap()).await;
+    assert_rotation_works(&nodes, || RedisNode::cluster(&hosts).unwrap()).await;
 }
 
-async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + Send + Sync) {
+async fn assert_rotation_works(nodes: &[&Node], options: impl Fn() -> RedisNode + Send + Sync) {
     let all = |command: &[&str]| {
         for node in nodes {
             node.cli(command).unwrap();
@@ -83,23 +83,23 @@ async fn a_password_changes(nodes: &[&Node], options: impl Fn() -> RedisNode + S
     let guard = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     let queues = || nodes.iter().any(|node| node.cli(&["KEYS", "*queue:mutex:*"]).unwrap().items().len() == 1);
-    eventually("it waits", LONG, queues).await;
+    eventually("the waiter is queued", LONG, queues).await;
     set("second-secret");
     all(&["CLIENT", "KILL", "USER", "job"]);
     // Simulate a delay before the new password is stored.
     tokio::time::sleep(ms(300)).await;
     "second-secret".clone_into(&mut password.lock().unwrap());
     let before = guard.renewals();
-    eventually("it is renewed", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() > before || guard.state() == HoldState::Lost).await;
     guard.ensure_held().unwrap();
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("the waiter waits on", LONG, next).await);
+    drop(granted("the waiter gets the lock", LONG, next).await);
 }
 
 /// The rights that the crate's documentation lists.
 const RIGHTS: &str = "+@read +@write +@scripting +@connection +@pubsub +time";
-const IN_CLUSTER: &str = "+cluster|slots";
+const CLUSTER_RIGHTS: &str = "+cluster|slots";
 
 /// Exercises every primitive, with a waiter, as a user with only the documented permissions.
 async fn assert_all_primitives_work(node: impl Fn() -> RedisNode + Send + Sync) {
@@ -140,7 +140,7 @@ async fn documented_rights_suffice() {
     allow(&node, RIGHTS);
     assert_all_primitives_work(|| at(node.port())).await;
     let cluster = Cluster::start(&[]).unwrap();
-    cluster.nodes.iter().for_each(|node| allow(node, &format!("{RIGHTS} {IN_CLUSTER}")));
+    cluster.nodes.iter().for_each(|node| allow(node, &format!("{RIGHTS} {CLUSTER_RIGHTS}")));
     let hosts: Vec<String> = cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
     assert_all_primitives_work(|| RedisNode::cluster(&hosts).unwrap()).await;
 }

@@ -30,11 +30,12 @@ async fn renewal_does_not_extend_a_dead_reader() {
     eventually("the living one is renewed", LONG, || read.renewals() > before).await;
     read.ensure_held().unwrap();
     assert!(!write.is_finished());
-    let seen = living.inspect("rw", Primitive::Read).await.unwrap();
-    assert_eq!(seen.holders.len(), 1, "{seen:?}");
-    // The dead reader's hold has expired, although renewals extended the shared key beyond the time limit.
+    let inspection = living.inspect("rw", Primitive::Read).await.unwrap();
+    assert_eq!(inspection.holders.len(), 1, "{inspection:?}");
+    // The dead reader's hold has expired, although renewals extended the shared key beyond the 4 s that the writer gets
+    // below.
     assert_eq!(read.release().await.unwrap(), Release::Released);
-    drop(granted("nothing keeps the writer", ms(4000), write).await);
+    drop(granted("nothing blocks the writer", ms(4000), write).await);
     nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
@@ -61,7 +62,7 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
     let node = Node::start(&[]).unwrap();
     let [ours, writing, later] = [(); 3].map(|()| locks_at(node.port()));
     let read = ours.rw_lock("rw").read().await.unwrap();
-    let beside = later.rw_lock("rw").try_read().await.unwrap().expect("readers go together");
+    let second_read = later.rw_lock("rw").try_read().await.unwrap().expect("readers go together");
     let write = waiter(writing.rw_lock("rw").writer());
     rw_queued(&node, 1).await;
     assert!(later.rw_lock("rw").try_read().await.unwrap().is_none());
@@ -70,7 +71,7 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
     assert_eq!(read.release().await.unwrap(), Release::Released);
     tokio::time::sleep(ms(100)).await;
     assert!(!write.is_finished());
-    assert_eq!(beside.release().await.unwrap(), Release::Released);
+    assert_eq!(second_read.release().await.unwrap(), Release::Released);
     let write = granted("the writer has its turn", SHORT_TIMEOUT, write).await;
     tokio::time::sleep(ms(100)).await;
     assert!(reads.iter().all(|read| !read.is_finished()));
@@ -101,7 +102,7 @@ async fn permits_stay_exact_when_holders_die() {
     proxy.requests(Flow::Drop);
     let died = Instant::now();
     while waits.iter().all(|wait| !wait.is_finished()) {
-        assert!(died.elapsed() < LEASE * 5, "the dead holder's permit is not given on");
+        assert!(died.elapsed() < LEASE * 5, "the dead holder's permit was not handed off");
         tokio::time::sleep(ms(1)).await;
     }
     assert!(!considers_held(&dead.held()), "four holders of three permits");

@@ -10,7 +10,7 @@ use crate::common::{
 };
 
 /// Acquires each primitive once, and checks that every token exceeds the previous one.
-async fn take(locks: &Locks, last: &mut u64) {
+async fn assert_tokens_increase(locks: &Locks, last: &mut u64) {
     let (rw, semaphore, mutex) = (locks.rw_lock("rw"), locks.semaphore("s", 2), locks.mutex("m"));
     for lock in [&*mutex, rw.reader(), rw.writer(), &*semaphore] {
         let guard = lock.fenced().unwrap().acquire().await.unwrap();
@@ -26,19 +26,19 @@ async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
     let locks = locks_at(node.port());
     let mut last = 0;
     for _ in 0..3 {
-        take(&locks, &mut last).await;
+        assert_tokens_increase(&locks, &mut last).await;
         node.cli(&["FLUSHALL"]).unwrap();
-        take(&locks, &mut last).await;
+        assert_tokens_increase(&locks, &mut last).await;
         node.cli(&["DEL", "pilotman:token"]).unwrap();
-        take(&locks, &mut last).await;
+        assert_tokens_increase(&locks, &mut last).await;
         node.restart().unwrap();
     }
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
     // Put the counter ahead of the clock, as if the clock had been set back.
     let ahead = last + 3_600_000_000;
     node.cli(&["SET", "pilotman:token", &ahead.to_string()]).unwrap();
     last = ahead;
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,13 +46,13 @@ async fn tokens_increase_over_a_failover_that_loses_the_last_ones() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     let mut last = 0;
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
     // From here on, the replica receives nothing.
     let _silent = crate::redlock::quorum::detach(&set.replicas[0]);
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
     proxy.cut(Cut::Reset);
     listening(&node, 2).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("the next one that lives gets it", SHORT_TIMEOUT, next).await);
+    drop(granted("the next live waiter gets the lock", SHORT_TIMEOUT, next).await);
     dead.abort();
 }
 
@@ -119,10 +119,10 @@ async fn grant_lost_with_its_connection_is_recovered() {
     proxy.replies(Flow::Hold);
     let before = get(&node, "m");
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    assert!(get(&node, "m").is_some_and(|now| Some(now) != before), "it was handed on");
+    assert!(get(&node, "m").is_some_and(|now| Some(now) != before), "the lock was handed off");
     proxy.cut(Cut::Reset);
     proxy.pass().unwrap();
-    drop(granted("what was pushed is asked for", SHORT_TIMEOUT, next).await);
+    drop(granted("the waiter finds its grant after reconnecting", SHORT_TIMEOUT, next).await);
     nothing_left(&node, SHORT_TIMEOUT).await;
 }
 
@@ -137,7 +137,7 @@ async fn lost_notification_is_recovered_by_the_next_refresh() {
     // Wait for a refresh, so that the push is the only message that gets dropped.
     let lives_until = || node.cli(&["HVALS", "pilotman:waiters:mutex:{m}"]).unwrap();
     let before = lives_until();
-    eventually("the place is refreshed", LONG, || lives_until() != before).await;
+    eventually("the queue entry is refreshed", LONG, || lives_until() != before).await;
     tokio::time::sleep(ms(50)).await;
     proxy.replies(Flow::Drop);
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -218,7 +218,7 @@ async fn dead_waiters_do_not_block_a_free_lock() {
     guard.release().await.unwrap();
     let start = Instant::now();
     let taken = other.mutex("a").try_acquire().await.unwrap();
-    assert!(taken.is_some(), "a try is not kept out by a place in the queue that nobody answers for");
+    assert!(taken.is_some(), "a dead waiter's entry must not block a single attempt");
     println!("taken after {:?}", start.elapsed());
     wait.abort();
 }
@@ -231,12 +231,12 @@ async fn assert_grant_is_pushed(lock: &Lock, other: &Lock) {
         tokio::time::sleep(ms(200)).await;
         guard.release().await.unwrap();
         let start = Instant::now();
-        drop(granted("it is handed on", SHORT_TIMEOUT, wait).await);
+        drop(granted("the lock is handed off", SHORT_TIMEOUT, wait).await);
         if start.elapsed() < ms(500) {
             return;
         }
     }
-    panic!("no word of {} was pushed", lock.name());
+    panic!("no grant of {} was pushed", lock.name());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

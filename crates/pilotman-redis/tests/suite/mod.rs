@@ -22,8 +22,8 @@ pub(crate) struct ServerLocation {
 }
 
 impl ServerLocation {
-    fn parse(place: &str) -> Self {
-        let (before, directory) = place.split_once('@').unwrap_or((place, ""));
+    fn parse(location: &str) -> Self {
+        let (before, directory) = location.split_once('@').unwrap_or((location, ""));
         let (ports, random) = before.split_once('-').unwrap_or((before, ""));
         // Use a dummy port until the server starts. At that stage the suite only reads the capabilities.
         let mut ports: Vec<u16> = ports.split('.').filter_map(|port| port.parse().ok()).collect();
@@ -47,9 +47,9 @@ pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest
     if is_skipped(server) {
         return None;
     }
-    let under_test = UnderTest::new(server, move |place| {
-        let place = ServerLocation::parse(place);
-        let node = connect(&place).and_then(|node| node.key_format(format!("{}{{}}", place.prefix())));
+    let under_test = UnderTest::new(server, move |location| {
+        let location = ServerLocation::parse(location);
+        let node = connect(&location).and_then(|node| node.key_format(format!("{}{{}}", location.prefix())));
         node.and_then(RedisBackend::new).expect("these options are right")
     });
     Some(under_test.each_case(move || {
@@ -64,10 +64,10 @@ pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
-    let connect = |place: &str| {
-        let place = ServerLocation::parse(place);
-        let node = RedisNode::endpoint(&place.addresses()[0]);
-        let node = node.and_then(|node| node.key_format(format!("{}{{}}", place.prefix())));
+    let connect = |location: &str| {
+        let location = ServerLocation::parse(location);
+        let node = RedisNode::endpoint(&location.addresses()[0]);
+        let node = node.and_then(|node| node.key_format(format!("{}{{}}", location.prefix())));
         node.and_then(RedisBackend::new).expect("these options are right")
     };
     let under_test = UnderTest::new(server, connect)
@@ -76,24 +76,26 @@ pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
             (format!("{port}-{}@", unique()), Box::new(()) as Box<dyn Any>)
         })
         .lose(|hold| {
-            let place = ServerLocation::parse(hold.place);
-            let mut client = Client::connect(place.ports[0]).expect("the server answers");
+            let location = ServerLocation::parse(hold.place);
+            let mut client = Client::connect(location.ports[0]).expect("the server answers");
             hold.primitive == Primitive::Mutex
                 && client.call(&["DEL", hold.physical]).expect("a key can be removed").integer() == Some(1)
         })
-        .clean_up(|place| nothing_left(&ServerLocation::parse(place)));
+        .clean_up(|location| nothing_left(&ServerLocation::parse(location)));
     Some(under_test)
 }
 
-/// Checks that only the counter, the marker and records remain once the leases of killed processes expire.
-fn nothing_left(place: &ServerLocation) {
-    let Ok(mut client) = Client::connect(place.ports[0]) else { return };
+/// Checks that only the token counter, the flush marker and election or job records remain once the leases of killed
+/// processes expire.
+fn nothing_left(location: &ServerLocation) {
+    let Ok(mut client) = Client::connect(location.ports[0]) else { return };
     let start = Instant::now();
     loop {
-        let reply = client.call(&["KEYS", &format!("{}*", place.prefix())]).expect("keys can be listed");
+        let reply = client.call(&["KEYS", &format!("{}*", location.prefix())]).expect("keys can be listed");
         let left: Vec<_> = reply.items().iter().filter_map(|key| key.text()).collect();
-        let stays = |key: &str| ["pilotman:token", "pilotman:mark"].iter().any(|end| key.ends_with(end));
-        let others: Vec<_> = left.iter().filter(|key| !stays(key) && !key.contains("pilotman:record:")).collect();
+        let is_permanent = |key: &str| ["pilotman:token", "pilotman:mark"].iter().any(|end| key.ends_with(end));
+        let others: Vec<_> =
+            left.iter().filter(|key| !is_permanent(key) && !key.contains("pilotman:record:")).collect();
         if others.is_empty() {
             break;
         }

@@ -14,6 +14,7 @@ pub(super) enum Progress {
     Lost(Winner),
     /// Too few nodes can vote.
     NoQuorum,
+    /// Pending replies may still complete a quorum.
     Open,
 }
 
@@ -32,14 +33,14 @@ impl QuorumAcquire<'_> {
     /// Returns the votes that count now.
     pub(super) fn votes(&self, now: Time) -> impl Iterator<Item = (usize, NodeGrant)> {
         let since = self.quorum.votes_count_from();
-        self.nodes.iter().enumerate().filter_map(move |(at, node)| {
+        self.nodes.iter().enumerate().filter_map(move |(index, node)| {
             let vote =
                 node.vote.filter(|vote| now < grant_deadline(vote.from, self.grant_lease) && vote.from >= since)?;
-            let member = &self.quorum.members[at];
+            let member = &self.quorum.members[index];
             let counts = !node.is_quarantined
                 && !member.is_quarantined(now)
                 && (member.is_clock_checked(now) || !self.quorum.can_check_clocks());
-            counts.then_some((at, vote))
+            counts.then_some((index, vote))
         })
     }
 
@@ -49,36 +50,37 @@ impl QuorumAcquire<'_> {
         if won >= needed {
             return Progress::Won;
         }
-        let limit = |at: usize| self.quorum.members[at].node.spec.connect_timeout;
+        let limit = |index: usize| self.quorum.members[index].node.spec.connect_timeout;
         let waits = self.ticket.is_some();
-        let is_bad = |at: usize, node: &NodeState| {
+        let has_failed = |index: usize, node: &NodeState| {
             node.error.as_ref().is_some_and(|error| {
-                let long = node.failing.is_some_and(|(since, _)| now.since(since) >= limit(at));
-                !waits || long || !error.is_retryable()
+                let has_failed_too_long = node.failing.is_some_and(|(since, _)| now.since(since) >= limit(index));
+                !waits || has_failed_too_long || !error.is_retryable()
             })
         };
-        let is_quarantined = |at: usize| self.nodes[at].is_quarantined || self.quorum.members[at].is_quarantined(now);
-        let (mut open, mut bad) = (0, 0);
-        for (at, node) in self.nodes.iter().enumerate() {
-            if is_bad(at, node) || !waits && node.in_flight.is_none() && is_quarantined(at) {
-                bad += 1;
+        let is_quarantined =
+            |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
+        let (mut pending, mut unusable) = (0, 0);
+        for (index, node) in self.nodes.iter().enumerate() {
+            if has_failed(index, node) || !waits && node.in_flight.is_none() && is_quarantined(index) {
+                unusable += 1;
             } else if node.in_flight.is_some() {
-                open += 1;
+                pending += 1;
             }
         }
-        if self.nodes.len() - bad < needed {
+        if self.nodes.len() - unusable < needed {
             return Progress::NoQuorum;
         }
-        if won + open >= needed {
+        if won + pending >= needed {
             return Progress::Open;
         }
         let holders = || self.nodes.iter().filter_map(|node| node.refusal.as_ref()).map(|refusal| &refusal.holder);
-        // An offered grant stays ours until the node replies. If two attempts each credited it to the other, both would
-        // give up.
+        // A grant that we offered to an earlier waiter stays ours until the node replies. If two attempts each credited
+        // it to the other, both would give up.
         let is_unknown = |node: &&NodeState| node.vote.is_none() && node.refusal.is_none() && !node.is_offered();
         let unknown = self.nodes.iter().filter(is_unknown).count();
         let rival_has_at_least = |least: usize| {
-            // An empty hash stands for several readers or permits.
+            // A refusal names the holder by a hash, which is empty if there are several readers or permits.
             holders().any(|one| one.is_empty() || holders().filter(|other| *other == one).count() >= least)
         };
         let is_open = |node: &NodeState| is_unknown(&node) && node.in_flight.is_some();
@@ -98,9 +100,9 @@ impl QuorumAcquire<'_> {
 
     /// Returns the vote of each node, given the nodes whose grants count.
     pub(super) fn node_votes(&self, counted: NodeSet) -> impl Iterator<Item = Vote> {
-        self.nodes.iter().enumerate().map(move |(at, node)| match node {
+        self.nodes.iter().enumerate().map(move |(index, node)| match node {
             NodeState { error: Some(error), .. } => Vote::Failed(error.clone()),
-            NodeState { vote: Some(_), .. } if counted & bit(at) != 0 => Vote::Granted,
+            NodeState { vote: Some(_), .. } if counted & bit(index) != 0 => Vote::Granted,
             NodeState { vote: Some(_), .. } => Vote::SetAside,
             NodeState { refusal: Some(_), .. } => Vote::Conflicted,
             _ => Vote::Open,
@@ -108,7 +110,7 @@ impl QuorumAcquire<'_> {
     }
 
     pub(super) fn tally(&self) -> Votes {
-        let counted = self.votes(self.quorum.now()).fold(0, |nodes, (at, _)| nodes | bit(at));
+        let counted = self.votes(self.quorum.now()).fold(0, |nodes, (index, _)| nodes | bit(index));
         self.quorum.votes(self.lock.needed, self.node_votes(counted))
     }
 

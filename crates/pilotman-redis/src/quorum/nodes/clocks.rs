@@ -1,4 +1,7 @@
 //! Computes the median of the nodes' clocks, and detects clock steps.
+//!
+//! A clock's *deviation* is its offset from the median. Each node's membership record stores it, so a change reveals a
+//! step.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -26,11 +29,11 @@ impl Quorum {
 
     /// Returns a node's clock offset from the median and its margin of error, in ms. Estimating the median needs a
     /// majority of the clocks if their deviations are on record, and all clocks otherwise.
-    pub(in crate::quorum) fn deviation(&self, at: usize) -> Option<(i128, u128)> {
+    pub(in crate::quorum) fn deviation(&self, index: usize) -> Option<(i128, u128)> {
         let now = self.now();
         let known: Vec<_> =
             self.members.iter().filter_map(|member| Some((member.clock(now)?, member.recorded_deviation()))).collect();
-        let (time, margin) = self.members[at].clock(now)?;
+        let (time, margin) = self.members[index].clock(now)?;
         let mut medians: Vec<_> = known
             .iter()
             .filter_map(|((micros, error), recorded)| Some((micros - (*recorded)? * 1000, *error)))
@@ -47,17 +50,17 @@ impl Quorum {
     }
 
     /// Compares a clock with its recorded deviation, unless another task has just done so.
-    pub(super) async fn check_clock(self: &Arc<Self>, at: usize) -> Result<()> {
+    pub(super) async fn check_clock(self: &Arc<Self>, index: usize) -> Result<()> {
         let quorum = self.clone();
         // A caller may stop polling, so its future must not hold the mutex.
         let check = async move {
-            let member = &quorum.members[at];
+            let member = &quorum.members[index];
             let before = member.record_reads();
-            let _turn = member.checking.lock().await;
+            let _guard = member.checking.lock().await;
             if member.is_clock_checked(quorum.now()) || member.record_reads() > before + 1 {
                 return Ok(());
             }
-            quorum.update_record(at, Action::Check).await.map(drop)
+            quorum.update_record(index, Action::Check).await.map(drop)
         };
         self.background.finish(check).await
     }
@@ -72,10 +75,12 @@ impl Quorum {
             if fresh >= self.majority() {
                 return;
             }
-            let stale: Vec<_> = (0..self.members.len()).filter(|at| stale(&self.members[*at])).collect();
+            let stale: Vec<_> = (0..self.members.len()).filter(|index| stale(&self.members[*index])).collect();
             let enough = self.majority() - fresh;
-            let mut checks: FuturesUnordered<_> =
-                stale.into_iter().map(|at| within(&self.members[at].node, limit, self.check_clock(at))).collect();
+            let mut checks: FuturesUnordered<_> = stale
+                .into_iter()
+                .map(|index| within(&self.members[index].node, limit, self.check_clock(index)))
+                .collect();
             let mut checked = 0;
             while let Some(result) = checks.next().await {
                 checked += usize::from(result.is_ok());

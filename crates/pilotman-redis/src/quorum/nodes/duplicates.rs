@@ -16,12 +16,12 @@ use crate::waiting::within;
 
 impl Quorum {
     /// Fails if another node is the same server. A success is cached for the life of the connection.
-    pub(in crate::quorum) async fn ensure_distinct(&self, at: usize, live: &Live) -> Result<()> {
-        let member = &self.members[at];
+    pub(in crate::quorum) async fn ensure_distinct(&self, index: usize, live: &Live) -> Result<()> {
+        let member = &self.members[index];
         if member.is_distinct(live) {
             return Ok(());
         }
-        let found = Box::pin(within(&member.node, OPERATION_LIMIT, self.find_duplicate(at, live))).await;
+        let found = Box::pin(within(&member.node, OPERATION_LIMIT, self.find_duplicate(index, live))).await;
         let Some(other) = found.map_err(|error| error.no_effect(true))? else {
             member.set_distinct(Some(live));
             return Ok(());
@@ -35,22 +35,23 @@ impl Quorum {
         .with_advice("list each server once"))
     }
 
-    async fn find_duplicate(&self, at: usize, live: &Live) -> Result<Option<usize>> {
-        let node = &self.members[at].node;
+    async fn find_duplicate(&self, index: usize, live: &Live) -> Result<Option<usize>> {
+        let node = &self.members[index].node;
         if node.spec.is_clustered() {
             return Ok(None);
         }
-        self.members[at].set_run_id(&live.run_id);
-        let channel =
-            |at: usize| format!("{}push:{}:{at}", self.members[at].node.spec.key_format.own(), self.process());
-        let others: Vec<_> = (0..self.members.len()).filter(|other| *other != at).collect();
+        self.members[index].set_run_id(&live.run_id);
+        let channel = |index: usize| {
+            format!("{}push:{}:{index}", self.members[index].node.spec.key_format.internal_prefix(), self.process())
+        };
+        let others: Vec<_> = (0..self.members.len()).filter(|other| *other != index).collect();
         let channels: Vec<_> = others.iter().copied().map(channel).collect();
-        node.command(redis::cmd("SUBSCRIBE").arg(channel(at))).await?;
+        node.command(redis::cmd("SUBSCRIBE").arg(channel(index))).await?;
         let counts = node.command(redis::cmd("PUBSUB").arg("NUMSUB").arg(channels)).await?;
         let subscribed = first_subscribed(&counts).ok_or_else(|| unexpected_reply("PUBSUB NUMSUB", &counts))?;
         let is_same = |&(nth, other): &(usize, usize)| {
             let member = &self.members[other];
-            subscribed == Some(nth) || member.has_run_id(&live.run_id) && (other < at || member.node.is_connected())
+            subscribed == Some(nth) || member.has_run_id(&live.run_id) && (other < index || member.node.is_connected())
         };
         Ok(others.into_iter().enumerate().find(is_same).map(|(_, other)| other))
     }

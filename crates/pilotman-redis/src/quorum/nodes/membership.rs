@@ -1,4 +1,8 @@
 //! Maintains each node's membership record, which detects clients with a different node list and nodes that lost locks.
+//!
+//! A node without a record may have lost locks, so its new record starts a quarantine and carries the client's random
+//! nonce. If every node still has a nonce, none was ever used. A client then *claims* each node by replacing that nonce
+//! with its own, and *lifts* the quarantines.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,31 +59,31 @@ enum Membership {
 
 impl Quorum {
     /// Checks that a node belongs to this set, and adds it if it belongs to none.
-    pub(in crate::quorum) async fn join(self: &Arc<Self>, at: usize) -> Result<()> {
+    pub(in crate::quorum) async fn join(self: &Arc<Self>, index: usize) -> Result<()> {
         let quorum = self.clone();
         // A caller may stop polling, so its future must not hold the mutex.
-        self.background.finish(async move { quorum.join_if_needed(at).await }).await
+        self.background.finish(async move { quorum.join_if_needed(index).await }).await
     }
 
-    async fn has_joined(&self, at: usize) -> Result<bool> {
-        let record = self.update_record(at, Action::Check).await?;
+    async fn has_joined(&self, index: usize) -> Result<bool> {
+        let record = self.update_record(index, Action::Check).await?;
         Ok(record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine))
     }
 
-    async fn join_if_needed(&self, at: usize) -> Result<()> {
+    async fn join_if_needed(&self, index: usize) -> Result<()> {
         // Check without the mutex first, so that a hung node doesn't block the others.
-        if self.has_joined(at).await? {
+        if self.has_joined(index).await? {
             return Ok(());
         }
-        let _turn = self.joining.lock().await;
-        if self.has_joined(at).await? {
+        let _guard = self.joining.lock().await;
+        if self.has_joined(index).await? {
             return Ok(());
         }
         let nonce = format!("{:016x}", self.random() | 1);
-        self.update_record(at, Action::Enter { nonce: &nonce }).await?;
+        self.update_record(index, Action::Enter { nonce: &nonce }).await?;
         let started = self.now();
         while self.now().since(started) < LIFT_TIMEOUT {
-            if !self.is_first_use(at, &nonce).await {
+            if !self.is_first_use(index, &nonce).await {
                 break;
             }
             // The client with the smallest nonce lifts the quarantine, unless it takes too long.
@@ -90,20 +94,22 @@ impl Quorum {
                 LIFT_RETRY_INTERVAL / 4 + Duration::from_nanos(self.random() % LIFT_RETRY_INTERVAL.as_nanos() as u64),
             )
             .await;
-            if self.update_record(at, Action::Check).await?.nonce.is_none() {
+            if self.update_record(index, Action::Check).await?.nonce.is_none() {
                 break;
             }
         }
-        if self.members[at].is_quarantined(self.now()) && self.update_record(at, Action::Check).await?.is_quarantined {
-            self.report_quarantine(at);
+        if self.members[index].is_quarantined(self.now())
+            && self.update_record(index, Action::Check).await?.is_quarantined
+        {
+            self.report_quarantine(index);
         }
         Ok(())
     }
 
-    fn report_quarantine(&self, at: usize) {
+    fn report_quarantine(&self, index: usize) {
         tracing::warn!(
             lock.backend = "redlock",
-            server = self.members[at].label,
+            server = self.members[index].label,
             "the node may have lost locks, and is quarantined for {:?}",
             self.longest()
         );
@@ -111,50 +117,50 @@ impl Quorum {
     }
 
     /// Returns whether all other nodes are unused. Then this node can't have lost a lock.
-    async fn is_first_use(&self, at: usize, nonce: &str) -> bool {
-        let others = (0..self.members.len()).filter(|other| *other != at);
+    async fn is_first_use(&self, index: usize, nonce: &str) -> bool {
+        let others = (0..self.members.len()).filter(|other| *other != index);
         let mut pending: FuturesUnordered<_> =
             others.map(|other| self.update_record(other, Action::Enter { nonce })).collect();
-        let mut known = true;
+        let mut all_answered = true;
         while let Some(record) = pending.next().await {
             match record {
                 Ok(record) if record.nonce.is_none() => return false,
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(%error, "can't determine whether the nodes are unused");
-                    known = false;
+                    all_answered = false;
                 }
             }
         }
-        known
+        all_answered
     }
 
     /// Lifts the quarantine on all nodes if they were all unused at the same moment. Every node is claimed first. All
     /// clients visit the nodes in the same order, so none can interrupt a client that has lifted the first quarantine.
-    async fn lift_all(&self, nonce: &str, yields: bool) -> bool {
+    async fn lift_all(&self, nonce: &str, defers_to_smaller_nonce: bool) -> bool {
         let all = || 0..self.members.len();
         let mut expected = Vec::new();
-        for record in join_all(all().map(|at| self.update_record(at, Action::Check))).await {
+        for record in join_all(all().map(|index| self.update_record(index, Action::Check))).await {
             let Ok(Record { nonce: Some(recorded), .. }) = record else { return false };
-            if yields && recorded.as_str() < nonce {
+            if defers_to_smaller_nonce && recorded.as_str() < nonce {
                 return false;
             }
             expected.push(recorded);
         }
-        for (at, expected) in expected.iter().enumerate() {
-            let claimed = self.update_record(at, Action::Claim { nonce, expected }).await;
+        for (index, expected) in expected.iter().enumerate() {
+            let claimed = self.update_record(index, Action::Claim { nonce, expected }).await;
             if !claimed.is_ok_and(|record| record.membership == Membership::Member) {
                 return false;
             }
         }
-        for at in all() {
-            match self.update_record(at, Action::Lift { nonce }).await {
+        for index in all() {
+            match self.update_record(index, Action::Lift { nonce }).await {
                 Ok(record) if record.membership == Membership::Member => {}
                 // No quarantine was lifted yet.
-                _ if at == 0 => return false,
-                Ok(_) => tracing::debug!(server = self.members[at].label, "another client changed a node's record"),
+                _ if index == 0 => return false,
+                Ok(_) => tracing::debug!(server = self.members[index].label, "another client changed a node's record"),
                 Err(error) => {
-                    tracing::debug!(%error, server = self.members[at].label, "a node stays quarantined");
+                    tracing::debug!(%error, server = self.members[index].label, "a node stays quarantined");
                 }
             }
         }
@@ -167,8 +173,8 @@ impl Quorum {
     }
 
     /// Applies an action to a node's record, and returns the record.
-    pub(super) async fn update_record(&self, at: usize, action: Action<'_>) -> Result<Record> {
-        let member = &self.members[at];
+    pub(super) async fn update_record(&self, index: usize, action: Action<'_>) -> Result<Record> {
+        let member = &self.members[index];
         let node = &member.node;
         let (verb, nonce, expected) = match action {
             Action::Check if !self.options.quarantine => ("open", "0", "0"),
@@ -178,11 +184,11 @@ impl Quorum {
             Action::Claim { nonce, expected } => ("claim", nonce, expected),
             Action::Lift { nonce } => ("lift", nonce, "0"),
         };
-        let deviation = self.deviation(at);
+        let deviation = self.deviation(index);
         // Connecting has its own timeout.
-        let live = self.connect(at).await?;
+        let live = self.connect(index).await?;
         let work = async {
-            let key = format!("{}quorum", node.spec.key_format.own());
+            let key = format!("{}quorum", node.spec.key_format.internal_prefix());
             // A node that lost its record adopts the lease that the others recorded.
             let longest =
                 if matches!(action, Action::Enter { .. }) { self.longest() } else { self.options.longest_lease };
@@ -244,7 +250,7 @@ impl Quorum {
         }
         if self.options.quarantine {
             if membership == Membership::Reset {
-                self.report_quarantine(at);
+                self.report_quarantine(index);
             }
             match action {
                 Action::Lift { .. } if membership == Membership::Member => member.set_initial_quarantine(Time::ZERO),
@@ -253,12 +259,12 @@ impl Quorum {
                 _ => member.set_initial_quarantine(Time::ZERO),
             }
         }
-        // Without a recorded deviation, there is nothing to compare.
+        // The script has compared the clock's offset from the median with the recorded one, or none is recorded.
         if (deviation.is_some() || member.recorded_deviation().is_none()) && membership != Membership::Absent {
             member.set_clock_checked(sent);
         }
         if membership == Membership::Member && time.is_zero() {
-            self.set_voting(at);
+            self.set_voting(index);
         }
         Ok(Record {
             membership,

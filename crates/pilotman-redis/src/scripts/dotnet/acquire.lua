@@ -1,4 +1,5 @@
--- ARGV: member, owner, lease in ms, publish command, entry ('' for a single attempt), first lease in ms
+-- Acquires a read or write lock in the .NET layout; see rw.lua.
+-- ARGV: member, owner, lease in ms, publish command, entry ('' for a single attempt), initial lease in ms
 -- Returns the same as shared_acquire.lua. Releases notify nobody, so the reply names another program as the holder,
 -- which makes waiters poll.
 local member, owner, lease, entry = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[5]
@@ -18,6 +19,6 @@ if is_held(member) or is_open and (is_reader(member) or readers == 0) then
   keep(DETAILS, lease)
   return token
 end
--- The mark keeps new readers out. It expires if its writer dies.
+-- A waiting writer puts a mark in WRITER, which keeps new readers out. The mark expires if that writer dies.
 if entry ~= '' and is_open and not is_reader(member) then redis.call('SET', WRITER, mark(member), 'PX', ARGV[6]) end
 return {math.max(redis.call('PTTL', WRITER), redis.call('PTTL', READERS), 1), 0, 1, ''}

@@ -1,4 +1,5 @@
--- ARGV: member, publish command, and if it may have waited: entry
+-- Releases a read or write lock in the .NET layout, or removes the mark of a waiting writer; see rw.lua.
+-- ARGV: member (the hold's id), publish command, and the queue entry if the caller may have waited
 -- Returns 1 if the member held the lock, otherwise 0.
 local member = ARGV[1]
 local held = is_held(member)

@@ -1,6 +1,6 @@
--- Renews holds, and never recreates one. KEYS are the readers, the writer and the details of each.
--- ARGV: lease in ms, then the member for each
--- Returns the server's time in seconds and microseconds, then for each 1 (renewed) or 0 (gone).
+-- Renews holds, and never recreates one. KEYS are the readers, the writer and the details of each lock.
+-- ARGV: lease in ms, then the member (the id) of each hold
+-- Returns the server's time in seconds and microseconds, then for each hold 1 (renewed) or 0 (gone).
 local time = redis.call('TIME')
 local lease = tonumber(ARGV[1])
 local answer = {time[1], time[2]}

@@ -1,14 +1,15 @@
 -- Grants the lock on this node if it is free and no waiter is ahead. Otherwise it queues the entry, if there is one.
--- While the lock is left free, only single attempts get it.
--- ARGV: PREFIX, PROPOSAL ('0': no token), member, owner, lease in ms, publish command, permits.
--- A waiter adds: entry, ticket, request number, and the node's time in ms until which it yields to earlier waiters.
--- That time keeps a late request from yielding what a later one was granted.
--- A single attempt passes an empty entry, or adds 1 after these four.
+-- While the lock is left free, only single attempts (those that don't wait) get it.
+-- ARGV: PREFIX (see check_membership.lua), PROPOSAL (the proposed token; '0' for none), member (the hold's id), owner,
+-- lease in ms, publish command, permits.
+-- A waiter adds: entry, ticket, request number, and the node's time in ms until which its grant may be passed to an
+-- earlier waiter. That limit keeps a delayed request from giving up what a newer request was granted.
+-- A single attempt passes an empty entry, or, if it queues to resolve split votes, a 1 after these four arguments.
 -- Returns one of:
 -- - {-1} if the membership record doesn't match
 -- - {1, seconds, microseconds, quarantined, token, ms the lock is still left free} if granted
 -- - {0, seconds, microseconds, quarantined, ms the holder has left, place, kind of holder, holder, position}; see
---   holder(). Kind 3 means that the lock is left free.
+--   enqueue() for the place and holder() for the kinds. Kind 3 means that the lock is left free.
 local member, owner, ms, publish, permits, entry = ARGV[3], ARGV[4], tonumber(ARGV[5]), ARGV[6], ARGV[7], ARGV[8]
 local is_single, free = entry == '' or ARGV[12], left_free()
 if entry == '' then entry = nil end
@@ -26,7 +27,7 @@ local blocked, its_ticket
 if redis.call('EXISTS', QUEUE) == 1 then
   blocked, its_ticket = hand_off(publish)
   if token and entry and tonumber(ARGV[11]) >= NOW and blocked and before_us(blocked, its_ticket) then
-    -- Neither client has a quorum, or the other has one and is filling this node.
+    -- Neither client has a quorum, or the other has one and is copying its hold to this node (fill.lua).
     release(member)
     place = enqueue(entry, ticket, ARGV[10], ms)
     hand_off(publish)
@@ -42,7 +43,7 @@ end
 if free > 0 and not is_single and admits(member, permits) then
   return {0, time[1], time[2], quarantined, free, place, 3, '', entry and redis.call('ZRANK', QUEUE, entry) or 0}
 end
--- No waiter that listens is ahead.
+-- Grant the lock if no subscribed waiter is ahead.
 if (not blocked or entry and not before_us(blocked, its_ticket)) and admits(member, permits) then
   if entry then leave(entry) end
   token = PROPOSAL == '0' and '0' or next_token()

@@ -1,5 +1,6 @@
 -- Ends the named holds on this node, and hands the lock off.
--- ARGV: PROPOSAL, publish command, prefix of the holders' channels, then the name of each hold
+-- ARGV: PROPOSAL (the proposed next token), publish command, prefix of the holders' channels, then the name of each
+-- hold
 -- Returns the names of the holds that still existed.
 prune()
 local chosen, broken = {}, {}

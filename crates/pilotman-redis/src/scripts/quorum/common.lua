@@ -3,7 +3,7 @@
 -- A counter lasts this many ms after its last use. By then, every proposal is larger.
 local COUNTER_TTL = 86400000
 
--- Returns whether this node is quarantined, or may be. The record may have changed since the waiter read it.
+-- Returns whether this node is quarantined, or may be. Its membership record may have changed since the waiter read it.
 local function is_quarantined(in_cluster)
   local record = redis.call('GET', RECORD)
   -- The slots of a cluster have no record of their own.
@@ -48,7 +48,7 @@ local function enqueue(entry, ticket, place, ms)
   local waiter = redis.call('HGET', WAITERS, entry)
   if waiter and redis.call('ZSCORE', QUEUE, entry) then
     place = string.match(waiter, '^%d+|(%d+)|')
-    -- A full server allows this write, and then the following ones.
+    -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('ZADD', QUEUE, ticket, entry)
@@ -71,7 +71,7 @@ local function listens(publish, channel)
   return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- Returns entry, ticket, place and first lease of the first live waiter from position `at` on. Removes dead waiters.
+-- Returns entry, ticket, place and initial lease of the first live waiter from position `at` on. Removes dead waiters.
 local function first_alive(at)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')
@@ -87,7 +87,7 @@ local function parts(entry)
   return string.match(entry, '^([^|]*)|(.*)|([^|]*)|(%d*)$')
 end
 
--- Grants the lock to waiters in order. Returns entry and ticket of the first waiter that listens and must still wait.
+-- Grants the lock to waiters in order. Returns entry and ticket of the first subscribed waiter that must still wait.
 local function hand_off(publish)
   if left_free() > 0 then return nil end
   local at = 0
@@ -97,7 +97,7 @@ local function hand_off(publish)
     local member, channel, owner, permits = parts(entry)
     local is_listening = listens(publish, channel)
     local admitted = admits(member, permits)
-    -- A waiter that doesn't listen blocks nobody.
+    -- A waiter that isn't subscribed may be dead, so it blocks nobody.
     if is_listening and not admitted then
       on_wait(member, ms)
       return entry, ticket

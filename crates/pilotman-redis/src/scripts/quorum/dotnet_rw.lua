@@ -3,7 +3,8 @@ local function is_ours(id) return string.find(id, '^[rw]:pq:') end
 
 local function key_of(member) return is_reader(member) and READERS or WRITER end
 
--- The writer that keeps our clients out. The marks of our own writers don't, because the queue orders our clients.
+-- Returns the writer that keeps our clients out. Ignores the mark that one of our own writers sets while it waits,
+-- because the queue orders our clients.
 local function blocking_writer()
   local writer = redis.call('GET', WRITER)
   if writer and not (is_ours(writer) and is_mark(writer)) then return writer end

@@ -1,6 +1,6 @@
 -- Reads and updates the membership record of this node:
 -- <set>|<run id>|<end of the quarantine in ms>|<longest lease in ms>|<last use in ms>|<nonce>|<deviation>
--- - The run id is - if the client may not read it. Such a client adopts the recorded one.
+-- - The run id is '-' if the client may not read it. Such a client adopts the recorded one.
 -- - The nonce is set during the quarantine of a node that was never used, and 0 otherwise.
 -- - The deviation is the offset in ms of this node's clock from the median. A change means that the clock was stepped.
 -- ARGV: set, run id, longest lease in ms, action, nonce, expected nonce, deviation and its margin in ms if known.
@@ -14,7 +14,8 @@
 -- Returns {status, ms of quarantine left, longest lease in ms, seconds, microseconds, nonce, deviation, run id}.
 -- Statuses:
 -- - ok, absent, reset (a quarantine started), changed (the nonce differs)
--- - other (the node belongs to another set for that many ms), longer (the recorded longest lease is shorter)
+-- - other (the node belongs to another set; the second value says for how many more ms), longer (the client's longest
+--   lease exceeds the recorded one)
 local set, run, longest, action = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -23,7 +24,7 @@ local record = redis.call('GET', KEYS[1])
 if record and not string.match(record, '^[^|]*|[^|]*|%d+|%d+|%d+|%x+|[^|]*$') then record = nil end
 local ends, status, nonce, recorded = 0, 'ok', '', ''
 local deviation, margin = tonumber(ARGV[7]), tonumber(ARGV[8])
--- Slewing and measurement errors explain a smaller change, in ms.
+-- A larger change of the deviation, in ms, is a clock step. Slewing and measurement errors can explain a smaller one.
 local STEP = 250
 
 local function answer(result, ms, lease)
@@ -42,7 +43,7 @@ if record then
   if used then longest = its_longest end
   -- The clock may have been set back.
   if its_end > now then ends = math.min(its_end, now + longest) end
-  -- A node that could vote counts as used.
+  -- Once its quarantine has ended, a node may have voted, so it loses its nonce.
   nonce = its_set == set and its_end > now and its_nonce or '0'
   its_deviation = its_set == set and tonumber(its_deviation)
   local stepped = used and deviation and its_deviation and math.abs(deviation - its_deviation) > STEP + margin

@@ -1,6 +1,7 @@
--- The layout of a mutex: a string pq:<id>:<token>:<owner>. Another program's string also excludes.
+-- The layout of a mutex: a string pq:<id>:<token>:<owner>. Another program's string in this key also counts as a
+-- holder.
 
--- This key exists while the lock is left free for single attempts.
+-- This key exists while the lock is left free for attempts that don't wait.
 local TURN = DETAILS
 
 -- Returns for how many ms waiters must still leave the lock free.
@@ -9,8 +10,8 @@ function left_free()
 end
 
 -- Leaves the lock free for `length` ms if a period has ended since the holder got its token. The client supplies the
--- time, so all nodes agree. `shift` differs between locks, which spreads their turns. All arguments but the token are
--- in ms.
+-- time, so all nodes agree. `shift` differs between locks, so that they aren't all left free at once. All arguments but
+-- the token are in ms.
 function leave_free_if_due(token, period, shift, length)
   local function periods(micros)
     return math.floor((micros / 1000 + shift) / period)

@@ -6,7 +6,8 @@ local function keep(key, ms)
   if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
 end
 
--- A layout (mutex.lua, shared.lua, dotnet_rw.lua) follows. It defines these functions:
+-- The code of one storage layout (mutex.lua, shared.lua or dotnet_rw.lua) follows this file. It defines these
+-- functions, in which `member` is the id of a hold:
 --   admits(member, permits): whether the holders leave room for this member
 --   grant(member, owner, ms, token), set_token(member, token)
 --   token_of(member): the token of a hold, or nil if the member doesn't hold the lock

@@ -1,5 +1,5 @@
--- Raises the node's counter to a token, if the member holds the lock.
--- ARGV: PROPOSAL, member, token
+-- Raises the node's token counter to a token, if the member holds the lock.
+-- ARGV: PROPOSAL (unused), member (the hold's id), token
 -- Returns 1, or 0 if the member doesn't hold the lock here.
 prune()
 local token = token_of(ARGV[2])

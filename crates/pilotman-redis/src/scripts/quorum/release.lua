@@ -1,6 +1,6 @@
 -- Releases a hold on this node, removes its queue entry, and hands the lock off.
--- ARGV: PROPOSAL, member, publish command, and optionally: 1 to only wake the next waiter, entry or '', the arguments
--- of leave_free_if_due
+-- ARGV: PROPOSAL (the proposed next token), member, publish command, and optionally: 1 to only wake the next waiter,
+-- entry or '', the arguments of leave_free_if_due
 -- Returns 1 if the member held the lock, otherwise 0.
 prune()
 local waited = redis.call('EXISTS', QUEUE) == 1

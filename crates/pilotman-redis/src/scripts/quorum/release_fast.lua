@@ -1,4 +1,5 @@
--- The release of a mutex without waiters, outside a cluster. It comes first, because defining the functions below takes time.
+-- The release of a mutex without waiters, outside a cluster. It comes first, because defining the functions below takes
+-- time.
 local call = redis.call
 if not KEYS[7] and call('EXISTS', KEYS[2]) == 0 then
   local value = call('GET', KEYS[1])

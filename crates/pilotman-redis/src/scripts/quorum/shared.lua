@@ -31,7 +31,7 @@ local function token_of(member)
 end
 
 local function extend(member, ms)
-  -- A full server allows these writes, and then the following one.
+  -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
   keep(LOCK, ms)
   keep(DETAILS, ms)
   local ends = math.max(redis.call('ZSCORE', LOCK, member) + 0, NOW + ms)

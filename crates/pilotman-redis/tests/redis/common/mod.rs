@@ -8,6 +8,7 @@ use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
+/// A generous time limit, which only a failing test should reach.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
 /// The time limit for immediate effects on a busy machine. It is below the 10 s after which a 30 s lease is renewed or
@@ -68,15 +69,15 @@ pub(crate) fn retrying_waiter(lock: &Lock) -> JoinHandle<Result<Guard>> {
 /// Returns the waiter's guard. Panics if the wait fails or exceeds `limit`.
 #[track_caller]
 pub(crate) fn granted(
-    what: &'static str,
+    expectation: &'static str,
     limit: Duration,
     waiter: JoinHandle<Result<Guard>>,
 ) -> impl Future<Output = Guard> {
-    let ended = within(what, limit, waiter);
+    let ended = within(expectation, limit, waiter);
     async move {
         match ended.await.unwrap() {
             Ok(guard) => guard,
-            Err(error) => panic!("{what}: {error}"),
+            Err(error) => panic!("{expectation}: {error}"),
         }
     }
 }
@@ -84,13 +85,17 @@ pub(crate) fn granted(
 /// Runs a heavy test in its own process, and returns whether this is that process. All locks of a process share an I/O
 /// thread, so the load would delay other tests.
 pub(crate) fn run_isolated(module: &str, test: &str) -> bool {
-    const MARK: &str = "PILOTMAN_TEST_APART";
-    if std::env::var_os(MARK).is_some() {
+    const CHILD_VARIABLE: &str = "PILOTMAN_TEST_APART";
+    if std::env::var_os(CHILD_VARIABLE).is_some() {
         return true;
     }
     let name = format!("{}::{test}", module.split_once("::").expect("tests are in modules").1);
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = command.args([&*name, "--exact", "--include-ignored", "--nocapture"]).env(MARK, "1").output().unwrap();
+    let output = command
+        .args([&*name, "--exact", "--include-ignored", "--nocapture"])
+        .env(CHILD_VARIABLE, "1")
+        .output()
+        .unwrap();
     let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && out.contains("1 passed"), "{out}{errors}");
     println!("{out}");
@@ -98,19 +103,23 @@ pub(crate) fn run_isolated(module: &str, test: &str) -> bool {
 }
 
 #[track_caller]
-pub(crate) fn within<T>(what: &'static str, limit: Duration, work: impl Future<Output = T>) -> impl Future<Output = T> {
+pub(crate) fn within<T>(
+    expectation: &'static str,
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
     async move {
         match tokio::time::timeout(limit, work).await {
             Ok(done) => done,
-            Err(_) => panic!("not within {limit:?}: {what} ({caller})"),
+            Err(_) => panic!("not within {limit:?}: {expectation} ({caller})"),
         }
     }
 }
 
 #[track_caller]
 pub(crate) fn eventually(
-    what: &'static str,
+    expectation: &'static str,
     limit: Duration,
     mut condition: impl FnMut() -> bool,
 ) -> impl Future<Output = ()> {
@@ -118,7 +127,7 @@ pub(crate) fn eventually(
     async move {
         let start = Instant::now();
         while !condition() {
-            assert!(start.elapsed() < limit, "not within {limit:?}: {what} ({caller})");
+            assert!(start.elapsed() < limit, "not within {limit:?}: {expectation} ({caller})");
             tokio::time::sleep(ms(5)).await;
         }
     }
@@ -143,8 +152,8 @@ pub(crate) async fn listening(node: &Node, count: usize) {
 /// Returns the keys that belong to locks.
 pub(crate) fn keys(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
-    let stays = |key: &str| ["pilotman:token", "pilotman:mark", "pilotman:confirm"].contains(&key);
-    all.items().iter().filter_map(Reply::text).filter(|key| !stays(key)).map(str::to_owned).collect()
+    let is_permanent = |key: &str| ["pilotman:token", "pilotman:mark", "pilotman:confirm"].contains(&key);
+    all.items().iter().filter_map(Reply::text).filter(|key| !is_permanent(key)).map(str::to_owned).collect()
 }
 
 #[track_caller]

@@ -14,7 +14,7 @@ use crate::common::{LONG, SHORT_TIMEOUT, assert_error, at, eventually, ms, waite
 use crate::redlock::quorum::{Quorum, queued, quorum_locks, redlock, vote_counts};
 
 /// The longest lease. It is short because tests wait for it to pass.
-const LONGEST: Duration = Duration::from_secs(3);
+const LONGEST_LEASE: Duration = Duration::from_secs(3);
 
 /// Asserts the kind of an error and words in its text.
 #[track_caller]
@@ -66,14 +66,14 @@ async fn one_node_works() {
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = within("it is handed on", SHORT_TIMEOUT, next).await.unwrap().unwrap();
+    let next = within("the lock is handed off", SHORT_TIMEOUT, next).await.unwrap().unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
     quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
 /// Four nodes tolerate only one failure, like three.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_even_number_works() {
+async fn even_number_of_nodes_works() {
     let mut quorum = Quorum::enrolled(4).await;
     let locks = quorum.ready().await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -103,7 +103,7 @@ async fn one_server_under_two_addresses_is_refused() {
         let error = locks.mutex("m").acquire_timeout(LONG).await.unwrap_err();
         assert_kind_and_text(&error, ErrorKind::Misconfigured, &["same server"]);
     }
-    assert_eq!(crate::redlock::quorum::left(&quorum.0[0]), [""; 0]);
+    assert_eq!(crate::redlock::quorum::lock_keys(&quorum.0[0]), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +129,7 @@ async fn a_lease_over_the_agreed_maximum_is_refused() {
     }
 }
 
-/// Two lists could each have a majority.
+/// Clients with different node lists could each get a majority of their own list.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_list_of_nodes_is_refused() {
     let quorum = Quorum::enrolled(3).await;
@@ -143,14 +143,14 @@ async fn another_list_of_nodes_is_refused() {
 async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
     let quorum = Quorum::start(5);
     let list = |nodes: &[usize]| {
-        quorum_locks(Redlock::new(nodes.iter().map(|nth| at(quorum.0[*nth].port()))).longest_lease(LONGEST))
+        quorum_locks(Redlock::new(nodes.iter().map(|nth| at(quorum.0[*nth].port()))).longest_lease(LONGEST_LEASE))
     };
     let (old, new) = (list(&[0, 1, 2]), list(&[2, 3, 4, 0]));
     old.check().await.unwrap();
-    let guard = old.mutex("m").lease(LONGEST).acquire().await.unwrap();
+    let guard = old.mutex("m").lease(LONGEST_LEASE).acquire().await.unwrap();
     // A held lock keeps the old list in use.
     let start = Instant::now();
-    while start.elapsed() < LONGEST * 2 {
+    while start.elapsed() < LONGEST_LEASE * 2 {
         assert!(new.check().await.is_err(), "after {:?}", start.elapsed());
         tokio::time::sleep(ms(100)).await;
     }
@@ -164,7 +164,7 @@ async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
         tokio::time::sleep(ms(50)).await;
     }
     println!("the new list works {:?} after the end of the old one", start.elapsed());
-    drop(within("a lock", LONG, new.mutex("m").lease(LONGEST).acquire()).await.unwrap());
+    drop(within("a lock", LONG, new.mutex("m").lease(LONGEST_LEASE).acquire()).await.unwrap());
     assert_kind_and_text(&list(&[0, 1, 2]).check().await.unwrap_err(), ErrorKind::Misconfigured, &["another set"]);
 }
 
@@ -198,7 +198,7 @@ async fn one_node_with_a_wrong_password_is_named_and_costs_its_vote_only() {
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = within("it is handed on", SHORT_TIMEOUT, next).await.unwrap().unwrap();
+    let next = within("the lock is handed off", SHORT_TIMEOUT, next).await.unwrap().unwrap();
     let is_misconfigured =
         |vote: &Vote| matches!(vote, Vote::Failed(error) if error.kind() == ErrorKind::Misconfigured);
     eventually("the guard's votes say why", LONG, || {
@@ -225,8 +225,8 @@ async fn an_error_of_one_node_keeps_its_advice() {
 /// With quarantine off, a node that keeps every write votes at once after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
-    let kept = ["--appendonly", "yes", "--appendfsync", "always"];
-    let mut quorum = Quorum(crate::redlock::quorum::start(3, |_| Node::start(&kept).unwrap()));
+    let durable = ["--appendonly", "yes", "--appendfsync", "always"];
+    let mut quorum = Quorum(crate::redlock::quorum::start(3, |_| Node::start(&durable).unwrap()));
     let redlock = quorum.redlock().quarantine(false);
     quorum.enroll_with(redlock.clone()).await;
     let locks = quorum_locks(redlock.clone());
@@ -328,7 +328,7 @@ async fn node_changes_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_factory_is_used_again_and_closed() {
+async fn locks_reuse_their_connections_until_closed() {
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.locks();
     for nth in 0..20 {
@@ -416,11 +416,11 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
 async fn first_use_with_a_missing_node_reports_quarantine() {
     let mut quorum = Quorum::start(3);
     quorum.0[2].kill().unwrap();
-    let locks = quorum_locks(quorum.redlock().longest_lease(LONGEST));
-    let error = within("an answer", LONG, locks.mutex("m").lease(LONGEST).try_acquire()).await.unwrap_err();
+    let locks = quorum_locks(quorum.redlock().longest_lease(LONGEST_LEASE));
+    let error = within("an answer", LONG, locks.mutex("m").lease(LONGEST_LEASE).try_acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::NoQuorum, &["quarantined for the longest lease"]);
     let start = Instant::now();
-    drop(within("they vote again", LONG, locks.mutex("m").lease(LONGEST).acquire()).await.unwrap());
+    drop(within("they vote again", LONG, locks.mutex("m").lease(LONGEST_LEASE).acquire()).await.unwrap());
     println!("after {:?}", start.elapsed());
     // Without quarantine, they vote at once.
     let mut quorum = Quorum::start(3);

@@ -39,7 +39,7 @@ async fn lock_without_token_excludes_and_writes_no_counter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uncontended_pair_takes_the_short_scripts() {
+async fn uncontended_acquire_and_release_take_the_fast_path() {
     let quorum = Quorum::enrolled(1).await;
     let (mutex, node) = (quorum.ready().await.mutex("m"), &quorum.0[0]);
     let stats = || node.cli(&["INFO", "commandstats"]).unwrap().to_string();

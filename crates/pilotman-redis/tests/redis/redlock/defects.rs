@@ -50,7 +50,7 @@ async fn rslock_a_grant_that_comes_too_late_is_kept() {
     // The grants are released before their lease ends.
     quorum.nothing_left(SHORT_TIMEOUT).await;
     proxies.0.iter().for_each(|proxy| proxy.pass().unwrap());
-    drop(within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap());
+    drop(within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap());
 }
 
 /// Dropping a guard did nothing, or blocked. Tested inside a runtime, outside one, and on another thread.
@@ -147,7 +147,7 @@ async fn node_redlock_a_tie_never_settles() {
     }
 }
 
-/// The lease counted from the first try or from the last reply. It must count from the request.
+/// The library measured the lease from the first try or from the last reply. It must be measured from the request.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
@@ -161,18 +161,18 @@ async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// After a long wait, the holder still gets a full lease or a full first lease.
+/// After a long wait, the holder still gets a full lease or a full initial lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the wait has to last longer than a first lease"]
 async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
     let quorum = Quorum::enrolled(3).await;
     let (other, holder) = (quorum.ready().await, quorum.ready().await);
-    let guard = within("it is free", LONG, holder.mutex("m").lease(LEASE).acquire()).await.unwrap();
+    let guard = within("the lock is free", LONG, holder.mutex("m").lease(LEASE).acquire()).await.unwrap();
     let next = waiter(&other.mutex("m").lease(LEASE));
     tokio::time::sleep(LEASE * 2 / 3).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
+    let next = granted("the lock is handed off", SHORT_TIMEOUT, next).await;
     let left = next.remaining().unwrap();
     assert!(left > ms(1000) && left <= LEASE, "{left:?}");
 }
@@ -286,7 +286,7 @@ async fn medallion_waiters_poll() {
         }
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
+        let next = granted("the lock is handed off", SHORT_TIMEOUT, next).await;
         times.push(start.elapsed());
         assert_eq!(next.release().await.unwrap(), Release::Released);
     }
@@ -297,10 +297,10 @@ async fn medallion_waiters_poll() {
     tokio::time::sleep(ms(300)).await;
     let before = scripts_run(&quorum.0[0]);
     tokio::time::sleep(ms(2000)).await;
-    let asked = scripts_run(&quorum.0[0]) - before;
-    assert!(asked <= 6, "asked {asked} times in two seconds");
+    let requests = scripts_run(&quorum.0[0]) - before;
+    assert!(requests <= 6, "asked {requests} times in two seconds");
     drop(guard);
-    drop(granted("it is handed on", SHORT_TIMEOUT, next).await);
+    drop(granted("the lock is handed off", SHORT_TIMEOUT, next).await);
 }
 
 /// A late reply to one renewal counted for the next.
@@ -326,7 +326,7 @@ async fn medallion_an_old_renewal_counts_for_a_new_one() {
     proxies.0.iter().for_each(|proxy| proxy.replies(pilotman_testkit::proxy::Flow::Pass));
     let start = Instant::now();
     while guard.state() != HoldState::Lost {
-        assert!(start.elapsed() < LEASE, "answers of before the loss kept it alive");
+        assert!(start.elapsed() < LEASE, "replies from before the loss kept the hold alive");
         tokio::time::sleep(ms(2)).await;
     }
 }

@@ -6,7 +6,7 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 use crate::common::{LONG, SAFE_LEASE, eventually, get, waiter, within};
 use crate::redlock::quorum::{Quorum, quorum_locks};
 
-const THEIRS: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
+const DOTNET_ID: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
 const READ: &str = "if redis.call('EXISTS', KEYS[2]) == 1 then return 0 end
     redis.call('SADD', KEYS[1], ARGV[1])
     return redis.call('PEXPIRE', KEYS[1], 60000)";
@@ -20,7 +20,7 @@ const RELEASE: &str = "if redis.call('GET', KEYS[2]) == ARGV[1] then return redi
 /// Runs a step of the .NET client on all nodes. Without a majority, it releases and returns `false`.
 fn run_as_dotnet(quorum: &Quorum, script: &str) -> bool {
     let run = |script: &str| {
-        let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", THEIRS]).unwrap();
+        let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", DOTNET_ID]).unwrap();
         quorum.0.iter().filter(|node| reply(node) == Reply::Integer(1)).count()
     };
     let has_majority = run(script) > quorum.0.len() / 2;
@@ -30,6 +30,7 @@ fn run_as_dotnet(quorum: &Quorum, script: &str) -> bool {
     has_majority
 }
 
+/// Returns the number of nodes on which a writer has marked itself as waiting.
 fn marks(quorum: &Quorum) -> usize {
     quorum.0.iter().filter_map(|node| get(node, "c.writer")).filter(|id| id.ends_with("_WRITERWAITING")).count()
 }
@@ -56,7 +57,7 @@ async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
     eventually("cancelling removes the mark", SAFE_LEASE / 2, || marks(&quorum) == 0).await;
     let waiting = waiter(lock.writer());
     eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
-    // The failed attempt also releases their first reader, which has the same id.
+    // The failed attempt also releases the earlier .NET read lock, which has the same id.
     assert!(!run_as_dotnet(&quorum, READ));
     let write = within("the writer follows", LONG, waiting).await.unwrap().unwrap();
     assert!(!run_as_dotnet(&quorum, READ) && !run_as_dotnet(&quorum, WRITE));

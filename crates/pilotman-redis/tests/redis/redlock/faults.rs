@@ -18,7 +18,7 @@ use crate::redlock::quorum::{Proxies, Quorum, quorum_locks, start};
 
 /// The first renewal comes after a second. Until then, the holder learns nothing about its nodes.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
-pub(crate) const LONGEST: Duration = Duration::from_secs(4);
+pub(crate) const LONGEST_LEASE: Duration = Duration::from_secs(4);
 
 /// A holder with a bare majority: nodes 0 and 1 of three.
 pub(crate) struct BareMajority {
@@ -29,7 +29,7 @@ pub(crate) struct BareMajority {
 
 pub(crate) async fn bare_majority(quorum: &Quorum, configure: fn(Redlock) -> Redlock) -> BareMajority {
     let proxies = quorum.proxies();
-    let locks = quorum_locks(configure(proxies.redlock().longest_lease(LONGEST)));
+    let locks = quorum_locks(configure(proxies.redlock().longest_lease(LONGEST_LEASE)));
     locks.check().await.unwrap();
     proxies.cut(2);
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
@@ -45,7 +45,7 @@ pub(crate) struct Rival {
 }
 
 impl Rival {
-    /// Uses an existing client, or a new one for each attempt.
+    /// Starts the rival. `locks` is called for each round, and returns an existing client or a new one.
     pub(crate) fn start(who: &'static str, history: &History, locks: impl Fn() -> Locks + Send + 'static) -> Self {
         let (stop, history) = (Arc::new(AtomicBool::new(false)), history.clone());
         let stopped = stop.clone();
@@ -66,7 +66,7 @@ impl Rival {
                 if stopped.load(Ordering::Relaxed) {
                     return locks;
                 }
-                // All locks of this process share an I/O thread.
+                // Pause, so as not to overload the I/O thread that all locks of this process share.
                 tokio::time::sleep(ms(10)).await;
             }
         });
@@ -95,12 +95,12 @@ async fn rivals_against_a_bare_majority(
     who: Rivals,
     inject_fault: impl FnOnce(&mut Node),
 ) -> History {
-    let redlock = configure(quorum.redlock().longest_lease(LONGEST));
+    let redlock = configure(quorum.redlock().longest_lease(LONGEST_LEASE));
     quorum.enroll_with(redlock.clone()).await;
-    let known = quorum_locks(redlock.clone());
-    known.check().await.unwrap();
+    let existing_client = quorum_locks(redlock.clone());
+    existing_client.check().await.unwrap();
     // This makes the client read each node's clock.
-    known.mutex("warm").try_acquire().await.unwrap();
+    existing_client.mutex("warm").try_acquire().await.unwrap();
     let history = History::default();
     let bare = bare_majority(&quorum, configure).await;
     let holder = history.acquired("the holder", &bare.guard);
@@ -112,7 +112,7 @@ async fn rivals_against_a_bare_majority(
     inject_fault(&mut quorum.0[1]);
     let mut rivals = vec![Rival::start("a new one", &history, move || quorum_locks(redlock.clone()))];
     if who == Rivals::Both {
-        rivals.push(Rival::start("an existing client", &history, move || known.clone()));
+        rivals.push(Rival::start("an existing client", &history, move || existing_client.clone()));
     }
     let believed = within("the loss is reported", LEASE * 4, tracking).await.unwrap();
     println!("the holder believed for {believed:?}");
@@ -174,7 +174,7 @@ async fn a_node_flushed_under_a_bare_majority_lets_no_newcomer_in() {
 async fn a_step_lets_no_rival_in(who: Rivals) {
     let step = |node: &mut Node| {
         node.step_clock(120).unwrap();
-        assert_eq!(node.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0), "its time is over there");
+        assert_eq!(node.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0), "the key expires on that node");
     };
     let quorum = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     rivals_against_a_bare_majority(quorum, unchanged, who, step).await.check();
@@ -334,11 +334,11 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     renewed_or_lost(&holds).await;
     stop.store(true, Ordering::Relaxed);
     let (taken, tries) = within("the rival ends", LONG, rival).await.unwrap();
-    let still = count_held(&holds);
-    println!("{still} of {locks_held} kept, {taken} taken by a rival in {tries} tries");
+    let still_held = count_held(&holds);
+    println!("{still_held} of {locks_held} kept, {taken} taken by a rival in {tries} tries");
     assert!(tries > locks_held);
     holds.iter().for_each(|(_, history, _)| history.check());
-    still
+    still_held
 }
 
 /// All five nodes have granted each lock, although the acquire waited for only three.

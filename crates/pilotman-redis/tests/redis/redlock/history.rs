@@ -14,7 +14,7 @@ pub(crate) struct History(Arc<Mutex<Vec<HoldInterval>>>);
 /// An interval in which a client certainly believed that it held the lock.
 #[derive(Debug, Clone)]
 struct HoldInterval {
-    who: String,
+    client: String,
     token: u64,
     from: Instant,
     until: Instant,
@@ -23,18 +23,18 @@ struct HoldInterval {
 /// Extends a holder's interval.
 pub(crate) struct HoldTracker {
     history: History,
-    at: usize,
+    index: usize,
     held: Held,
 }
 
 impl History {
     /// Starts an interval. Call it as soon as the acquire returns.
-    pub(crate) fn acquired(&self, who: &str, guard: &Guard) -> HoldTracker {
+    pub(crate) fn acquired(&self, client: &str, guard: &Guard) -> HoldTracker {
         let from = Instant::now();
         let token = guard.token().expect("a quorum has tokens");
         let mut intervals = self.0.lock().unwrap();
-        intervals.push(HoldInterval { who: who.to_owned(), token, from, until: from });
-        HoldTracker { history: self.clone(), at: intervals.len() - 1, held: guard.held() }
+        intervals.push(HoldInterval { client: client.to_owned(), token, from, until: from });
+        HoldTracker { history: self.clone(), index: intervals.len() - 1, held: guard.held() }
     }
 
     /// Asserts that no intervals overlap and that tokens increase.
@@ -51,8 +51,11 @@ impl History {
         intervals.windows(2).find_map(|pair| {
             let [one, next] = pair else { return None };
             if one.until > next.from {
-                let both = one.until - next.from;
-                return Some(format!("{} and {} both held it for {both:?}: {one:?} {next:?}", one.who, next.who));
+                let overlap = one.until - next.from;
+                return Some(format!(
+                    "{} and {} both held it for {overlap:?}: {one:?} {next:?}",
+                    one.client, next.client
+                ));
             }
             (one.token >= next.token).then(|| format!("the token does not increase: {one:?} {next:?}"))
         })
@@ -70,7 +73,7 @@ impl HoldTracker {
         let considers_held = considers_held(&self.held);
         if considers_held {
             let mut intervals = self.history.0.lock().unwrap();
-            let until = &mut intervals[self.at].until;
+            let until = &mut intervals[self.index].until;
             *until = now.max(*until);
         }
         considers_held
@@ -92,8 +95,8 @@ impl HoldTracker {
 #[test]
 fn history_check_detects_violations() {
     let start = Instant::now();
-    let interval = |who: &str, token, from, until| HoldInterval {
-        who: who.to_owned(),
+    let interval = |client: &str, token, from, until| HoldInterval {
+        client: client.to_owned(),
         token,
         from: start + ms(from),
         until: start + ms(until),

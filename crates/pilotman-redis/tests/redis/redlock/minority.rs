@@ -12,8 +12,8 @@ use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, queued};
 
 const LEASE: Duration = Duration::from_secs(6);
-/// A longer stall of this process may cost a lease.
-const STALL: Duration = Duration::from_millis(500);
+/// A longer stall of this process may let a lease expire.
+const MAX_STALL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy)]
 enum Failure {
@@ -23,9 +23,9 @@ enum Failure {
 }
 
 /// Pseudo-random numbers, seeded by the trial.
-struct Numbers(u64);
+struct Random(u64);
 
-impl Numbers {
+impl Random {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % limit
@@ -34,7 +34,7 @@ impl Numbers {
 
 /// Fails a minority of five nodes after the grant. Returns a description if the hold was lost.
 async fn trial(nth: u64) -> Option<String> {
-    let mut numbers = Numbers(nth);
+    let mut random = Random(nth);
     let mut quorum = Quorum::enrolled(5).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
@@ -45,23 +45,23 @@ async fn trial(nth: u64) -> Option<String> {
         let next = waiter(&mutex);
         queued(&quorum.0[0], "m", 1).await;
         before.release().await.unwrap();
-        granted("it is handed on", LONG, next).await
+        granted("the lock is handed off", LONG, next).await
     } else {
         mutex.acquire().await.unwrap()
     };
     let tracker = history.acquired("the holder", &guard);
     let rival = is_contended.then(|| Rival::start("a rival", &history, move || others.clone()));
-    let failure = [Failure::Hung, Failure::Dead, Failure::Emptied][numbers.below(3) as usize];
+    let failure = [Failure::Hung, Failure::Dead, Failure::Emptied][random.below(3) as usize];
     if let Failure::Emptied = failure {
-        let is_full = || guard.votes().is_some_and(|votes| votes.granted() == 5);
-        eventually("all nodes have it", LONG, is_full).await;
+        let is_on_all_nodes = || guard.votes().is_some_and(|votes| votes.granted() == 5);
+        eventually("all nodes have it", LONG, is_on_all_nodes).await;
     }
-    let latest = if numbers.below(2) == 0 { 20 } else { 1000 };
-    let moment = ms(numbers.below(latest));
+    let latest = if random.below(2) == 0 { 20 } else { 1000 };
+    let moment = ms(random.below(latest));
     tokio::time::sleep(moment).await;
-    let first = numbers.below(5) as usize;
+    let first = random.below(5) as usize;
     let failing =
-        if numbers.below(3) == 0 { vec![first] } else { vec![first, (first + 1 + numbers.below(4) as usize) % 5] };
+        if random.below(3) == 0 { vec![first] } else { vec![first, (first + 1 + random.below(4) as usize) % 5] };
     for nth in &failing {
         let node = &mut quorum.0[*nth];
         match failure {
@@ -71,7 +71,8 @@ async fn trial(nth: u64) -> Option<String> {
         }
     }
     let before = guard.renewals();
-    eventually("it is renewed, or lost", LONG, || !tracker.considers_held() || guard.renewals() >= before + 2).await;
+    eventually("the hold is renewed, or lost", LONG, || !tracker.considers_held() || guard.renewals() >= before + 2)
+        .await;
     let lost = guard.ensure_held().err();
     let described = format!("{nth}: {failing:?} {failure:?} after {moment:?}, contended: {is_contended}: {lost:?}");
     drop((tracker, guard));
@@ -85,7 +86,7 @@ async fn trial(nth: u64) -> Option<String> {
 async fn trials(all: std::ops::Range<u64>) {
     let stalls = Stalls::watch();
     let mut lost: Vec<_> = join_all(all.clone().map(trial)).await.into_iter().flatten().collect();
-    if stalls.longest() > STALL {
+    if stalls.longest() > MAX_STALL {
         // The machine stalled, and no lease survives that.
         println!("repeated, since this process stood still for {:?}: {lost:?}", stalls.longest());
         lost = join_all(all.map(trial)).await.into_iter().flatten().collect();

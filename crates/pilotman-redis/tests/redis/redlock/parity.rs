@@ -129,7 +129,7 @@ async fn test_renewing() {
     let quorum = Quorum::enrolled(3).await;
     let guard = quorum.locks().mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     assert_eq!(guard.renewals(), 0);
-    eventually("it is renewed", LONG, || guard.renewals() > 2).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() > 2).await;
     guard.ensure_held().unwrap();
 }
 
@@ -140,7 +140,7 @@ async fn test_contended_extend_cancellation() {
     let (first, second) = (quorum.locks(), quorum.locks());
     let one = first.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&second.mutex("m").lease(SAFE_LEASE));
-    eventually("it is renewed", LONG, || one.renewals() >= 1).await;
+    eventually("the hold is renewed", LONG, || one.renewals() >= 1).await;
     assert_eq!(one.release().await.unwrap(), Release::Released);
     let next = granted("the second one gets it", SHORT_TIMEOUT, next).await;
     eventually("the next one is renewed", LONG, || next.renewals() >= 2).await;
@@ -302,10 +302,10 @@ async fn over_tls(arguments: &[&str]) {
     first.check().await.unwrap();
     let guard = first.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&second.mutex("m"));
-    eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() >= 1).await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("it is handed on over TLS", SHORT_TIMEOUT, next).await);
+    drop(granted("the lock is handed off over TLS", SHORT_TIMEOUT, next).await);
 }
 
 /// `TestSslConnection`.
@@ -350,7 +350,7 @@ async fn test_cancel_blocking_lock_async() {
     let waited = tokio::time::timeout(ms(300), other.mutex("m").acquire()).await;
     assert!(waited.is_err(), "others have it");
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(within("it is free", SHORT_TIMEOUT, holder.mutex("m").acquire()).await.unwrap());
+    drop(within("the lock is free", SHORT_TIMEOUT, holder.mutex("m").acquire()).await.unwrap());
     quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
@@ -378,7 +378,7 @@ async fn test_existing_multiplexers() {
     assert!(!next.is_finished());
     guard.ensure_held().unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("a lock by other means is the same", SHORT_TIMEOUT, next).await);
+    drop(granted("a client configured by address gets the same lock", SHORT_TIMEOUT, next).await);
 }
 
 /// `TimeLock`, which only prints in the original. The figures come from a debug build.

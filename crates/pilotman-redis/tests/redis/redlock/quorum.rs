@@ -29,7 +29,7 @@ pub(crate) fn start(count: usize, start_node: impl Fn(usize) -> Node + Send + Sy
     })
 }
 
-/// Names the set, so that clients with different proxies share it.
+/// Returns options with a fixed quorum name, so that clients behind different proxies count as one node set.
 pub(crate) fn redlock(nodes: impl IntoIterator<Item = RedisNode>) -> Redlock {
     Redlock::new(nodes).name("test")
 }
@@ -54,7 +54,8 @@ impl Quorum {
         Self(start(count, |_| Node::start(&[]).unwrap()))
     }
 
-    /// Starts nodes and enrolls them in a set while all are up, which avoids a quarantine.
+    /// Starts nodes and *enrolls* them: a first client joins them into a node set while all are up, which avoids a
+    /// quarantine.
     pub(crate) async fn enrolled(count: usize) -> Self {
         Self::start(count).enroll().await
     }
@@ -144,8 +145,13 @@ impl Quorum {
         async move {
             let start = Instant::now();
             for node in &self.0 {
-                while !left(node).is_empty() {
-                    assert!(start.elapsed() < limit, "left behind on {}: {:?} ({caller})", node.port(), left(node));
+                while !lock_keys(node).is_empty() {
+                    assert!(
+                        start.elapsed() < limit,
+                        "left behind on {}: {:?} ({caller})",
+                        node.port(),
+                        lock_keys(node)
+                    );
                     tokio::time::sleep(ms(10)).await;
                 }
             }
@@ -179,12 +185,12 @@ impl Proxies {
 }
 
 /// Returns all keys except the permanent ones.
-pub(crate) fn left(node: &Node) -> Vec<String> {
+pub(crate) fn lock_keys(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
-    let stays = |key: &str| {
+    let is_permanent = |key: &str| {
         key.ends_with("pilotman:mark") || key.ends_with("pilotman:quorum") || key.contains("pilotman:quorum:token:")
     };
-    all.items().iter().filter_map(Reply::text).filter(|key| !stays(key)).map(str::to_owned).collect()
+    all.items().iter().filter_map(Reply::text).filter(|key| !is_permanent(key)).map(str::to_owned).collect()
 }
 
 /// Waits until a mutex has `count` waiters.
@@ -209,7 +215,8 @@ pub(crate) fn scripts_run(node: &Node) -> u64 {
     calls("evalsha").unwrap_or(0) + calls("eval").unwrap_or(0)
 }
 
-/// Makes a node the replica of a port that never answers, so it keeps its data. Keep the listener while that lasts.
+/// Makes a node the replica of a port that never answers, so it keeps its data. Keep the returned listener for as long
+/// as the node must stay detached.
 pub(crate) fn detach(node: &Node) -> TcpListener {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     node.cli(&["REPLICAOF", "127.0.0.1", &silent.local_addr().unwrap().port().to_string()]).unwrap();

@@ -17,13 +17,13 @@ async fn slow_clock_causes_no_quarantine() {
     let nodes = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     nodes.0[0].step_clock(-2).unwrap();
     let quorum = nodes.enroll().await;
-    let known = quorum.ready().await;
+    let existing_client = quorum.ready().await;
     for _ in 0..3 {
         let proxies = quorum.proxies();
         proxies.cut(2);
         let partial = proxies.locks();
-        for locks in [&quorum.ready().await, &partial, &known] {
-            let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
+        for locks in [&quorum.ready().await, &partial, &existing_client] {
+            let guard = within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap();
             guard.release().await.unwrap();
         }
     }
@@ -82,20 +82,20 @@ async fn disabling_quarantine_does_not_affect_other_clients() {
         locks.mutex("m").try_acquire().await.unwrap_err()
     };
     assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
-    let careless = quorum_locks(quorum.redlock().quarantine(false));
-    let guard = careless.mutex("m").try_acquire().await.unwrap().expect("it goes by no quarantine");
+    let without_quarantine = quorum_locks(quorum.redlock().quarantine(false));
+    let guard = without_quarantine.mutex("m").try_acquire().await.unwrap().expect("this client ignores the quarantine");
     guard.release().await.unwrap();
     assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
 }
 
-/// An emptied node rejoins and is filled, even without new acquires.
+/// An emptied node rejoins and gets the hold back, even without new acquires.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flushed_node_is_filled_up_by_renewals() {
+async fn renewals_restore_hold_on_a_flushed_node() {
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() >= 1).await;
     quorum.0[1].cli(&["FLUSHALL"]).unwrap();
     quorum.held_on("m", 3).await;
     guard.ensure_held().unwrap();
@@ -115,7 +115,7 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     quorum.enroll_with(nodes(&quorum)).await;
     quorum.0[1].kill().unwrap();
     let locks = quorum_locks(nodes(&quorum));
-    let guard = within("it is free", LONG, locks.mutex("m").acquire()).await.unwrap();
+    let guard = within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap();
     assert_eq!(guard.votes().unwrap().granted(), 2);
 }
 
@@ -125,10 +125,10 @@ async fn corrupt_membership_record_is_rewritten() {
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "pilotman:quorum", "garbage"]).unwrap();
-    let note = || quorum.0[0].cli(&["GET", "pilotman:quorum"]).unwrap();
+    let record = || quorum.0[0].cli(&["GET", "pilotman:quorum"]).unwrap();
     let start = Instant::now();
-    while !note().text().is_some_and(|note| note.starts_with("test/3|")) {
-        assert!(start.elapsed() < LONG, "{:?}", note());
+    while !record().text().is_some_and(|record| record.starts_with("test/3|")) {
+        assert!(start.elapsed() < LONG, "{:?}", record());
         let guard = within("two are enough", LONG, locks.mutex("m").acquire()).await.unwrap();
         guard.release().await.unwrap();
     }

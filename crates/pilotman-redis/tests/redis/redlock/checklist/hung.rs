@@ -14,7 +14,7 @@ use pilotman_testkit::timing::mostly_within;
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, waiter, within};
 use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, quorum_locks, redlock, scripts_run};
 
-/// Returns the best of several runs. A hung node would delay all of them, and a busy machine only some.
+/// Returns the shortest time of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
     let mut best = Duration::MAX;
     for _ in 0..times {
@@ -37,7 +37,7 @@ async fn hung_node_does_not_delay_acquire_or_release() {
         let (mut acquires, mut releases) = (Vec::new(), Vec::new());
         for nth in 0..10 {
             let start = Instant::now();
-            let guard = locks.mutex(format!("free{nth}")).try_acquire().await.unwrap().expect("it is free");
+            let guard = locks.mutex(format!("free{nth}")).try_acquire().await.unwrap().expect("the lock is free");
             acquires.push(start.elapsed());
             let start = Instant::now();
             assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -142,7 +142,7 @@ async fn hung_nodes_do_not_delay_hand_off() {
         }
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        let next = granted("it is handed on", SHORT_TIMEOUT, next).await;
+        let next = granted("the lock is handed off", SHORT_TIMEOUT, next).await;
         times.push(start.elapsed());
         assert_eq!(next.release().await.unwrap(), Release::Released);
     }
@@ -182,7 +182,7 @@ async fn hold_survives_node_hanging_right_after_acquire() {
         guards.iter().filter(|guard| guard.ensure_held().is_err()).count()
     }))
     .await;
-    // Without late grants, 20 holds would be lost. On a busy machine, one grant may come too late.
+    // If late grants didn't count, 20 holds would be lost. On a busy machine, one grant may come too late.
     assert!(
         lost.iter().sum::<usize>() <= 5,
         "lost with each node hung, of 10, though two of three have them: {lost:?}"
@@ -236,7 +236,7 @@ async fn connections_that_fall_silent_are_replaced() {
     }
     println!("works again after {:?}", start.elapsed());
     let before = held.renewals();
-    eventually("it is renewed", LONG, || held.renewals() > before || held.ensure_held().is_err()).await;
+    eventually("the hold is renewed", LONG, || held.renewals() > before || held.ensure_held().is_err()).await;
     assert_eq!(held.release().await.unwrap(), Release::Released);
 }
 

@@ -8,7 +8,7 @@ use pilotman_testkit::proxy::Flow;
 use pilotman_testkit::servers::redis::Replicated;
 
 use crate::common::{LONG, at, eventually, ms, replica_set, waiter, within};
-use crate::redlock::faults::{LEASE, LONGEST, Rival};
+use crate::redlock::faults::{LEASE, LONGEST_LEASE, Rival};
 use crate::redlock::history::History;
 use crate::redlock::quorum::{Quorum, detach, quorum_locks};
 
@@ -23,7 +23,7 @@ async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     let guard = hung.mutex("m").lease(LEASE).acquire().await.unwrap();
     let tracker = history.acquired("the hung client", &guard);
     let next = waiter(&others.mutex("m"));
-    eventually("it is renewed", LONG, || guard.renewals() > 0).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() > 0).await;
     for proxy in &proxies.0 {
         proxy.requests(Flow::Hold);
     }
@@ -83,7 +83,7 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
         }),
     ];
     quorum.0[0].restart().unwrap();
-    let renewed_twice = || {
+    let wait_for_renewals = || {
         let before = guard.renewals();
         let guard = &guard;
         eventually("renewed", LONG, move || {
@@ -91,13 +91,13 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
             guard.renewals() >= before + 3
         })
     };
-    renewed_twice().await;
+    wait_for_renewals().await;
     assert!(tracker.considers_held());
     quorum.0[1].cli(&["FLUSHALL"]).unwrap();
-    renewed_twice().await;
+    wait_for_renewals().await;
     assert!(tracker.considers_held());
     quorum.0[2].step_clock(120).unwrap();
-    renewed_twice().await;
+    wait_for_renewals().await;
     assert!(tracker.considers_held());
     for rival in rivals {
         rival.stop().await;
@@ -111,10 +111,10 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
 #[ignore = "long: the longest lease has to pass"]
 async fn emptied_majority_is_reported_before_the_next_grant() {
     let mut quorum = Quorum::start(3);
-    let redlock = quorum.redlock().longest_lease(LONGEST);
+    let redlock = quorum.redlock().longest_lease(LONGEST_LEASE);
     quorum.enroll_with(redlock.clone()).await;
-    let (locks, known) = (quorum_locks(redlock.clone()), quorum_locks(redlock.clone()));
-    known.check().await.unwrap();
+    let (locks, existing_client) = (quorum_locks(redlock.clone()), quorum_locks(redlock.clone()));
+    existing_client.check().await.unwrap();
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
     let tracker = history.acquired("the holder", &guard);
@@ -124,7 +124,7 @@ async fn emptied_majority_is_reported_before_the_next_grant() {
         quorum.0[nth].restart().unwrap();
     }
     let rivals = [
-        Rival::start("an existing client", &history, move || known.clone()),
+        Rival::start("an existing client", &history, move || existing_client.clone()),
         Rival::start("a new one", &history, move || quorum_locks(redlock.clone())),
     ];
     within("the loss is reported", LEASE * 3, guard.lost()).await;
@@ -145,11 +145,13 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     let proxies = quorum.proxies();
     let set_ports = [set.primary.port(), set.replicas[0].port()];
     let redlock = |ports: Vec<u16>| {
-        Redlock::new(ports.into_iter().map(at).chain([replica_set(&set_ports)])).name("test").longest_lease(LONGEST)
+        Redlock::new(ports.into_iter().map(at).chain([replica_set(&set_ports)]))
+            .name("test")
+            .longest_lease(LONGEST_LEASE)
     };
     quorum.enroll_with(redlock(quorum.ports())).await;
-    let known = quorum_locks(redlock(quorum.ports()));
-    known.check().await.unwrap();
+    let existing_client = quorum_locks(redlock(quorum.ports()));
+    existing_client.check().await.unwrap();
     let locks = quorum_locks(redlock(proxies.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));
     locks.check().await.unwrap();
     // From here on, the replica receives nothing.
@@ -164,7 +166,7 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     set.promote(0).unwrap();
     let new = redlock(quorum.ports());
     let rivals = [
-        Rival::start("an existing client", &history, move || known.clone()),
+        Rival::start("an existing client", &history, move || existing_client.clone()),
         Rival::start("a new one", &history, move || quorum_locks(new.clone())),
     ];
     within("the loss is reported", LEASE * 3, guard.lost()).await;

@@ -82,7 +82,7 @@ async fn release_of_a_deleted_lock_reports_the_loss() {
 
 /// The lock is still held with two votes of three.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_with_one_vote_gone_is_a_release() {
+async fn release_with_one_vote_gone_reports_no_loss() {
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     for nth in 0..3 {
@@ -132,7 +132,8 @@ async fn bare_majority_with_a_deleted_key_is_lost() {
     }
 }
 
-/// After `NOSCRIPT`, a fill is sent again, and so can arrive after the release.
+/// A *fill* copies a hold to a node that lacks it. After `NOSCRIPT`, it is sent again, and so can arrive after the
+/// release.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for two renewals"]
 async fn fill_that_follows_the_release_is_undone() {

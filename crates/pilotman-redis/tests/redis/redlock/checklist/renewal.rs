@@ -16,12 +16,12 @@ use crate::redlock::quorum::{Quorum, detach, queued, quorum_locks, scripts_run};
 /// RedLock.net #97: a lock acquired at the second attempt was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_then_renew() {
-    /// Another program's value on two nodes, so that nobody has a quorum.
-    const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+    /// Another program's lock value. It is set on two nodes, so that our client gets no quorum.
+    const FOREIGN_VALUE: &str = "0123456789abcdef0123456789abcdef";
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let taken = |name: &str, nodes: &[Node]| {
-        nodes.iter().for_each(|node| drop(node.cli(&["SET", name, TOKEN]).unwrap()));
+        nodes.iter().for_each(|node| drop(node.cli(&["SET", name, FOREIGN_VALUE]).unwrap()));
     };
     let freed = |name: &str, nodes: &[Node]| nodes.iter().for_each(|node| drop(node.cli(&["DEL", name]).unwrap()));
     taken("m", &quorum.0[..2]);
@@ -29,7 +29,7 @@ async fn retry_then_renew() {
     // The waiter only queues after its first round has failed.
     queued(&quorum.0[0], "m", 1).await;
     freed("m", &quorum.0[..2]);
-    let waited = granted("it is free after a while", LONG, wait).await;
+    let waited = granted("the lock is free after a while", LONG, wait).await;
     // The same with single attempts.
     taken("tried", &quorum.0[1..]);
     let tried = locks.mutex("tried").lease(SAFE_LEASE);
@@ -44,7 +44,7 @@ async fn retry_then_renew() {
         tokio::time::sleep(ms(20)).await;
     };
     for guard in [waited, tried] {
-        eventually("it is renewed", LONG, || guard.renewals() >= 3).await;
+        eventually("the hold is renewed", LONG, || guard.renewals() >= 3).await;
         guard.ensure_held().unwrap();
     }
 }
@@ -89,7 +89,7 @@ async fn extension_recreates_nothing() {
     for node in &quorum.0[..2] {
         assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
     }
-    assert_eq!(within("the next renewal tells", LONG, guard.lost()).await, LossReason::Gone);
+    assert_eq!(within("the next renewal reports the loss", LONG, guard.lost()).await, LossReason::Gone);
     // The client releases on the third node, and the others stay free.
     eventually("nothing is left", LONG, || quorum.holding("m") == 0).await;
     tokio::time::sleep(SAFE_LEASE / 2).await;
@@ -106,7 +106,7 @@ async fn lost_vote_is_restored() {
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for node in &quorum.0 {
         quorum.held_on("m", 3).await;
-        // A filled node only counts after a renewal together with a quorum.
+        // A node on which the hold was restored only counts once a renewal succeeds on it and on a quorum.
         let before = guard.renewals();
         eventually("renewed", LONG, || guard.renewals() >= before + 2).await;
         guard.ensure_held().unwrap();
@@ -132,7 +132,8 @@ async fn vote_lost_before_the_first_renewal_is_restored() {
     let settled = |guard: &Guard| guard.renewals() >= 1 || guard.ensure_held().is_err();
     eventually("all are renewed, or lost", LONG, || guards.iter().all(settled)).await;
     guards.retain(|guard| guard.ensure_held().is_ok());
-    // Without late grants, 8 holds would be lost. On a busy machine, one grant may come too late.
+    // If grants that arrive after the acquire didn't count, 8 holds would be lost. On a busy machine, one grant may
+    // come too late.
     assert!(guards.len() >= 9, "{} of 12 kept, though two of three nodes have each", guards.len());
     for guard in guards {
         quorum.held_on(guard.name(), 3).await;
@@ -272,7 +273,7 @@ async fn dropped_guard_stops_renewal() {
     let quorum = Quorum::enrolled(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
-    eventually("it is renewed", LONG, || guard.renewals() >= 1).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() >= 1).await;
     drop(guard);
     quorum.nothing_left(SHORT_TIMEOUT).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
@@ -281,7 +282,8 @@ async fn dropped_guard_stops_renewal() {
     assert_eq!(before, after, "nothing is renewed any more");
 }
 
-/// The process resumes after its lease has ended. It must not believe that it still holds the lock.
+/// Another client has taken the keys, as if this process had paused beyond its lease. The holder must not believe that
+/// it still holds the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_that_comes_late_extends_nothing() {
     let quorum = Quorum::enrolled(3).await;
@@ -291,7 +293,7 @@ async fn a_renewal_that_comes_late_extends_nothing() {
     for node in &quorum.0 {
         node.cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
     }
-    assert_eq!(within("the next renewal tells", LONG, guard.lost()).await, LossReason::Gone);
+    assert_eq!(within("the next renewal reports the loss", LONG, guard.lost()).await, LossReason::Gone);
     assert!(!considers_held(&guard.held()));
     tokio::time::sleep(SAFE_LEASE / 2).await;
     for node in &quorum.0 {
@@ -314,14 +316,14 @@ async fn promoted_replica_rejoins() {
     quorum.held_on("m", 2).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    // The new primary gets the lock by replication or by a fill.
+    // The new primary gets the lock by replication or because the client restores it there.
     eventually("the new primary has it", LONG, || get(&set.primary, "m").is_some()).await;
     guard.ensure_held().unwrap();
     let before = guard.renewals();
-    eventually("it is renewed", LONG, || guard.renewals() > before + 1).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() > before + 1).await;
     let other = quorum_locks(Redlock::new(nodes()).name("test"));
     let next = waiter(&other.mutex("m"));
     queued(&quorum.0[0], "m", 1).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("it is handed on", LONG, next).await);
+    drop(granted("the lock is handed off", LONG, next).await);
 }

@@ -10,13 +10,13 @@ use crate::common::{LONG, at, ms, replica_set, within};
 use crate::redlock::quorum::{Quorum, detach, quorum_locks};
 
 /// Short, because a node that lost its data is quarantined for this long.
-const LONGEST: Duration = Duration::from_millis(600);
+const LONGEST_LEASE: Duration = Duration::from_millis(600);
 
 /// Takes each kind of lock once. Each token must exceed all earlier tokens of its lock.
-async fn take(locks: &Locks, last: &mut [u64; 3]) {
+async fn assert_tokens_increase(locks: &Locks, last: &mut [u64; 3]) {
     let (rw, mutex) = (locks.rw_lock("rw"), locks.mutex("m"));
     for (lock, nth) in [(&*mutex, 0), (rw.reader(), 1), (rw.writer(), 1)] {
-        // A lease of `LONGEST` leaves the nodes 75 ms to reply, which a busy machine can miss.
+        // A lease of `LONGEST_LEASE` leaves the nodes 75 ms to reply, which a busy machine can miss.
         let acquire = async {
             loop {
                 match lock.fenced().unwrap().acquire().await {
@@ -38,20 +38,20 @@ async fn take(locks: &Locks, last: &mut [u64; 3]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_restarts_without_persistence() {
     let mut quorum = Quorum::start(3);
-    let redlock = quorum.redlock().longest_lease(LONGEST);
+    let redlock = quorum.redlock().longest_lease(LONGEST_LEASE);
     quorum.enroll_with(redlock.clone()).await;
     let locks = quorum_locks(redlock.clone());
     let mut last = [0; 3];
     for nth in 0..3 {
-        take(&locks, &mut last).await;
+        assert_tokens_increase(&locks, &mut last).await;
         quorum.0[nth].restart().unwrap();
-        take(&locks, &mut last).await;
-        take(&quorum_locks(redlock.clone()), &mut last).await;
+        assert_tokens_increase(&locks, &mut last).await;
+        assert_tokens_increase(&quorum_locks(redlock.clone()), &mut last).await;
     }
     // Restart all nodes, so that no counter survives.
     quorum.0.iter_mut().for_each(|node| node.restart().unwrap());
-    take(&locks, &mut last).await;
-    take(&quorum_locks(redlock), &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
+    assert_tokens_increase(&quorum_locks(redlock), &mut last).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,17 +60,17 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     let quorum = Quorum::start(2);
     let ports = [set.primary.port(), set.replicas[0].port()];
     let nodes = || quorum.ports().into_iter().map(at).chain([replica_set(&ports)]);
-    let redlock = || Redlock::new(nodes()).name("test").longest_lease(LONGEST);
+    let redlock = || Redlock::new(nodes()).name("test").longest_lease(LONGEST_LEASE);
     let locks = quorum_locks(redlock());
     locks.check().await.unwrap();
     let mut last = [0; 3];
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
     let _silent = detach(&set.replicas[0]);
-    take(&locks, &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    take(&locks, &mut last).await;
-    take(&quorum_locks(redlock()), &mut last).await;
+    assert_tokens_increase(&locks, &mut last).await;
+    assert_tokens_increase(&quorum_locks(redlock()), &mut last).await;
 }
 
 /// Each round uses another majority, and two clients alternate.
@@ -82,16 +82,16 @@ async fn tokens_increase_across_quorum_rotation() {
     let mut last = [0; 3];
     for round in 0..15 {
         let (proxies, locks) = (&proxies[round % 2], &clients[round % 2]);
-        let away = [round % 5, (round * 2 + 1) % 5];
-        for node in away {
+        let cut_off = [round % 5, (round * 2 + 1) % 5];
+        for node in cut_off {
             proxies.cut(node);
         }
-        take(locks, &mut last).await;
-        for node in away {
+        assert_tokens_increase(locks, &mut last).await;
+        for node in cut_off {
             proxies.0[node].accept_again().unwrap();
         }
     }
-    take(&quorum.locks(), &mut last).await;
+    assert_tokens_increase(&quorum.locks(), &mut last).await;
 }
 
 /// One node's counter is far ahead. Clients that can't reach that node still get larger tokens.
@@ -99,24 +99,24 @@ async fn tokens_increase_across_quorum_rotation() {
 async fn the_largest_token_of_one_node_is_not_undercut() {
     let quorum = Quorum::enrolled(3).await;
     let proxies = quorum.proxies();
-    let (all, without) = (quorum.ready().await, proxies.ready().await);
+    let (all, without_node_0) = (quorum.ready().await, proxies.ready().await);
     let mut last = [0; 3];
-    take(&all, &mut last).await;
+    assert_tokens_increase(&all, &mut last).await;
     let counter = "pilotman:quorum:token:mutex:{m}";
     // Only a majority is certain to have the token.
     let counters = quorum.0.iter().filter_map(|node| node.cli(&["GET", counter]).unwrap().integer());
     assert!(counters.filter(|counter| counter.unsigned_abs() >= last[0]).count() >= 2, "wrong key");
     let ahead = last[0] + 3_600_000_000;
     for node in &quorum.0 {
-        // The other nodes are behind, so the client must raise a majority before it returns the token.
+        // The other nodes are behind, so the client must raise a majority of the counters before it returns the token.
         let token = if node.port() == quorum.0[0].port() { ahead } else { last[0] };
         assert_eq!(node.cli(&["SET", counter, &token.to_string()]).unwrap(), Reply::Text("OK".to_owned()));
     }
     for _ in 0..10 {
         let before = last;
-        take(&all, &mut last).await;
+        assert_tokens_increase(&all, &mut last).await;
         proxies.cut(0);
-        take(&without, &mut last).await;
+        assert_tokens_increase(&without_node_0, &mut last).await;
         proxies.0[0].accept_again().unwrap();
         assert!(last[0] > before[0] + 1);
     }

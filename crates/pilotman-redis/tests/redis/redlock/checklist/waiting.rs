@@ -87,7 +87,7 @@ async fn fifo_order_over_5_nodes_with_two_missing() {
 
 /// Simultaneous attempts on two, three and four nodes all get their turn, and none waits for a lease to expire.
 #[tokio::test(flavor = "multi_thread")]
-async fn even_n_ties_resolve() {
+async fn tied_votes_are_resolved() {
     for count in [2, 3, 4] {
         let quorum = Quorum::enrolled(count).await;
         let history = History::default();
@@ -153,7 +153,7 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
     proxies.die();
     let died = Instant::now();
     for (wait, dead) in waits.into_iter().zip([mutex, write]) {
-        let next = granted("the waiter follows the dead", LEASE * 5, wait).await;
+        let next = granted("the waiter gets the dead holder's lock", LEASE * 5, wait).await;
         assert!(dead.ensure_held().is_err(), "two holders");
         next.ensure_held().unwrap();
     }
@@ -183,12 +183,12 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     }
     let start = Instant::now();
     assert_eq!(guard.release().await.unwrap(), Release::Released);
-    drop(granted("the next one that lives gets it", LONG, next).await);
+    drop(granted("the next live waiter gets the lock", LONG, next).await);
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     dead.abort();
 }
 
-/// All nodes grant the lock to a hung waiter, which blocks others for its first lease.
+/// All nodes grant the lock to a hung waiter, which blocks others for its initial lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
 async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() {
@@ -217,8 +217,8 @@ async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() 
     for proxy in &proxies.0 {
         proxy.pass().unwrap();
     }
-    assert!(tracker.hold_for(ms(1500)).await, "what came late took it away");
-    assert!(!hung.is_finished(), "what came late was believed");
+    assert!(tracker.hold_for(ms(1500)).await, "a delayed request ended the hold");
+    assert!(!hung.is_finished(), "the hung waiter accepted an expired grant");
     assert_eq!(next.release().await.unwrap(), Release::Released);
     let hung = granted("the hung waiter has its turn", LONG, hung).await;
     history.acquired("the hung one", &hung).considers_held();
