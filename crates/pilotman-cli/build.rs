@@ -18,9 +18,11 @@ fn main() {
     if is_customized || target != variable("HOST") || !target.ends_with("-linux-gnu") {
         return;
     }
-    // A PIE relocates every backend's tables at startup, which causes a third of the page faults in a short run.
+    // A position-independent executable relocates every backend's tables at startup, which causes a third of the page
+    // faults in a short run.
     println!("cargo::rustc-link-arg-bins=-no-pie");
-    // A built-in unwinder saves loading libgcc_s. `-static-libgcc` has no effect, because rustc names that library.
+    // Linking the stack unwinder statically saves loading libgcc_s. `-static-libgcc` has no effect, because rustc links
+    // libgcc_s explicitly.
     let found = Command::new("cc").arg("-print-file-name=libgcc_eh.a").output();
     if found.is_ok_and(|found| Path::new(String::from_utf8_lossy(&found.stdout).trim()).is_file()) {
         println!("cargo::rustc-link-arg-bins=-Wl,--whole-archive,-lgcc_eh,--no-whole-archive");

@@ -215,7 +215,7 @@ pub(crate) struct Run {
     pub(crate) token: bool,
 
     #[command(flatten)]
-    pub(crate) shown: LabelOptions,
+    pub(crate) label_options: LabelOptions,
 
     /// Don't let COMMAND inherit the lock, so that processes it leaves behind don't keep it
     #[arg(long)]
@@ -235,8 +235,8 @@ pub(crate) struct Run {
 
 #[cfg(unix)]
 impl Run {
-    /// Moves the first positional argument to the command if `--all` replaces the name. The command must then follow
-    /// `--`, or clap would parse its options.
+    /// Moves the first positional argument to the command if `--all` replaces NAME. The command must then follow `--`,
+    /// or clap would take the command's options for pilotman's. Fails if there is no command.
     fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
         if self.all.is_some()
             && let Some(program) = self.name.take()
@@ -282,7 +282,7 @@ pub(crate) struct Elect {
     pub(crate) grace: Option<Duration>,
 
     #[command(flatten)]
-    pub(crate) shown: LabelOptions,
+    pub(crate) label_options: LabelOptions,
 
     #[command(flatten)]
     pub(crate) verbosity: Verbosity,
@@ -312,7 +312,7 @@ impl Elect {
             token: true,
             close: true,
             status_fd: None,
-            shown: self.shown.clone(),
+            label_options: self.label_options.clone(),
             verbosity: self.verbosity,
             command: self.command.clone(),
         }
@@ -507,7 +507,7 @@ mod tests {
             &[],
         ] {
             let line: Vec<_> = line.iter().copied().chain(["--", "true"]).collect();
-            assert!(run(&line).is_err(), "{line:?} was taken");
+            assert!(run(&line).is_err(), "{line:?} was accepted");
         }
         assert!(run(&["x", "--"]).is_err() && run(&["x"]).is_err(), "a command is needed");
     }

@@ -31,6 +31,7 @@ pub(crate) enum Inheritance {
     Removed,
 }
 
+/// Where the backend's URL came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Argument,
@@ -96,11 +97,11 @@ impl Backend {
         self.connect_to_wait(false)
     }
 
-    /// Connects. With `retries`, waits continue while the backend is unreachable.
-    pub(crate) fn connect_to_wait(&self, retries: bool) -> Result<Connection, Failure> {
+    /// Connects. With `retry_unreachable`, waits continue while the backend is unreachable.
+    pub(crate) fn connect_to_wait(&self, retry_unreachable: bool) -> Result<Connection, Failure> {
         let connected = Locks::builder().use_url(&self.url).labels(self.labels.clone()).build().map(|locks| {
             let mut options = locks.default_options();
-            options.retry_unreachable = retries;
+            options.retry_unreachable = retry_unreachable;
             Connection::from(Locks::from(locks.with_options(options)))
         });
         connected.map_err(|error| {
@@ -110,7 +111,7 @@ impl Backend {
         })
     }
 
-    /// Returns a warning if other users can read a secret, or if no other job shares the default directory.
+    /// Returns a warning if other users can read a secret, or if the default lock directory is private to this service.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
             Origin::Argument if secret::contains_secret(&self.url) => Some(format!(
@@ -133,7 +134,7 @@ impl Backend {
         }
     }
 
-    /// Returns the URL without secrets. Omits the options unless they name the server.
+    /// Returns the URL without secrets. Omits the options, unless the URL has no host or path to name the server.
     pub(crate) fn server(&self) -> String {
         let shown = secret::scrub(&self.url, &self.url);
         match shown.split_once('?') {

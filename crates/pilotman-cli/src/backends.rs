@@ -5,7 +5,7 @@ use pilotman::{BackendInfo, Capabilities, Fencing, Waiting};
 use serde_json::{Value, json};
 
 use crate::args::Backends;
-use crate::duration::shown;
+use crate::duration::format_duration;
 use crate::events::millis;
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
@@ -31,7 +31,7 @@ fn as_text(all: &[BackendInfo]) -> String {
                 info.example_url.into(),
                 primitives(caps).join(" "),
                 fencing(caps).into(),
-                lease.map_or("-".into(), shown),
+                lease.map_or("-".into(), format_duration),
                 waiting(caps).into(),
                 dead_holder_recovery(caps),
             ]);
@@ -78,7 +78,7 @@ fn dead_holder_recovery(caps: &Capabilities) -> String {
     match (caps.lease.and_then(|bounds| bounds.default), caps.frees_dead_holder_within) {
         (Some(_), _) => "on lease expiry".into(),
         (None, within) if within.is_zero() => "at once".into(),
-        (None, within) => format!("within {}", shown(within)),
+        (None, within) => format!("within {}", format_duration(within)),
     }
 }
 

@@ -22,7 +22,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The lower bound for the close timeout. Servers on a local network respond within this time.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Locks that close when dropped, so that background releases finish on every exit path.
+/// A `Locks` handle that is closed when dropped, so that background releases finish on every exit path.
 #[derive(Debug)]
 pub(crate) struct Connection {
     locks: Locks,
@@ -33,7 +33,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Switches to physical names if the command line asks for them.
-    pub(crate) fn named_as(mut self, kind: Kind) -> Self {
+    pub(crate) fn with_name_mode(mut self, kind: Kind) -> Self {
         if kind.physical {
             self.locks = Locks::from(self.locks.as_async().with_physical_names());
         }
@@ -50,7 +50,7 @@ impl Connection {
             return Some(step());
         }
         let (start, left) = (Instant::now(), self.cleanup_time.get());
-        let result = within(limit.min(left), step);
+        let result = run_with_timeout(limit.min(left), step);
         self.shorten_cleanup_time(start.elapsed().min(limit));
         result
     }
@@ -65,15 +65,16 @@ impl Connection {
         self.cleanup_time.set(CLEANUP_TIMEOUT);
     }
 
-    /// Scales the close timeout to the duration of a successful release. Only a minority of nodes can still be pending.
-    pub(crate) fn released_within(&self, time: Duration) {
-        self.close_timeout.set(close_timeout_after(time));
+    /// Scales the close timeout to the duration of a successful release. After such a release, closing only waits for
+    /// the slower minority of a quorum's nodes.
+    pub(crate) fn scale_close_timeout(&self, release_time: Duration) {
+        self.close_timeout.set(close_timeout_after(release_time));
     }
 }
 
 /// Returns how long to wait for the slower nodes of a quorum. A hung node must not delay the exit.
-fn close_timeout_after(time: Duration) -> Duration {
-    (2 * time).clamp(MIN_CLOSE_TIMEOUT, CLOSE_TIMEOUT)
+fn close_timeout_after(release_time: Duration) -> Duration {
+    (2 * release_time).clamp(MIN_CLOSE_TIMEOUT, CLOSE_TIMEOUT)
 }
 
 impl From<Locks> for Connection {
@@ -97,13 +98,16 @@ impl Drop for Connection {
     }
 }
 
-/// Returns whether the locks are on this machine. Then calls are short and need no time limit.
+/// Returns whether the locks are on this machine. Calls to such a backend are short and need no time limit.
 pub(crate) fn is_local(locks: &Locks) -> bool {
     LOCAL_BACKENDS.contains(&locks.backend_kind())
 }
 
 /// Returns the result of `work`, or `None` after `limit`. The work then continues in the background.
-pub(crate) fn within<T: Send + 'static>(limit: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub(crate) fn run_with_timeout<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
     let (sender, result) = mpsc::channel();
     let worker = move || {
         // The receiver is gone after the limit.

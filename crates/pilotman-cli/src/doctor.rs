@@ -31,9 +31,10 @@ fn printable(text: &str) -> String {
 fn as_text(findings: &[Finding], quiet: bool) -> String {
     let mut page = String::new();
     for finding in findings {
-        let Finding { severity, node, about, what, advice, .. } = finding;
+        // `about` is the finding's short code, such as `eviction`.
+        let Finding { severity, node, about, what: message, advice, .. } = finding;
         let node = node.as_ref().map(|node| printable(node) + "  ").unwrap_or_default();
-        page += &format!("{severity:<8} {node}{about}\n         {}\n", printable(what));
+        page += &format!("{severity:<8} {node}{about}\n         {}\n", printable(message));
         if let Some(advice) = advice {
             page += &format!("         -> {}\n", printable(advice));
         }

@@ -1,4 +1,4 @@
-//! `pilotman elect`: runs a command while this process leads, or shows the leader.
+//! `pilotman elect`: runs a command while this process is the leader of an election, or shows the leader.
 
 use serde_json::json;
 

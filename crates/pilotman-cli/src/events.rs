@@ -8,7 +8,7 @@ use pilotman::LastRun;
 use pilotman::backend::{Holder, Inspection};
 use serde_json::{Value, json};
 
-use crate::duration::shown;
+use crate::duration::format_duration;
 use crate::exit::{Ending, Failure};
 use crate::holder::owner;
 
@@ -31,9 +31,9 @@ pub(crate) enum Event<'a> {
     Acquired { backend: &'a str, waited: Duration, token: Option<u64>, owner: &'a str },
     /// A renewal failed.
     AtRisk { remaining: Option<Duration> },
-    /// The hold ends while the child still runs.
+    /// The lock was lost, or is about to reach the end of its lease or its time limit.
     Lost { reason: &'a pilotman::LossReason, held: Duration },
-    /// The child still runs after `SIGKILL`.
+    /// The job's command still runs after `SIGKILL`.
     Overdue { held: Duration },
     /// The lock was released.
     Released { held: Duration },
@@ -43,7 +43,7 @@ pub(crate) enum Event<'a> {
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
     /// The job was skipped because it ran recently.
     Skipped(&'a LastRun),
-    /// The lock is free.
+    /// `pilotman wait` found the lock free.
     Free { waited: Duration },
     /// Something failed.
     Failed(&'a Failure),
@@ -135,7 +135,7 @@ pub(crate) fn describe_holders(holders: &[Holder]) -> String {
         let separator = if index == 0 { "" } else { ", " };
         let _ = write!(text, "{separator}{}", printable(&owner(holder)));
         if let Some(age) = age(holder) {
-            let _ = write!(text, " for {}", shown(age));
+            let _ = write!(text, " for {}", format_duration(age));
         }
     }
     if let more @ 1.. = holders.len().saturating_sub(MAX_SHOWN) {
@@ -147,15 +147,15 @@ pub(crate) fn describe_holders(holders: &[Holder]) -> String {
 /// Escapes untrusted text for a terminal, and shortens it to fit a line.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 160;
-    let mut shown: String = text
+    let mut escaped: String = text
         .chars()
         .take(MAX_CHARS)
         .flat_map(|c| if c.is_control() || is_invisible(c) { c.escape_default().collect() } else { vec![c] })
         .collect();
     if text.chars().nth(MAX_CHARS).is_some() {
-        shown.push('…');
+        escaped.push('…');
     }
-    shown
+    escaped
 }
 
 /// Returns whether a character has no width. Some of these reverse the direction of the text.

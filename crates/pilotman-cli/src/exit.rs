@@ -74,7 +74,8 @@ impl Failure {
         Self::new(Code::Usage, message)
     }
 
-    /// Describes a failed system call. A resource limit counts as unavailable, because a later attempt may succeed.
+    /// Describes a failed system call. Reaching a resource limit yields [`Code::Unavailable`], because a later attempt
+    /// may succeed.
     #[cfg(unix)]
     pub(crate) fn system(what: &str, error: impl Into<std::io::Error>) -> Self {
         use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};
@@ -103,7 +104,7 @@ impl From<Error> for Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Success,
-    /// The child exited with this status.
+    /// The job's command (the child) exited with this status.
     Child(u8),
     /// This signal ended the child.
     ChildSignal(i32),

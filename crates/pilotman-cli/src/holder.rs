@@ -5,12 +5,12 @@ use std::borrow::Cow;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 
-/// The command name that a backend reports for a guardian that wrote no holder record.
+/// The command name that a backend reports for a guardian that didn't store its job's program name with the lock.
 #[cfg(target_os = "linux")]
-const GUARDIAN: &str = "(pilotman-guard)";
+const GUARDIAN_COMMAND: &str = "(pilotman-guard)";
 
 /// Returns the owner of a hold. For a local `pilotman run`, it names the wrapper instead of the guardian, because users
-/// know that pid.
+/// know the wrapper's pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     #[cfg(target_os = "linux")]
     if let Some(owner) = replace_guardian(&holder.owner) {
@@ -30,7 +30,7 @@ pub(crate) fn is_excluded(primitive: Primitive, holders: &[Holder]) -> bool {
     }
 }
 
-/// Returns the holders of the lock that `primitive` belongs to.
+/// Keeps only the holders of the same type of lock as `primitive`: mutex, reader-writer lock or semaphore.
 pub(crate) fn holders_of_lock(primitive: Primitive, holders: Vec<Holder>) -> Vec<Holder> {
     holders.into_iter().filter(|holder| is_one_of(holder, holder_kinds(primitive))).collect()
 }
@@ -43,7 +43,7 @@ fn holder_kinds(primitive: Primitive) -> &'static [&'static str] {
     }
 }
 
-/// Returns whether the holder has one of these kinds. An unknown kind matches all.
+/// Returns whether the holder has one of these kinds. A holder of an unknown kind always matches.
 fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
     match holder.primitive {
         Some(kind @ ("mutex" | "read" | "write" | "permit")) => kinds.contains(&kind),
@@ -59,21 +59,21 @@ fn replace_guardian(owner: &str) -> Option<String> {
     let after = owner.strip_prefix("pid ")?;
     let end = after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len());
     let (pid, rest) = after.split_at(end);
-    let is_file = rest.starts_with(" on ") && rest.ends_with(GUARDIAN);
+    let is_unrecorded_file_holder = rest.starts_with(" on ") && rest.ends_with(GUARDIAN_COMMAND);
     if let Some(host) = rest.strip_prefix(" on ") {
         let uname = nix::sys::utsname::uname().ok()?;
-        let here = uname.nodename().to_str()?;
-        host.strip_prefix(here).filter(|rest| rest.is_empty() || rest.starts_with(' '))?;
+        let local_host = uname.nodename().to_str()?;
+        host.strip_prefix(local_host).filter(|rest| rest.is_empty() || rest.starts_with(' '))?;
     }
     let pid = pid.parse().ok()?;
     let wrapper = crate::run::wrapper::wrapper_of_guardian(pid)?;
     let rest = match job_of(pid) {
         // With the file backend, readers write no holder record, so the backend knows neither their program nor their
         // labels.
-        Some((program, labels)) if is_file && !labels.is_empty() => {
-            rest.replacen(GUARDIAN, &format!("({program}) {labels}"), 1)
+        Some((program, labels)) if is_unrecorded_file_holder && !labels.is_empty() => {
+            rest.replacen(GUARDIAN_COMMAND, &format!("({program}) {labels}"), 1)
         }
-        Some((program, _)) => rest.replacen(GUARDIAN, &format!("({program})"), 1),
+        Some((program, _)) => rest.replacen(GUARDIAN_COMMAND, &format!("({program})"), 1),
         None => rest.to_owned(),
     };
     Some(format!("pid {wrapper}{rest}"))
@@ -88,13 +88,13 @@ fn job_of(guardian: i32) -> Option<(String, String)> {
     let line = std::fs::read(format!("/proc/{guardian}/cmdline")).ok()?;
     let line = line.strip_suffix(&[0])?;
     let line = crate::args::Cli::read(line.split(|byte| *byte == 0).map(OsStr::from_bytes)).ok()?;
-    let (command, shown) = match line.command {
-        crate::args::Command::Run(run) => (run.command, run.shown),
-        crate::args::Command::Elect(elect) => (elect.command, elect.shown),
+    let (command, label_options) = match line.command {
+        crate::args::Command::Run(run) => (run.command, run.label_options),
+        crate::args::Command::Elect(elect) => (elect.command, elect.label_options),
         _ => return None,
     };
     let program = std::path::Path::new(command.first()?).file_name()?;
-    let labels = shown.labels(&command).unwrap_or_default();
+    let labels = label_options.labels(&command).unwrap_or_default();
     Some((program.to_string_lossy().into_owned(), labels.as_str().to_owned()))
 }
 

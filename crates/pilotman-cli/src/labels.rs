@@ -19,7 +19,7 @@ pub(crate) struct LabelOptions {
 impl LabelOptions {
     /// Returns the labels of a job. Shortens the command line if it doesn't fit.
     pub(crate) fn labels(&self, command: &[OsString]) -> Result<Labels, Error> {
-        /// The length of the label without its value.
+        /// The length of the `command` label without its value.
         const OVERHEAD: usize = " command=\"\"".len();
         const ELLIPSIS: &str = "...";
         let pairs = || self.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
@@ -29,8 +29,8 @@ impl LabelOptions {
             return Ok(labels);
         }
         let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
-        let plain = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
-        let mut line: String = words.join(" ").chars().map(plain).collect();
+        let to_printable_ascii = |c: char| if matches!(c, ' '..='~') { c } else { '?' };
+        let mut line: String = words.join(" ").chars().map(to_printable_ascii).collect();
         if line.len() > room {
             line.truncate(room - ELLIPSIS.len());
             line.push_str(ELLIPSIS);

@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     });
     let ending = ending.unwrap_or_else(report);
     #[cfg(unix)]
-    run::leave(ending);
+    run::exit_process(ending);
     #[cfg(not(unix))]
     ExitCode::from(ending.status())
 }

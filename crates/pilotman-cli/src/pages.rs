@@ -40,7 +40,7 @@ const FILES: &str = "\
     The default lock directory for users without a home directory.";
 
 /// Makes bash complete the job's command line after `--`.
-const BASH_COMMANDS: &str = r#"
+const BASH_JOB_COMPLETION: &str = r#"
 _pilotman_or_command() {
     local i
     if [[ ${COMP_WORDS[*]} =~ \ (run|elect)\  ]]; then
@@ -67,24 +67,25 @@ pub(crate) fn completions(args: &Completions) -> Result<Ending, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "pilotman", &mut script);
     if args.shell == Shell::Bash {
-        script.extend(BASH_COMMANDS.as_bytes());
+        script.extend(BASH_JOB_COMPLETION.as_bytes());
     }
     print(&String::from_utf8_lossy(&script))?;
     Ok(Ending::Success)
 }
 
 pub(crate) fn man(args: &Man) -> Result<Ending, Failure> {
-    let mut all = Cli::command();
-    all.build();
+    let mut root_command = Cli::command();
+    root_command.build();
     let command = match &args.subcommand {
-        None => all,
+        None => root_command,
         Some(name) => {
             let unknown = || Failure::usage(format!("unknown subcommand '{name}'"));
             let page = format!("pilotman-{name}");
-            all.find_subcommand(name).ok_or_else(unknown)?.clone().display_name(page)
+            root_command.find_subcommand(name).ok_or_else(unknown)?.clone().display_name(page)
         }
     };
-    // roff would join the rows of the help text into one paragraph.
+    // Move the exit status table from `after_help` to its own section; otherwise roff joins its rows into one
+    // paragraph.
     let has_statuses = command.get_after_help().is_some();
     let mut page = Vec::new();
     clap_mangen::Man::new(command.after_help(None))

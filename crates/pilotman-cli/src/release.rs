@@ -17,7 +17,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         ));
     }
     let primitive = args.kind.primitive();
-    let locks = Backend::choose_and_warn(backend)?.connect()?.named_as(args.kind);
+    let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
     if !locks.capabilities().force_release {
         return Err(Failure::new(
             Code::Misconfigured,
@@ -43,7 +43,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
                 return Ok(Code::NotAcquired.into());
             }
         }
-        // Resolve the names first: a holder may exit as soon as its lock is broken.
+        // Look up the holders' names first: a holder may exit as soon as its lock is broken.
         let names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
         let broken = locks.force_release_of(&args.name, primitive, &reported)?;
         reported = if broken.is_empty() { locks.inspect(&args.name, primitive)?.holders } else { Vec::new() };
@@ -52,7 +52,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             print(&summary(&name, broken_holders.map(|(_, owner)| &**owner)))?;
             return Ok(Ending::Success);
         }
-        // The user didn't agree to break the hold of a new holder.
+        // The lock has a new holder, whose hold the user didn't agree to break. Ask again, or give up with `--yes`.
         if args.yes {
             say(&format!("'{name}' now has a different holder; nothing was done"));
             return Ok(Code::NotAcquired.into());

@@ -6,9 +6,9 @@ use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
 use crate::table;
 
-/// Succeeds whether the lock is held or not; `--json` has a field for that.
+/// Prints the holders. Succeeds whether the lock is held or not; scripts can read the `held` field of `--json`.
 pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_and_warn(backend)?.connect()?.named_as(args.kind);
+    let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
     let mut inspection = locks.inspect(&args.name, args.kind.primitive())?;
     // Show the given name even if the backend doesn't store names.
     if !args.kind.physical {

@@ -4,7 +4,7 @@ use comfy_table::{Table, presets};
 use pilotman::backend::Inspection;
 use serde_json::{Value, json};
 
-use crate::duration::shown;
+use crate::duration::format_duration;
 use crate::events::{age, holders, printable};
 use crate::holder::owner;
 
@@ -36,8 +36,8 @@ pub(crate) fn render_locks(inspections: &[Inspection]) -> String {
                 name.clone(),
                 printable(&owner(holder)),
                 holder.primitive.unwrap_or("-").into(),
-                or_dash(age(holder).map(shown)),
-                or_dash(holder.remaining.map(shown)),
+                or_dash(age(holder).map(format_duration)),
+                or_dash(holder.remaining.map(format_duration)),
                 or_dash(holder.token.or(inspection.token).map(|token| token.to_string())),
                 waiting.clone(),
             ]);

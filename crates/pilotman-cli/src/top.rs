@@ -16,7 +16,7 @@ use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, try_print};
 use crate::table;
 
-mod picture;
+mod history;
 
 #[cfg(feature = "top")]
 mod draw;
@@ -25,7 +25,7 @@ mod live;
 #[cfg(feature = "top")]
 mod screen;
 
-use picture::{Order, Picture};
+use history::{LockHistory, Order};
 
 /// Faster polling would load the server for little gain.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -48,7 +48,7 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
     #[cfg(feature = "top")]
     let signals = is_live.then(screen::Signals::take).transpose()?;
     let backend = Backend::choose_and_warn(backend)?;
-    let locks = backend.connect()?.named_as(args.kind);
+    let locks = backend.connect()?.with_name_mode(args.kind);
     let query = Query { names: args.names.clone(), kind: args.kind };
     query.check(&locks)?;
     #[cfg(feature = "top")]
@@ -56,11 +56,11 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
         return live::watch(args, &backend.server(), &locks, query, &signals);
     }
     match args.json {
-        true => report(args, &locks, &query),
+        true => print_json_snapshots(args, &locks, &query),
         false => {
-            let mut picture = Picture::default();
-            picture.add(query.ask(&locks)?, Instant::now());
-            let shown = picture.rows(Order::Waiting, args.all || query.is_named());
+            let mut history = LockHistory::default();
+            history.add(query.ask(&locks)?, Instant::now());
+            let shown = history.rows(Order::Waiting, args.all || query.has_names());
             let inspections: Vec<_> = shown.into_iter().map(|lock| lock.inspection.clone()).collect();
             if !inspections.is_empty() {
                 print(&table::render_locks(&inspections))?;
@@ -79,17 +79,17 @@ struct Query {
 }
 
 impl Query {
-    fn is_named(&self) -> bool {
+    fn has_names(&self) -> bool {
         !self.names.is_empty()
     }
 
     fn check(&self, locks: &Locks) -> Result<(), Failure> {
         let kind = locks.backend_kind();
-        if !self.is_named() && (self.kind.physical || self.kind.primitive() != Primitive::Mutex) {
+        if !self.has_names() && (self.kind.physical || self.kind.primitive() != Primitive::Mutex) {
             let message = "-s, -x, --permits and --physical require a name: pilotman top [OPTIONS] NAME...";
             return Err(Failure::usage(message));
         }
-        if !self.is_named() && !locks.capabilities().list {
+        if !self.has_names() && !locks.capabilities().list {
             return Err(Failure::usage(format!(
                 "the {kind} backend can't list its locks; name them: pilotman top NAME..."
             )));
@@ -98,7 +98,7 @@ impl Query {
     }
 
     fn ask(&self, locks: &Locks) -> Result<Vec<Inspection>, Error> {
-        if !self.is_named() {
+        if !self.has_names() {
             return locks.list();
         }
         let inspect = |name: &String| {
@@ -113,26 +113,28 @@ impl Query {
 }
 
 /// Returns whether a retry can't help.
-fn is_final(error: &Error) -> bool {
+fn is_permanent(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unsupported | ErrorKind::InvalidName)
 }
 
 /// Prints each snapshot as JSON, until the reader is gone.
-fn report(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
-    let mut picture = Picture::default();
+fn print_json_snapshots(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
+    let mut history = LockHistory::default();
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut line = json!({ "time_unix": now.as_millis() as f64 / 1_000.0, "backend": locks.backend_kind() });
         match query.ask(locks) {
             Ok(inspections) => {
-                picture.add(inspections, Instant::now());
-                let rows = picture.rows(Order::Waiting, args.all || query.is_named());
-                line["locks"] = rows.into_iter().map(|lock| lock_json(lock, &picture)).collect();
+                history.add(inspections, Instant::now());
+                let rows = history.rows(Order::Waiting, args.all || query.has_names());
+                line["locks"] = rows.into_iter().map(|lock| lock_json(lock, &history)).collect();
             }
-            Err(error) if args.once || (picture.last().is_none() && is_final(&error)) => return Err(error.into()),
+            Err(error) if args.once || (history.last_answer().is_none() && is_permanent(&error)) => {
+                return Err(error.into());
+            }
             Err(error) => {
                 line["error"] = error.to_string().into();
-                line["silent_ms"] = picture.last().map(|last| millis(last.elapsed())).into();
+                line["silent_ms"] = history.last_answer().map(|last_answer| millis(last_answer.elapsed())).into();
             }
         }
         if !try_print(&format!("{line}\n"))? || args.once {
@@ -142,9 +144,9 @@ fn report(args: &Top, locks: &Locks, query: &Query) -> Result<Ending, Failure> {
     }
 }
 
-fn lock_json(lock: &picture::Lock, picture: &Picture) -> Value {
+fn lock_json(lock: &history::Lock, history: &LockHistory) -> Value {
     let mut json = table::json(&lock.inspection);
-    json["hand_offs_per_s"] = picture.hand_offs_per_second(lock).into();
+    json["hand_offs_per_s"] = history.hand_offs_per_second(lock).into();
     json["losses"] = lock.losses.into();
     json
 }

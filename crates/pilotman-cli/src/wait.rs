@@ -8,7 +8,7 @@ use crate::run::acquire::{self, Acquire};
 use crate::run::clock::Moment;
 use crate::run::lock_request::LockRequest;
 use crate::run::nested::OuterHolds;
-use crate::run::signals::{Blocked, Signals};
+use crate::run::signals::{BlockedSignals, Signals};
 use crate::run::wrapper::Wrapper;
 
 /// Polls until the lock is free. If the backend can't report holders, acquires the lock and releases it at once.
@@ -24,15 +24,15 @@ pub(crate) fn wait(args: Wait, backend: Option<String>) -> Ending {
 }
 
 fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> Result<Ending, Failure> {
-    let blocked = Blocked::take()?;
-    let (signals, wrapper) = (Signals::new(blocked)?, Wrapper::own(blocked));
+    let blocked = BlockedSignals::take()?;
+    let (signals, wrapper) = (Signals::new(blocked)?, Wrapper::without_guardian(blocked));
     let backend = Backend::choose(backend)?;
     if let Some(warning) = backend.warning() {
         reporter.warn(&warning);
     }
     let start = Moment::now();
     let locks = match acquire::open(&backend, args.wait_options, &signals, &wrapper)? {
-        Ok(locks) => locks.named_as(args.kind),
+        Ok(locks) => locks.with_name_mode(args.kind),
         Err(ending) => return Ok(ending),
     };
     reporter.explain(|| format!("backend: {}", backend.shown()));

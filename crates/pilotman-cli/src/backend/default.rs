@@ -14,7 +14,7 @@ use crate::exit::Failure;
 
 /// The lock directory, relative to the home directory.
 #[cfg(unix)]
-const IN_HOME: &str = ".local/state/pilotman/locks";
+const DIRECTORY_IN_HOME: &str = ".local/state/pilotman/locks";
 
 /// Returns the URL of the default backend. The URL is not passed to jobs, because older pilotman versions reject the
 /// `fallback` option.
@@ -28,16 +28,17 @@ pub(crate) fn url() -> Result<String, Failure> {
     let user = User::from_uid(uid).map_err(|error| Failure::system("can't look up the user", error))?;
     let home = user.map(|user| user.dir);
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
-    let (directory, other) = directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw(), &map));
-    if let Some(other) = other.as_deref().filter(|_| home.as_deref().is_some_and(is_tmpfs)) {
-        // Other jobs may not see this home, so create the fallback. Ignore a failure: those jobs couldn't use the
-        // fallback either.
-        if std::fs::DirBuilder::new().mode(0o700).create(other).is_ok() {
+    let (directory, fallback_directory) =
+        directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw(), &map));
+    if let Some(fallback_directory) = fallback_directory.as_deref().filter(|_| home.as_deref().is_some_and(is_tmpfs)) {
+        // Other jobs may not see this home, so create the fallback directory in `/var/tmp`, which they use. Ignore a
+        // failure: those jobs couldn't use the fallback either.
+        if std::fs::DirBuilder::new().mode(0o700).create(fallback_directory).is_ok() {
             // The umask may have removed bits from the mode.
-            let _ = std::fs::set_permissions(other, std::fs::Permissions::from_mode(0o700));
+            let _ = std::fs::set_permissions(fallback_directory, std::fs::Permissions::from_mode(0o700));
         }
     }
-    let fallback = other.map(|other| format!("?fallback={}", encode(&other))).unwrap_or_default();
+    let fallback = fallback_directory.map(|path| format!("?fallback={}", encode(&path))).unwrap_or_default();
     Ok(format!("file://{}{fallback}", encode(&directory)))
 }
 
@@ -50,9 +51,9 @@ pub(crate) fn url() -> Result<String, Failure> {
 
 /// Returns the lock directory and its fallback.
 ///
-/// The lock directory is in the user's home, or in `/var/tmp` if the home is missing or hidden. Processes that can't
-/// see the home use the fallback. Once the fallback exists, locks are taken in both directories. An unwritable home
-/// causes an error later.
+/// The lock directory is in the user's home, and the fallback is in `/var/tmp`. A process whose home is missing or
+/// hidden uses the directory in `/var/tmp` as its lock directory. Once the fallback exists, locks are taken in both
+/// directories. An unwritable home causes an error later. `outer_uid` is the user's id in the parent user namespace.
 #[cfg(unix)]
 fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Option<PathBuf>) {
     use std::os::unix::fs::MetadataExt;
@@ -64,7 +65,7 @@ fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Optio
     };
     let in_tmp = |uid| PathBuf::from(format!("/var/tmp/pilotman-{uid}"));
     match home.filter(is_own) {
-        Some(home) => (home.join(IN_HOME), Some(in_tmp(outer_uid))),
+        Some(home) => (home.join(DIRECTORY_IN_HOME), Some(in_tmp(outer_uid))),
         // Older versions name the directory after the uid inside the user namespace.
         None => (in_tmp(outer_uid), (uid != outer_uid).then(|| in_tmp(uid))),
     }
@@ -76,7 +77,8 @@ fn is_hidden(home: &Path) -> bool {
     use nix::sys::statfs::statfs;
     use nix::sys::statvfs::FsFlags;
 
-    statfs(home).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY)) && !home.join(IN_HOME).exists()
+    statfs(home).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY))
+        && !home.join(DIRECTORY_IN_HOME).exists()
 }
 
 /// Returns whether the default directory is in a service's private `/var/tmp`.
@@ -171,7 +173,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let uid = home.path().metadata().unwrap().uid();
         let in_tmp = |uid: u32| PathBuf::from(format!("/var/tmp/pilotman-{uid}"));
-        let in_home = home.path().join(IN_HOME);
+        let in_home = home.path().join(DIRECTORY_IN_HOME);
         assert_eq!(directories(Some(home.path()), uid, uid), (in_home, Some(in_tmp(uid))));
 
         assert_eq!(directories(Some(home.path()), 4242, 4242), (in_tmp(4242), None), "the home of somebody else");

@@ -1,4 +1,5 @@
-//! Finds the URL options that select another set of locks, but appear in neither the address nor the physical name.
+//! Finds the URL options that select a separate set of locks, such as `db=1`. Neither the server's address nor a lock's
+//! physical name reflects these options.
 
 use std::collections::BTreeMap;
 

@@ -22,14 +22,14 @@ pub(crate) fn contains_secret(url: &str) -> bool {
 /// Masks the secrets of `url` in `text`, both literal and percent-decoded.
 pub(crate) fn scrub(url: &str, text: &str) -> String {
     let secrets = secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]);
-    let mut hidden: Vec<_> = secrets
+    let mut secret_ranges: Vec<_> = secrets
         .filter(|secret| !secret.is_empty())
         .flat_map(|secret| text.match_indices(&secret).map(|(at, found)| (at, at + found.len())).collect::<Vec<_>>())
         .collect();
-    hidden.sort_unstable();
+    secret_ranges.sort_unstable();
     // The matches may overlap.
     let (mut shown, mut from) = (String::new(), 0);
-    for (start, end) in hidden {
+    for (start, end) in secret_ranges {
         if start >= from {
             shown.push_str(&text[from..start]);
             shown.push_str("***");
@@ -57,7 +57,8 @@ fn nested_urls(url: &str) -> impl Iterator<Item = &str> {
     let query = url.split_once('?').map_or("", |(_, query)| query);
     query.split(['&', '#']).filter_map(|pair| {
         let (key, value) = pair.split_once('=')?;
-        // Except for `node`, require a scheme: a password that contains '@' and ':' would look like an address too.
+        // Options other than `node` count only if their value has a scheme. Otherwise, a password that contains '@' and
+        // ':' would be taken for an address.
         (decoded(key.trim()).eq_ignore_ascii_case("node") || decoded(value).contains("://")).then_some(value)
     })
 }
@@ -79,9 +80,9 @@ fn top_level_secrets(url: &str) -> Vec<&str> {
         }));
     }
     // A connection string: host:port,password=…,ssl=True. Its password may contain URL delimiters.
-    let plain =
+    let has_alphanumeric_key =
         |item: &str| item.split('=').next().is_some_and(|key| key.trim().bytes().all(|b| b.is_ascii_alphanumeric()));
-    found.extend(url.split(',').filter(|item| plain(item)).filter_map(secret_value));
+    found.extend(url.split(',').filter(|item| has_alphanumeric_key(item)).filter_map(secret_value));
     if let Some((_, query)) = after_scheme.split_once('?') {
         found.extend(query.split(['&', '#', ';']).filter_map(secret_value));
     }

@@ -1,4 +1,5 @@
-//! Writes events to standard error (as text or JSON) and to the status descriptor, without blocking on a slow reader.
+//! Writes events to standard error (as text or JSON) and to the status descriptor (`--status-fd`), without blocking on
+//! a slow reader.
 
 use std::fs::File;
 use std::io::{IsTerminal, stderr};
@@ -10,14 +11,14 @@ use serde_json::json;
 use super::sink::Sink;
 use super::{Event, held_by, printable};
 use crate::args::Verbosity;
-use crate::duration::shown;
+use crate::duration::format_duration;
 use crate::exit::Ending;
 
 /// How long to wait for queued lines at exit.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How long to wait for queued lines before starting the job, so that they precede its output.
-const ORDER_TIMEOUT: Duration = Duration::from_millis(50);
+const FLUSH_BEFORE_JOB_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Sends events to the outputs that the user chose.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(crate) struct Reporter {
     on_terminal: bool,
     skip_if_held: bool,
     /// Standard error, opened lazily.
-    errors: Option<Sink>,
+    stderr_sink: Option<Sink>,
     status: Option<Sink>,
 }
 
@@ -35,16 +36,17 @@ impl Reporter {
     /// Creates a reporter for the lock `name`. `status` is the user's status descriptor.
     pub(crate) fn new(name: String, verbosity: Verbosity, status: Option<File>) -> Self {
         let status = status.map(|status| Sink::new(status, name.clone(), dropped_events));
-        Self { name, verbosity, on_terminal: stderr().is_terminal(), skip_if_held: false, errors: None, status }
+        Self { name, verbosity, on_terminal: stderr().is_terminal(), skip_if_held: false, stderr_sink: None, status }
     }
 
-    /// Sets whether the message for a conflict says that the job was skipped. The JSON event stays the same.
+    /// Sets whether the message about a lock held by others says that the job was skipped. The JSON event stays the
+    /// same.
     pub(crate) fn skip_if_held(self, skip_if_held: bool) -> Self {
         Self { skip_if_held, ..self }
     }
 
     /// Returns whether any output shows holders. Querying them costs a request.
-    pub(crate) fn asks_for_holders(&self) -> bool {
+    pub(crate) fn shows_holders(&self) -> bool {
         self.status.is_some() || self.verbosity.json || !self.verbosity.quiet
     }
 
@@ -82,7 +84,7 @@ impl Reporter {
 
     /// Waits briefly for the queued lines to be written.
     pub(crate) fn flush_briefly(&self) {
-        self.flush(ORDER_TIMEOUT);
+        self.flush(FLUSH_BEFORE_JOB_TIMEOUT);
     }
 
     /// Waits for the last lines. Drops them if the reader stalls.
@@ -97,12 +99,12 @@ impl Reporter {
 
     fn flush(&self, limit: Duration) {
         let until = Instant::now() + limit;
-        for sink in self.status.iter().chain(&self.errors) {
+        for sink in self.status.iter().chain(&self.stderr_sink) {
             sink.flush(until.saturating_duration_since(Instant::now()));
         }
     }
 
-    /// Warns once if the status reader is gone. The job continues.
+    /// Warns once if the reader of the status descriptor is gone. The job continues.
     fn check_status(&mut self) {
         if self.status.as_ref().is_some_and(Sink::is_closed) {
             self.status = None;
@@ -115,14 +117,14 @@ impl Reporter {
     }
 
     fn print(&mut self, line: String) {
-        if self.errors.is_none() {
+        if self.stderr_sink.is_none() {
             // Duplicate the descriptor, because a blocked write would keep the standard library's handle locked.
             let Ok(copy) = stderr().as_fd().try_clone_to_owned() else { return };
             let notice = if self.verbosity.json { dropped_events } else { dropped_messages };
-            self.errors = Some(Sink::new(copy.into(), self.name.clone(), notice));
+            self.stderr_sink = Some(Sink::new(copy.into(), self.name.clone(), notice));
         }
-        if let Some(errors) = &mut self.errors {
-            errors.send(line);
+        if let Some(stderr_sink) = &mut self.stderr_sink {
+            stderr_sink.send(line);
         }
     }
 
@@ -136,33 +138,37 @@ impl Reporter {
             Event::Unreachable(failure) if !quiet => Some(format!("trying again: {}", failure.message)),
             Event::Acquired { waited, token, owner, .. } if verbose => {
                 let token = token.map(|token| format!(", token {token}")).unwrap_or_default();
-                Some(format!("acquired '{name}' after {} as {owner}{token}", shown(*waited)))
+                Some(format!("acquired '{name}' after {} as {owner}{token}", format_duration(*waited)))
             }
             Event::AtRisk { remaining } if !quiet => {
-                let left = remaining.map(|left| format!(", {} left", shown(left))).unwrap_or_default();
+                let left = remaining.map(|left| format!(", {} left", format_duration(left))).unwrap_or_default();
                 Some(format!("the lease of '{name}' has not been renewed yet{left}"))
             }
             Event::Lost { reason: pilotman::LossReason::HoldLimit, held } => {
-                Some(format!("the command holding '{name}' reached its time limit after {}", shown(*held)))
+                Some(format!("the command holding '{name}' reached its time limit after {}", format_duration(*held)))
             }
-            Event::Lost { reason, held } => Some(format!("after holding '{name}' for {}, {reason}", shown(*held))),
+            Event::Lost { reason, held } => {
+                Some(format!("after holding '{name}' for {}, {reason}", format_duration(*held)))
+            }
             Event::Overdue { .. } => {
                 Some(format!("can't kill the command that holds '{name}'; it may be running as another user"))
             }
-            Event::Released { held } if verbose => Some(format!("released '{name}' after {}", shown(*held))),
+            Event::Released { held } if verbose => Some(format!("released '{name}' after {}", format_duration(*held))),
             Event::Unreleased { reason, .. } if !quiet => {
                 Some(format!("warning: the lock is not released yet: {reason}"))
             }
             Event::NotAcquired { waited, inspection } if !quiet && self.skip_if_held => {
-                let waited = if waited.is_zero() { String::new() } else { format!(" after {}", shown(*waited)) };
+                let waited =
+                    if waited.is_zero() { String::new() } else { format!(" after {}", format_duration(*waited)) };
                 Some(format!("skipped '{name}'{waited}: {}", held_by(*inspection)))
             }
             Event::NotAcquired { waited, inspection } if !quiet => {
-                let waited = if waited.is_zero() { String::new() } else { format!(" within {}", shown(*waited)) };
+                let waited =
+                    if waited.is_zero() { String::new() } else { format!(" within {}", format_duration(*waited)) };
                 Some(format!("could not acquire '{name}'{waited}: {}", held_by(*inspection)))
             }
             Event::Skipped(last) if !quiet => Some(format!("skipped '{name}': {}", printable(&last.to_string()))),
-            Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", shown(*waited))),
+            Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", format_duration(*waited))),
             Event::Failed(failure) => Some(failure.message.clone()),
             Event::Exit(ending) if verbose => match ending {
                 Ending::ChildSignal(signal) => Some(format!("the command was terminated by signal {signal}")),

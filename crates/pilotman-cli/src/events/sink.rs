@@ -20,6 +20,7 @@ pub(crate) type DropNotice = fn(name: &str, dropped: u64) -> String;
 #[derive(Debug)]
 pub(crate) struct Sink {
     queue: Arc<Queue>,
+    /// The descriptor, until the thread takes it over.
     target: Option<File>,
     /// The descriptor for direct writes, if the thread can't start.
     direct: Option<File>,
@@ -29,7 +30,7 @@ pub(crate) struct Sink {
 struct Queue {
     state: Mutex<State>,
     changed: Condvar,
-    /// The lock's name, for the notice.
+    /// The lock's name, for the line that reports dropped lines.
     name: String,
     notice: DropNotice,
 }
@@ -148,10 +149,10 @@ fn write_if_ready(target: &mut File, line: &str) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
     /// A writable pipe accepts this many bytes at once.
-    const PIPE: usize = 4096;
-    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-    for piece in line.as_bytes().chunks(PIPE) {
-        let ready = poll(&mut [PollFd::new(target, PollFlags::OUT)], Some(&now));
+    const PIPE_CHUNK_BYTES: usize = 4096;
+    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
+    for piece in line.as_bytes().chunks(PIPE_CHUNK_BYTES) {
+        let ready = poll(&mut [PollFd::new(target, PollFlags::OUT)], Some(&zero_timeout));
         // A stalled reader misses the rest.
         if !matches!(ready, Ok(1..)) || target.write_all(piece).is_err() {
             return;

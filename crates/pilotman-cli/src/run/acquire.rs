@@ -13,21 +13,22 @@ use super::clock::Moment;
 use super::hold::Hold;
 use super::interrupt::{CANCEL_TIMEOUT, Completion, Interrupts};
 use super::lock_request::LockRequest;
-use super::nested::REFUSAL;
+use super::nested::DEADLOCK_WARNING;
 use super::signals::Signals;
 use super::waiting::{Report, Waiting, is_outage, retries};
 use super::wrapper::Wrapper;
 use crate::args::WaitOptions;
 use crate::backend::Backend;
-use crate::connection::{Connection, is_local, within};
+use crate::connection::{Connection, is_local, run_with_timeout};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 
-/// How long a single attempt waits for the files that the URL names. It equals the default connect timeout.
+/// How long a non-waiting call (`-n`) may take to read the URL's password and certificate files. It equals the default
+/// connect timeout.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Extra time for the backend to respond after the wait limit. The backend enforces that limit too, so it is considered
-/// hung after this.
+/// Extra time for the backend to respond after the wait limit. The backend enforces that limit too, so a backend that
+/// is still silent after the extra time counts as hung.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// How long a query for the holders may delay the wait or the exit.
@@ -72,8 +73,8 @@ impl WaitLimit {
     }
 }
 
-/// Opens the backend, or returns how the command ends without it. Parsing a server's URL reads password and certificate
-/// files, which may hang.
+/// Opens the backend. The inner `Err` says how `pilotman` ends if a signal interrupts this. Parsing a server's URL
+/// reads password and certificate files, which may hang.
 pub(crate) fn open(
     backend: &Backend,
     wait_options: WaitOptions,
@@ -102,7 +103,7 @@ pub(crate) fn open(
 
 /// The result of an acquire.
 #[derive(Debug)]
-enum Acquired {
+enum AcquireResult {
     Held(Hold),
     /// Others held the lock until the limit. Contains the holders, if known.
     TimedOut(Option<Inspection>),
@@ -119,21 +120,22 @@ pub(crate) struct Acquire<'a> {
     pub(crate) start: Moment,
     pub(crate) signals: &'a Signals,
     pub(crate) wrapper: &'a Wrapper,
-    /// Caps the wait if an outer job holds the lock, since that job is itself waiting for this process.
+    /// Caps the wait if this process runs inside a job that holds the lock, since that job is itself waiting for this
+    /// process.
     pub(crate) nested_limit: Option<Duration>,
 }
 
 impl Acquire<'_> {
-    /// Acquires the lock, or returns how the command ends without it.
+    /// Acquires the lock. The inner `Err` says how `pilotman` ends if the wait times out or a signal interrupts it.
     pub(crate) fn run(self, request: &LockRequest, reporter: &mut Reporter) -> Result<Result<Hold, Ending>, Failure> {
         let start = self.start;
         let limit = WaitLimit::from(self.wait_options).at_most(self.nested_limit);
         Ok(match self.acquire(request, start, limit, reporter)? {
-            Acquired::Held(hold) => Ok(hold),
-            Acquired::Interrupted(signal) => Err(Ending::Signal(signal as i32)),
-            Acquired::TimedOut(inspection) => {
+            AcquireResult::Held(hold) => Ok(hold),
+            AcquireResult::Interrupted(signal) => Err(Ending::Signal(signal as i32)),
+            AcquireResult::TimedOut(inspection) => {
                 if self.nested_limit.is_some() {
-                    reporter.warn(REFUSAL);
+                    reporter.warn(DEADLOCK_WARNING);
                 }
                 let waited = if limit == WaitLimit::Zero { Duration::ZERO } else { start.elapsed() };
                 reporter.report(&Event::NotAcquired { waited, inspection: inspection.as_ref() });
@@ -148,18 +150,18 @@ impl Acquire<'_> {
         start: Moment,
         limit: WaitLimit,
         reporter: &mut Reporter,
-    ) -> Result<Acquired, Failure> {
-        let inspects = reporter.asks_for_holders();
+    ) -> Result<AcquireResult, Failure> {
+        let queries_holders = reporter.shows_holders();
         let mut is_contended = false;
         if is_local(self.locks) {
             match request.try_once(self.locks) {
-                Ok(Some(hold)) => return Ok(Acquired::Held(hold)),
+                Ok(Some(hold)) => return Ok(AcquireResult::Held(hold)),
                 Ok(None) => is_contended = true,
                 Err(error) if retries(self.locks) && is_outage(&error) => {}
                 Err(error) => return Err(error.into()),
             }
             if is_contended && limit == WaitLimit::Zero {
-                return Ok(Acquired::TimedOut(inspects.then(|| request.inspect(self.locks)).flatten()));
+                return Ok(AcquireResult::TimedOut(queries_holders.then(|| request.inspect(self.locks)).flatten()));
             }
         }
         let cancel = CancelToken::new();
@@ -169,8 +171,8 @@ impl Acquire<'_> {
             request: request.with_cancel(&cancel),
             limit,
             start,
-            inspects,
-            awaits_answer: self.wait_options.no_wait && self.wait_options.retry_unreachable,
+            queries_holders,
+            retries_until_answered: self.wait_options.no_wait && self.wait_options.retry_unreachable,
             sender,
         };
         thread::Builder::new()
@@ -178,7 +180,7 @@ impl Acquire<'_> {
             .spawn(move || waiting.run(is_contended))
             .map_err(Failure::no_thread)?;
         let until = limit.deadline(start);
-        let mut progress = Progress { seen: is_contended.then_some(None), outage: None };
+        let mut progress = Progress { contention: is_contended.then_some(None), outage: None };
         self.await_result(request, &reports, &cancel, until, &mut progress, reporter)
     }
 
@@ -190,8 +192,8 @@ impl Acquire<'_> {
         until: Option<Moment>,
         progress: &mut Progress,
         reporter: &mut Reporter,
-    ) -> Result<Acquired, Failure> {
-        let last = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
+    ) -> Result<AcquireResult, Failure> {
+        let answer_deadline = until.and_then(|until| until.checked_add(ANSWER_TIMEOUT));
         let mut interrupts = Interrupts::new(self.signals, self.wrapper);
         loop {
             match interrupts.try_recv(reports) {
@@ -200,7 +202,7 @@ impl Acquire<'_> {
                         backend: self.locks.backend_kind(),
                         inspection: inspection.as_ref(),
                     });
-                    progress.seen = Some(inspection);
+                    progress.contention = Some(inspection);
                     continue;
                 }
                 Ok(Report::Unreachable(failure)) => {
@@ -208,12 +210,12 @@ impl Acquire<'_> {
                     progress.outage = Some(failure);
                     continue;
                 }
-                Ok(Report::End(Ok(Some(hold)))) => return Ok(Acquired::Held(hold)),
+                Ok(Report::End(Ok(Some(hold)))) => return Ok(AcquireResult::Held(hold)),
                 Ok(Report::End(Ok(None))) => {
                     // The holder may have changed.
-                    let limit = last.map_or(INSPECT_TIMEOUT, Moment::remaining);
-                    let now = reporter.asks_for_holders().then(|| inspect(request, self.locks, limit)).flatten();
-                    return Ok(Acquired::TimedOut(now.or_else(|| progress.seen.take().flatten())));
+                    let limit = answer_deadline.map_or(INSPECT_TIMEOUT, Moment::remaining);
+                    let current = reporter.shows_holders().then(|| inspect(request, self.locks, limit)).flatten();
+                    return Ok(AcquireResult::TimedOut(current.or_else(|| progress.contention.take().flatten())));
                 }
                 // The server stopped responding. If it reported a holder earlier, treat this as contention.
                 Ok(Report::End(Err(failure)))
@@ -227,7 +229,7 @@ impl Acquire<'_> {
                 }
                 Err(TryRecvError::Empty) => {}
             }
-            let left = last.map(Moment::remaining);
+            let left = answer_deadline.map(Moment::remaining);
             if left == Some(Duration::ZERO) {
                 cancel.cancel();
                 return progress.without_answer(self.no_answer());
@@ -235,7 +237,7 @@ impl Acquire<'_> {
             let Some(signal) = interrupts.wait(left)? else { continue };
             cancel.cancel();
             await_cancellation(reports);
-            return Ok(Acquired::Interrupted(signal));
+            return Ok(AcquireResult::Interrupted(signal));
         }
     }
 
@@ -249,16 +251,16 @@ impl Acquire<'_> {
 #[derive(Debug)]
 struct Progress {
     /// Set once the backend reports contention. Contains the holders, if known.
-    seen: Option<Option<Inspection>>,
+    contention: Option<Option<Inspection>>,
     /// The last error of an unreachable backend.
     outage: Option<Failure>,
 }
 
 impl Progress {
     /// Ends a wait that reached its limit while the backend was unresponsive.
-    fn without_answer(&mut self, failure: Failure) -> Result<Acquired, Failure> {
-        match self.seen.take() {
-            Some(inspection) => Ok(Acquired::TimedOut(inspection)),
+    fn without_answer(&mut self, failure: Failure) -> Result<AcquireResult, Failure> {
+        match self.contention.take() {
+            Some(inspection) => Ok(AcquireResult::TimedOut(inspection)),
             None => Err(self.outage.take().unwrap_or(failure)),
         }
     }
@@ -270,7 +272,7 @@ pub(super) fn inspect(request: &LockRequest, locks: &Locks, limit: Duration) -> 
         return request.inspect(locks);
     }
     let (request, locks) = (request.clone(), locks.clone());
-    within(limit, move || request.inspect(&locks)).flatten()
+    run_with_timeout(limit, move || request.inspect(&locks)).flatten()
 }
 
 /// Waits for a cancelled wait to clean up. Releases a hold that was granted in the meantime.

@@ -1,4 +1,4 @@
-//! Starts, signals and reaps the child.
+//! Starts, signals and reaps the guardian's child: the process that runs the job's command.
 
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
@@ -47,7 +47,7 @@ impl Child {
         file: &Path,
         line: &[OsString],
         mut environment: Environment,
-        inherited: Vec<Arc<OwnedFd>>,
+        inherited_descriptors: Vec<Arc<OwnedFd>>,
         signals: &Signals,
         terminal: &Terminal,
     ) -> Result<Self, Failure> {
@@ -58,13 +58,13 @@ impl Child {
         let parent = std::process::id();
         let prepare = move || {
             setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
-            die_with(parent);
-            for descriptor in &inherited {
+            die_with_parent(parent);
+            for descriptor in &inherited_descriptors {
                 fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
             }
             take_terminal();
             restore_signals()?;
-            Ok(environment.complete())
+            Ok(environment.fill_in_pid())
         };
         #[expect(unsafe_code, reason = "the child must prepare itself before exec")]
         // SAFETY: the closure owns the environment. It doesn't allocate, free or lock, and makes only async-signal-safe
@@ -128,9 +128,9 @@ fn cant_wait(error: Errno) -> Failure {
     Failure::internal("can't wait for the command", error)
 }
 
-/// Asks Linux to kill the calling process when its parent thread ends. If that fails, the wrapper kills the tree a
-/// little later.
-fn die_with(parent: u32) {
+/// Asks Linux to kill the calling process when its parent thread ends. If that fails, the wrapper kills the job's
+/// process tree a little later.
+fn die_with_parent(parent: u32) {
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     if parent_id() != parent {

@@ -1,4 +1,4 @@
-//! The clock for leases and limits. It keeps running during a suspend.
+//! The clock for leases and time limits. On Linux, it keeps running while the machine is suspended.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Moment {
         self.0.saturating_sub(Self::now().0)
     }
 
-    /// Adds a duration. Returns `None` on overflow, which means never.
+    /// Adds a duration. Returns `None` on overflow, which callers treat as no deadline.
     pub(crate) fn checked_add(self, duration: Duration) -> Option<Self> {
         self.0.checked_add(duration).map(Self)
     }

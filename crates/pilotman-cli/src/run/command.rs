@@ -29,17 +29,17 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
             ProbeResult::Missing => Err(not_found(program)),
         };
     }
-    let mut why_not = None;
+    let mut not_executable_reason = None;
     for directory in env::split_paths(path) {
         let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { &directory };
         let candidate = directory.join(program);
         match probe(&candidate) {
             ProbeResult::Executable => return Ok(candidate),
-            ProbeResult::NotExecutable(why) => why_not = Some(why),
+            ProbeResult::NotExecutable(why) => not_executable_reason = Some(why),
             ProbeResult::Missing => {}
         }
     }
-    Err(why_not.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
+    Err(not_executable_reason.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
 }
 
 enum ProbeResult {
@@ -66,27 +66,27 @@ pub(crate) fn failed(program: &OsStr, error: &std::io::Error) -> Failure {
         // The file existed a moment ago. Its interpreter is missing, or it was just removed.
         ErrorKind::NotFound => Failure::new(
             Code::NotFound,
-            format!("'{}' or the interpreter in its #! line was not found", shown(program)),
+            format!("'{}' or the interpreter in its #! line was not found", printable_name(program)),
         ),
         // A resource limit was reached. A later attempt may succeed.
         ErrorKind::WouldBlock | ErrorKind::OutOfMemory => {
-            Failure::new(Code::Unavailable, format!("'{}' can't be started: {error}", shown(program)))
+            Failure::new(Code::Unavailable, format!("'{}' can't be started: {error}", printable_name(program)))
         }
         _ => not_executable(program, &error.to_string()),
     }
 }
 
 fn not_found(program: &OsStr) -> Failure {
-    let is_line = program.as_bytes().iter().any(u8::is_ascii_whitespace);
-    let advice = if is_line { "; use sh -c to run a shell command line" } else { "" };
-    Failure::new(Code::NotFound, format!("'{}' was not found{advice}", shown(program)))
+    let looks_like_command_line = program.as_bytes().iter().any(u8::is_ascii_whitespace);
+    let advice = if looks_like_command_line { "; use sh -c to run a shell command line" } else { "" };
+    Failure::new(Code::NotFound, format!("'{}' was not found{advice}", printable_name(program)))
 }
 
 fn not_executable(program: &OsStr, why: &str) -> Failure {
-    Failure::new(Code::NotExecutable, format!("'{}' can't be executed: {why}", shown(program)))
+    Failure::new(Code::NotExecutable, format!("'{}' can't be executed: {why}", printable_name(program)))
 }
 
-fn shown(program: &OsStr) -> String {
+fn printable_name(program: &OsStr) -> String {
     printable(&program.to_string_lossy())
 }
 

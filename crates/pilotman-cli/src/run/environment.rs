@@ -30,8 +30,9 @@ pub(crate) struct LockVariables {
     pub(crate) token: Option<u64>,
     pub(crate) owner: String,
     pub(crate) backend_kind: &'static str,
+    /// Whether the job inherits the backend's URL.
     pub(crate) backend: Inheritance,
-    /// The locks of this job and of outer jobs.
+    /// The locks of this job and of the jobs that it is nested in.
     pub(crate) held: String,
 }
 
@@ -73,8 +74,8 @@ impl Environment {
             all.remove(OsStr::new(PIDFD_VARIABLE));
         }
         let entry = |(name, value): (OsString, OsString)| {
-            let is_own_id = value == *wrapper && PID_VARIABLES.iter().any(|variable| name == *variable);
-            let value = if is_own_id { &[0; PID_LENGTH] } else { value.as_bytes() };
+            let needs_job_pid = value == *wrapper && PID_VARIABLES.iter().any(|variable| name == *variable);
+            let value = if needs_job_pid { &[0; PID_LENGTH] } else { value.as_bytes() };
             [name.as_bytes(), b"=", value, &[0]].concat()
         };
         let mut entries: Vec<_> = all.into_iter().map(entry).collect();
@@ -84,7 +85,7 @@ impl Environment {
     }
 
     /// Fills in the pid of the calling process, and returns the variables. Async-signal-safe.
-    pub(super) fn complete(&mut self) -> Variables {
+    pub(super) fn fill_in_pid(&mut self) -> Variables {
         let own_id = getpid();
         for entry in self.entries.iter_mut().filter(|entry| entry.ends_with(&[0; PID_LENGTH])) {
             let start = entry.len() - PID_LENGTH - 1;

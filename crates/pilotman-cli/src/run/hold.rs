@@ -16,7 +16,8 @@ use crate::connection::Connection;
 /// How long a release may take. After that, the hold ends with its lease or connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How often the loss thread polls the hold, in case the library couldn't start the thread that reports losses.
+/// How often a thread started by [`Hold::on_loss`] polls the hold. Polling is a fallback, in case the library couldn't
+/// start its own thread for reporting losses.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 fn loss_of(held: Result<()>) -> Option<LossReason> {
@@ -44,7 +45,7 @@ fn wait_for_loss(lost: impl Future<Output = LossReason>, check: impl Fn() -> Opt
     }
 }
 
-/// The lock or locks that the child runs under.
+/// The lock or locks that the job runs under.
 #[derive(Debug)]
 pub(crate) enum Hold {
     One(Guard),
@@ -87,7 +88,7 @@ impl Hold {
         self.guards().iter().any(|guard| guard.state() == HoldState::AtRisk)
     }
 
-    /// Returns the time until the first deadline, or `None` if there is none.
+    /// Returns the time until the earliest deadline of these locks, or `None` if there is none.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         self.guards().iter().filter_map(|guard| guard.remaining()).min()
     }
@@ -107,11 +108,11 @@ impl Hold {
         self.guards().iter().filter_map(|guard| guard.descriptor()).collect()
     }
 
-    /// Calls `then` on a dedicated thread when a lock is lost. The thread ends with the process.
-    pub(crate) fn on_loss(&self, then: impl Fn(LossReason) + Clone + Send + 'static) -> std::io::Result<()> {
+    /// Calls `callback` on a dedicated thread when a lock is lost. The thread ends with the process.
+    pub(crate) fn on_loss(&self, callback: impl Fn(LossReason) + Clone + Send + 'static) -> std::io::Result<()> {
         for guard in self.guards() {
-            let (lost, held, then) = (guard.lost(), guard.held(), then.clone());
-            let watch = move || then(wait_for_loss(lost, || loss_of(held.ensure_held())));
+            let (lost, held, callback) = (guard.lost(), guard.held(), callback.clone());
+            let watch = move || callback(wait_for_loss(lost, || loss_of(held.ensure_held())));
             thread::Builder::new().name("pilotman-loss".into()).spawn(watch)?;
         }
         Ok(())
@@ -128,7 +129,7 @@ impl Hold {
         let start = Moment::now();
         let released = locks.clean_up(RELEASE_TIMEOUT, move || self.end());
         if matches!(released, Some(Ok(_))) {
-            locks.released_within(start.elapsed());
+            locks.scale_close_timeout(start.elapsed());
         }
         released
     }

@@ -27,30 +27,30 @@ pub(super) enum Completion<T> {
 pub(super) struct Interrupts<'a> {
     signals: &'a Signals,
     wrapper: &'a Wrapper,
-    is_stopping: bool,
+    is_suspending: bool,
 }
 
 impl<'a> Interrupts<'a> {
     pub(super) fn new(signals: &'a Signals, wrapper: &'a Wrapper) -> Self {
-        Self { signals, wrapper, is_stopping: false }
+        Self { signals, wrapper, is_suspending: false }
     }
 
-    /// Returns the worker's next message. Holds it back while the wrapper is about to stop this process, because a job
-    /// that started then would run unsupervised.
+    /// Returns the worker's next message. Holds it back while the wrapper is about to suspend this process, because a
+    /// job that started then would run unsupervised.
     pub(super) fn try_recv<T>(&self, messages: &mpsc::Receiver<T>) -> Result<T, mpsc::TryRecvError> {
-        if self.is_stopping { Err(mpsc::TryRecvError::Empty) } else { messages.try_recv() }
+        if self.is_suspending { Err(mpsc::TryRecvError::Empty) } else { messages.try_recv() }
     }
 
     /// Waits up to `limit` for one event. Returns a signal if the process must end.
     pub(super) fn wait(&mut self, limit: Option<Duration>) -> Result<Option<Signal>, Failure> {
         match self.signals.next(self.wrapper, limit)? {
             Some(Notice::Signal(signal)) if Signals::is_ending(signal) => return Ok(Some(signal)),
-            Some(Notice::Orphaned) => return Ok(Some(Signal::SIGKILL)),
-            Some(Notice::Signal(Signal::SIGTSTP)) if !self.is_stopping => {
+            Some(Notice::WrapperDied) => return Ok(Some(Signal::SIGKILL)),
+            Some(Notice::Signal(Signal::SIGTSTP)) if !self.is_suspending => {
                 self.wrapper.stop(Signal::SIGTSTP, Scope::Guardian)?;
-                self.is_stopping = self.wrapper.link().is_some();
+                self.is_suspending = self.wrapper.link().is_some();
             }
-            Some(Notice::Resumed { .. }) => self.is_stopping = false,
+            Some(Notice::Resumed { .. }) => self.is_suspending = false,
             _ => {}
         }
         Ok(None)

@@ -16,7 +16,7 @@ use crate::holder::{holders_of_lock, is_excluded};
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many checks in a row may fail.
+/// How many polls in a row may fail before the wait gives up.
 const MAX_FAILED_CHECKS: u32 = 3;
 
 /// The locks to acquire, and their options.
@@ -24,10 +24,10 @@ const MAX_FAILED_CHECKS: u32 = 3;
 pub(crate) struct LockRequest {
     lock_set: LockSet,
     lease: Option<Duration>,
-    token: bool,
+    needs_token: bool,
     cancel: Option<CancelToken>,
     /// Whether the caller only waits for the lock to be free.
-    only_free: bool,
+    only_waits_until_free: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -38,24 +38,36 @@ enum LockSet {
 
 impl LockRequest {
     pub(crate) fn one(name: String, primitive: Primitive) -> Self {
-        Self { lock_set: LockSet::One { name, primitive }, lease: None, token: false, cancel: None, only_free: false }
+        Self {
+            lock_set: LockSet::One { name, primitive },
+            lease: None,
+            needs_token: false,
+            cancel: None,
+            only_waits_until_free: false,
+        }
     }
 
     pub(crate) fn all(names: Vec<String>) -> Self {
-        Self { lock_set: LockSet::All(names), lease: None, token: false, cancel: None, only_free: false }
+        Self {
+            lock_set: LockSet::All(names),
+            lease: None,
+            needs_token: false,
+            cancel: None,
+            only_waits_until_free: false,
+        }
     }
 
     /// Creates a request that waits for a free lock without acquiring it, so it never blocks others.
     pub(crate) fn free(name: String, primitive: Primitive) -> Self {
-        Self { only_free: true, ..Self::one(name, primitive) }
+        Self { only_waits_until_free: true, ..Self::one(name, primitive) }
     }
 
     pub(crate) fn with_lease(self, lease: Option<Duration>) -> Self {
         Self { lease, ..self }
     }
 
-    pub(crate) fn with_token(self, token: bool) -> Self {
-        Self { token, ..self }
+    pub(crate) fn with_token(self, needs_token: bool) -> Self {
+        Self { needs_token, ..self }
     }
 
     /// Returns a copy of the request that can be cancelled through `cancel`.
@@ -83,24 +95,24 @@ impl LockRequest {
     pub(crate) fn try_once(&self, locks: &Locks) -> Result<Option<Hold>> {
         match self.is_free(locks)? {
             Some(is_free) => Ok(is_free.then_some(Hold::Free)),
-            None => self.get(locks, None),
+            None => self.acquire_hold(locks, None),
         }
     }
 
     /// Waits for the lock, up to `limit`.
     pub(crate) fn wait(&self, locks: &Locks, limit: Duration) -> Result<Option<Hold>> {
         let until = Moment::now().checked_add(limit);
-        let (mut pause, mut failed) = (MIN_POLL_INTERVAL, 0);
+        let (mut pause, mut failed_checks) = (MIN_POLL_INTERVAL, 0);
         loop {
             let outage = match self.is_free(locks) {
-                Ok(None) => return self.get(locks, Some(limit)),
+                Ok(None) => return self.acquire_hold(locks, Some(limit)),
                 Ok(Some(true)) => return Ok(Some(Hold::Free)),
                 Ok(Some(false)) => {
-                    failed = 0;
+                    failed_checks = 0;
                     None
                 }
-                Err(error) if is_outage(&error) && (failed < MAX_FAILED_CHECKS || retries(locks)) => {
-                    failed += 1;
+                Err(error) if is_outage(&error) && (failed_checks < MAX_FAILED_CHECKS || retries(locks)) => {
+                    failed_checks += 1;
                     Some(error)
                 }
                 Err(error) => return Err(error),
@@ -118,7 +130,7 @@ impl LockRequest {
     /// needs a hold or because the holders can't be queried.
     fn is_free(&self, locks: &Locks) -> Result<Option<bool>> {
         let LockSet::One { name, primitive } = &self.lock_set else { return Ok(None) };
-        if !self.only_free || !locks.capabilities().inspect {
+        if !self.only_waits_until_free || !locks.capabilities().inspect {
             return Ok(None);
         }
         match locks.inspect(name, *primitive) {
@@ -128,7 +140,7 @@ impl LockRequest {
         }
     }
 
-    fn get(&self, locks: &Locks, limit: Option<Duration>) -> Result<Option<Hold>> {
+    fn acquire_hold(&self, locks: &Locks, limit: Option<Duration>) -> Result<Option<Hold>> {
         let cancel = self.cancel.as_ref();
         let (name, primitive) = match &self.lock_set {
             LockSet::One { name, primitive } => (name, *primitive),
@@ -146,7 +158,7 @@ impl LockRequest {
                 let lock = $lock;
                 let lock = if let Some(lease) = self.lease { lock.lease(lease) } else { lock };
                 let lock = if let Some(cancel) = cancel { lock.with_cancel(cancel) } else { lock };
-                match (self.token, limit) {
+                match (self.needs_token, limit) {
                     (false, None) => lock.try_acquire()?.map(Hold::One),
                     (false, Some(limit)) => lock.try_acquire_for(limit)?.map(Hold::One),
                     (true, None) => lock.fenced()?.try_acquire()?.map(Hold::Fenced),

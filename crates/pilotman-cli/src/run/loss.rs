@@ -1,5 +1,5 @@
-//! Decides when to signal and kill the child as its hold ends. This is a pure state machine: the caller supplies the
-//! times and performs the actions.
+//! Decides when to signal and kill the job's command (the child) as its hold ends. This is a pure state machine: the
+//! caller supplies the times and performs the actions.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use pilotman::LossReason;
 
-/// The grace period without `--grace` and without a lease.
-const GRACE: Duration = Duration::from_secs(5);
+/// The time that the child gets to exit after its signal, if there is neither `--grace` nor a lease.
+const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// What to do to the child when the lock is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,16 +44,18 @@ fn signal_from(text: &str) -> Option<Signal> {
 }
 
 /// Returns how long before the end of the hold the child gets its signal.
-pub(crate) fn grace(asked: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
-    asked.unwrap_or_else(|| {
+pub(crate) fn grace(requested: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
+    requested.unwrap_or_else(|| {
         let shortest = lease.into_iter().chain(at_most).min();
-        shortest.map_or(GRACE, |shortest| if lease == Some(shortest) { shortest / 6 } else { GRACE.min(shortest / 6) })
+        shortest.map_or(DEFAULT_GRACE, |shortest| {
+            if lease == Some(shortest) { shortest / 6 } else { DEFAULT_GRACE.min(shortest / 6) }
+        })
     })
 }
 
 /// The state of the hold at one moment.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct View {
+pub(crate) struct HoldSnapshot {
     /// The time since the acquire.
     pub(crate) held: Duration,
     /// The time left on the lease, if there is one. A loss doesn't change it.
@@ -100,48 +102,48 @@ impl Watchdog {
 
     /// Returns the action that is due. Call it again after each action, and no later than the delay that
     /// [`Self::next_action_in`] returns.
-    pub(crate) fn step(&mut self, view: &View) -> Option<Action> {
+    pub(crate) fn step(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
         match self.stage {
-            Stage::Holding => self.step_holding(view),
-            Stage::Notified { kill_at } => self.step_notified(view, kill_at),
+            Stage::Holding => self.step_holding(snapshot),
+            Stage::Notified { kill_at } => self.step_notified(snapshot, kill_at),
             Stage::Done => None,
         }
     }
 
-    fn step_holding(&mut self, view: &View) -> Option<Action> {
-        let (left, reason) = self.time_left(view)?;
-        if view.lost.is_none() && left > self.grace {
+    fn step_holding(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
+        let (left, reason) = self.time_left(snapshot)?;
+        if snapshot.lost.is_none() && left > self.grace {
             return None;
         }
-        let reason = view.lost.clone().unwrap_or(reason);
+        let reason = snapshot.lost.clone().unwrap_or(reason);
         let signal = match self.on_lost {
             OnLost::Kill => Some(Signal::SIGTERM),
             OnLost::Signal(signal) => Some(signal),
             OnLost::Ignore => None,
         };
         let kill_at = (self.on_lost == OnLost::Kill).then(|| {
-            let margin = if view.lost.is_some() { Duration::ZERO } else { self.margin() };
-            view.held + left.min(self.grace).saturating_sub(margin)
+            let margin = if snapshot.lost.is_some() { Duration::ZERO } else { self.margin() };
+            snapshot.held + left.min(self.grace).saturating_sub(margin)
         });
         self.stage = Stage::Notified { kill_at };
         Some(Action::Notify { signal, reason })
     }
 
-    fn step_notified(&mut self, view: &View, kill_at: Option<Duration>) -> Option<Action> {
+    fn step_notified(&mut self, snapshot: &HoldSnapshot, kill_at: Option<Duration>) -> Option<Action> {
         match kill_at {
-            Some(kill_at) if view.held >= kill_at => {
+            Some(kill_at) if snapshot.held >= kill_at => {
                 self.stage = Stage::Done;
                 Some(Action::Kill)
             }
             Some(kill_at) => {
-                // A loss during the grace period may shorten it.
-                if view.lost.is_some() {
-                    let left = view.remaining.unwrap_or(self.grace);
-                    self.stage = Stage::Notified { kill_at: Some(kill_at.min(view.held + left)) };
+                // A loss during the grace period may bring the kill forward.
+                if snapshot.lost.is_some() {
+                    let left = snapshot.remaining.unwrap_or(self.grace);
+                    self.stage = Stage::Notified { kill_at: Some(kill_at.min(snapshot.held + left)) };
                 }
                 None
             }
-            None if self.at_most.is_some_and(|limit| view.held >= limit) => {
+            None if self.at_most.is_some_and(|limit| snapshot.held >= limit) => {
                 self.stage = Stage::Done;
                 Some(Action::Release)
             }
@@ -150,27 +152,27 @@ impl Watchdog {
     }
 
     /// Returns the time left and why the hold will end, or `None` if it has no deadline.
-    fn time_left(&self, view: &View) -> Option<(Duration, LossReason)> {
-        let lease = view.remaining.map(|left| (left, LossReason::Expired));
-        let limit = self.at_most.map(|limit| (limit.saturating_sub(view.held), LossReason::HoldLimit));
-        let lost = view.lost.clone().map(|reason| {
+    fn time_left(&self, snapshot: &HoldSnapshot) -> Option<(Duration, LossReason)> {
+        let lease = snapshot.remaining.map(|left| (left, LossReason::Expired));
+        let limit = self.at_most.map(|limit| (limit.saturating_sub(snapshot.held), LossReason::HoldLimit));
+        let lost = snapshot.lost.clone().map(|reason| {
             // Without a lease, the child gets the whole grace period.
-            (view.remaining.unwrap_or(self.grace), reason)
+            (snapshot.remaining.unwrap_or(self.grace), reason)
         });
         lost.or_else(|| lease.into_iter().chain(limit).min_by_key(|(left, _)| *left))
     }
 
-    /// Returns how long before the end to send `SIGKILL`. A killed process needs a moment to exit.
+    /// Returns how long before the end of the hold to send `SIGKILL`. A killed process needs a moment to exit.
     fn margin(&self) -> Duration {
         (self.grace / 4).min(Duration::from_millis(250))
     }
 
     /// Returns the time until the next action, if the state doesn't change.
-    pub(crate) fn next_action_in(&self, view: &View) -> Option<Duration> {
+    pub(crate) fn next_action_in(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
         match self.stage {
-            Stage::Holding => self.time_left(view).map(|(left, _)| left.saturating_sub(self.grace)),
-            Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(view.held)),
-            Stage::Notified { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(view.held)),
+            Stage::Holding => self.time_left(snapshot).map(|(left, _)| left.saturating_sub(self.grace)),
+            Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(snapshot.held)),
+            Stage::Notified { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(snapshot.held)),
             Stage::Done => None,
         }
     }
@@ -184,15 +186,15 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    fn lease(held: u64, remaining: u64) -> View {
-        View { held: ms(held), remaining: Some(ms(remaining)), lost: None }
+    fn lease(held: u64, remaining: u64) -> HoldSnapshot {
+        HoldSnapshot { held: ms(held), remaining: Some(ms(remaining)), lost: None }
     }
 
-    fn lost(held: u64, remaining: Option<u64>) -> View {
-        View { held: ms(held), remaining: remaining.map(ms), lost: Some(LossReason::Gone) }
+    fn lost(held: u64, remaining: Option<u64>) -> HoldSnapshot {
+        HoldSnapshot { held: ms(held), remaining: remaining.map(ms), lost: Some(LossReason::Gone) }
     }
 
-    fn report(signal: Signal, reason: LossReason) -> Option<Action> {
+    fn notify_action(signal: Signal, reason: LossReason) -> Option<Action> {
         Some(Action::Notify { signal: Some(signal), reason })
     }
 
@@ -210,9 +212,9 @@ mod tests {
 
     #[test]
     fn grace_fits_into_the_hold() {
-        assert_eq!(grace(None, None, None), GRACE);
+        assert_eq!(grace(None, None, None), DEFAULT_GRACE);
         assert_eq!(grace(None, Some(ms(60_000)), None), ms(10_000));
-        assert_eq!(grace(None, None, Some(ms(600_000))), GRACE);
+        assert_eq!(grace(None, None, Some(ms(600_000))), DEFAULT_GRACE);
         assert_eq!(grace(None, Some(ms(30_000)), Some(ms(600))), ms(100));
         assert_eq!(grace(Some(ms(7)), Some(ms(30_000)), None), ms(7));
     }
@@ -228,7 +230,7 @@ mod tests {
     #[test]
     fn sigterm_starts_grace_period_and_sigkill_precedes_expiry() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(watchdog.step(&lease(25_000, 5_000)), report(Signal::SIGTERM, LossReason::Expired));
+        assert_eq!(watchdog.step(&lease(25_000, 5_000)), notify_action(Signal::SIGTERM, LossReason::Expired));
         assert_eq!(watchdog.step(&lease(25_100, 4_900)), None);
         assert_eq!(watchdog.next_action_in(&lease(25_100, 4_900)), Some(ms(4_650)));
         assert_eq!(watchdog.step(&lease(29_749, 251)), None);
@@ -246,7 +248,7 @@ mod tests {
     #[test]
     fn reported_loss_kills_after_grace_or_rest_of_lease() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(watchdog.step(&lost(100, None)), report(Signal::SIGTERM, LossReason::Gone));
+        assert_eq!(watchdog.step(&lost(100, None)), notify_action(Signal::SIGTERM, LossReason::Gone));
         assert_eq!(watchdog.next_action_in(&lost(100, None)), Some(ms(5_000)));
         assert_eq!(watchdog.step(&lost(5_100, None)), Some(Action::Kill));
 
@@ -271,22 +273,22 @@ mod tests {
     #[test]
     fn limit_ends_a_hold_without_a_lease() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(100), Some(ms(600)));
-        let at = |held| View { held: ms(held), ..View::default() };
-        assert_eq!(watchdog.step(&at(499)), None);
-        assert_eq!(watchdog.next_action_in(&at(499)), Some(ms(1)));
-        assert_eq!(watchdog.step(&at(500)), report(Signal::SIGTERM, LossReason::HoldLimit));
-        assert_eq!(watchdog.step(&at(574)), None);
-        assert_eq!(watchdog.step(&at(575)), Some(Action::Kill));
+        let held_for = |held| HoldSnapshot { held: ms(held), ..HoldSnapshot::default() };
+        assert_eq!(watchdog.step(&held_for(499)), None);
+        assert_eq!(watchdog.next_action_in(&held_for(499)), Some(ms(1)));
+        assert_eq!(watchdog.step(&held_for(500)), notify_action(Signal::SIGTERM, LossReason::HoldLimit));
+        assert_eq!(watchdog.step(&held_for(574)), None);
+        assert_eq!(watchdog.step(&held_for(575)), Some(Action::Kill));
     }
 
     #[test]
     fn job_that_is_not_killed_continues_without_lock() {
-        let at = |held| View { held: ms(held), ..View::default() };
+        let held_for = |held| HoldSnapshot { held: ms(held), ..HoldSnapshot::default() };
         let mut watchdog = Watchdog::new(OnLost::Signal(Signal::SIGUSR1), ms(100), Some(ms(600)));
-        assert_eq!(watchdog.step(&at(500)), report(Signal::SIGUSR1, LossReason::HoldLimit));
-        assert_eq!(watchdog.step(&at(599)), None);
-        assert_eq!(watchdog.step(&at(600)), Some(Action::Release));
-        assert_eq!(watchdog.step(&at(700)), None);
+        assert_eq!(watchdog.step(&held_for(500)), notify_action(Signal::SIGUSR1, LossReason::HoldLimit));
+        assert_eq!(watchdog.step(&held_for(599)), None);
+        assert_eq!(watchdog.step(&held_for(600)), Some(Action::Release));
+        assert_eq!(watchdog.step(&held_for(700)), None);
 
         let mut watchdog = Watchdog::new(OnLost::Ignore, ms(100), None);
         assert_eq!(watchdog.step(&lost(5, None)), Some(Action::Notify { signal: None, reason: LossReason::Gone }));

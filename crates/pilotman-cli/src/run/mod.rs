@@ -10,7 +10,7 @@ use pilotman::blocking::Locks;
 use crate::args::{Elect, Run, WaitOptions};
 use crate::backend::Backend;
 use crate::connection::{Connection, is_local};
-use crate::duration::shown;
+use crate::duration::format_duration;
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::panics;
@@ -44,13 +44,13 @@ use lock_request::LockRequest;
 use loss::Watchdog;
 use nested::OuterHolds;
 use record::Record;
-use signals::{Blocked, Notice, Signals};
+use signals::{BlockedSignals, Notice, Signals};
 use supervise::{Outcome, Progress, Supervisor};
 use terminal::Terminal;
 use wrapper::{Role, Scope, Wrapper};
 
 /// The delay before campaigning again with `--restart`.
-const TERM_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The options of an election.
 #[derive(Debug)]
@@ -61,26 +61,26 @@ struct Campaign {
     restart: bool,
 }
 
-/// Runs a command under a lock. Returns in both the wrapper and the guardian.
+/// Runs a command under a lock. This function forks, and returns in both the wrapper and the guardian.
 pub(crate) fn run(args: Run, backend: Option<String>) -> Ending {
-    split(args, None, backend)
+    fork_and_run(args, None, backend)
 }
 
-/// Runs a command while this process leads.
+/// Runs a command while this process is the leader of an election.
 pub(crate) fn run_elected(args: Elect, backend: Option<String>) -> Ending {
     let value = args.value.clone().unwrap_or_else(pilotman::backend::host_name);
-    split(args.as_run(), Some(Campaign { value, restart: args.restart }), backend)
+    fork_and_run(args.as_run(), Some(Campaign { value, restart: args.restart }), backend)
 }
 
-fn split(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Ending {
+fn fork_and_run(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Ending {
     // These errors occur before the fork, so they are printed directly.
-    let split = || {
+    let fork = || {
         let request = request(&args)?;
         let status = args.status_fd.map(status_fd::open).transpose()?;
-        let blocked = Blocked::take()?;
-        Ok((request, status, blocked, wrapper::split(blocked)?))
+        let blocked = BlockedSignals::take()?;
+        Ok((request, status, blocked, wrapper::fork_guardian(blocked)?))
     };
-    match split() {
+    match fork() {
         Ok((.., Role::Wrapper(relay))) => relay.run(),
         Ok((request, status, blocked, Role::Guardian(wrapper))) => {
             let reporter = Reporter::new(request.shown(), args.verbosity, status).skip_if_held(args.skip_if_held);
@@ -103,7 +103,7 @@ fn request(args: &Run) -> Result<LockRequest, Failure> {
 }
 
 /// Does the guardian's work, from checking the options to reporting the exit.
-fn run_guardian(job: Job<'_>, backend: Option<String>, blocked: Blocked, mut reporter: Reporter) -> Ending {
+fn run_guardian(job: Job<'_>, backend: Option<String>, blocked: BlockedSignals, mut reporter: Reporter) -> Ending {
     let wrapper = job.wrapper;
     let ending = panics::catch(|| job.run(backend, blocked, &mut reporter)).flatten().unwrap_or_else(|failure| {
         reporter.report(&Event::Failed(&failure));
@@ -123,10 +123,11 @@ struct Job<'a> {
 }
 
 impl Job<'_> {
-    fn run(self, backend: Option<String>, blocked: Blocked, reporter: &mut Reporter) -> Result<Ending, Failure> {
+    fn run(self, backend: Option<String>, blocked: BlockedSignals, reporter: &mut Reporter) -> Result<Ending, Failure> {
         self.check()?;
         let program = self.args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
-        let labels = self.args.shown.labels(&self.args.command).map_err(|error| Failure::usage(error.to_string()))?;
+        let labels =
+            self.args.label_options.labels(&self.args.command).map_err(|error| Failure::usage(error.to_string()))?;
         let backend = Backend::choose_to_hold(backend, program, labels)?;
         if let Some(warning) = backend.warning() {
             reporter.warn(&warning);
@@ -147,7 +148,7 @@ impl Job<'_> {
         }
         let mut start = Moment::now();
         let locks = match acquire::open(&backend, self.wait_options(), &signals, self.wrapper)? {
-            Ok(locks) => locks.named_as(self.args.kind),
+            Ok(locks) => locks.with_name_mode(self.args.kind),
             Err(ending) => return Ok(ending),
         };
         // Only warn, because existing scripts run with these combinations.
@@ -162,7 +163,8 @@ impl Job<'_> {
         loop {
             match self.run_once(&locks, &backend, &file, &signals, start, reporter) {
                 Ok((_, false)) if restarts => {}
-                // A failure between acquiring the lock and publishing the value ends only this term.
+                // A failure between acquiring the lock and publishing the leader's value ends only this term of
+                // leadership.
                 Err(failure) if restarts && matches!(failure.code, Code::Unavailable | Code::Lost) => {
                     reporter.report(&Event::Unreachable(&failure));
                 }
@@ -170,7 +172,7 @@ impl Job<'_> {
             }
             self.wrapper.resume();
             // Pause, so that other candidates get a chance to lead.
-            if let Some(signal) = self.sleep_until_elapsed(TERM_PAUSE, Moment::now(), &signals)? {
+            if let Some(signal) = self.sleep_until_elapsed(RESTART_DELAY, Moment::now(), &signals)? {
                 return Ok(Ending::Signal(signal as i32));
             }
             start = Moment::now();
@@ -232,7 +234,7 @@ impl Job<'_> {
             }
             Completion::Done((Err(last), hold)) => {
                 reporter.report(&Event::Skipped(&last));
-                // The command is skipped whatever the result is.
+                // The command is skipped even if the release fails.
                 let _ = hold.release(locks);
                 return Ok((
                     Ending::Own(self.wait_options().conflict_exit_code.unwrap_or(Code::NotAcquired as u8)),
@@ -241,8 +243,8 @@ impl Job<'_> {
             }
         };
         let (acquired, waited) = (Moment::now(), start.elapsed());
-        // The library measures the URL's hold limit from the first grant, which may be long ago with `--all`. The
-        // supervisor doesn't poll the deadlines of local holds, so shorten its limit here.
+        // The library measures the URL's hold limit from the grant of the first lock, which may be long ago with
+        // `--all`. The supervisor doesn't poll the deadlines of local holds, so pass it the time that is really left.
         let at_most = match at_most {
             Some(most) if is_local(locks) && locks.capabilities().lease.is_none() => {
                 Some(hold.remaining().map_or(most, |left| left.min(most)))
@@ -269,7 +271,7 @@ impl Job<'_> {
         let environment = Environment::new(&variables, self.wrapper.pid());
         let mut terminal = Terminal::new(self.wrapper);
         reporter.flush_briefly();
-        // The grant may be old: this process may have been stopped, or the record may have taken long.
+        // The grant may be old: this process may have been stopped, or recording the start may have been slow.
         let started = match hold.loss() {
             Some(reason) => Err(Failure::new(Code::Lost, format!("the command was not started: {reason}"))),
             None => Child::start(file, &self.args.command, environment, inherited, signals, &terminal),
@@ -278,8 +280,8 @@ impl Job<'_> {
             Ok(child) => child,
             Err(failure) => {
                 terminal.take_back_after_failed_start();
-                // Report only the failed start. The lock ends with this process, and an unfinished record counts as a
-                // failure.
+                // Report only the failed start. The lock ends with this process, and a run whose end is not recorded
+                // counts as failed.
                 let _ = record.end(false, locks);
                 let _ = hold.release(locks);
                 return Err(failure);
@@ -301,7 +303,7 @@ impl Job<'_> {
             reporter,
         }
         .run(hold)?;
-        let is_last = outcome.was_asked_to_end || outcome.orphaned;
+        let is_last = outcome.was_asked_to_end || outcome.wrapper_died;
         let succeeded = outcome.status == Status::Exited(0) && !outcome.lost;
         if let Err(failure) = record.end(succeeded, locks) {
             reporter.warn(&format!("can't record the end of the command: {}", failure.message));
@@ -349,14 +351,14 @@ impl Job<'_> {
 
     /// Returns how long before the end of the hold the child gets its signal.
     fn grace(&self, locks: &Locks, at_most: Option<Duration>) -> Result<Duration, Failure> {
-        let asked = self.args.lease.or(locks.as_async().default_options().lease);
-        let lease = locks.capabilities().lease.and_then(|bounds| asked.or(bounds.default));
+        let requested_lease = self.args.lease.or(locks.as_async().default_options().lease);
+        let lease = locks.capabilities().lease.and_then(|bounds| requested_lease.or(bounds.default));
         let grace = loss::grace(self.args.grace, lease, at_most);
         // A lease is renewed with two thirds left, or less if the renewal is delayed.
         if let Some(lease) = lease
             && grace > lease / 2
         {
-            let (grace, lease) = (shown(grace), shown(lease));
+            let (grace, lease) = (format_duration(grace), format_duration(lease));
             return Err(Failure::usage(format!(
                 "--grace {grace} is more than half the lease of {lease}, so a late renewal would terminate the command"
             )));
@@ -374,10 +376,10 @@ impl Job<'_> {
         is_inherited: bool,
         reporter: &mut Reporter,
     ) -> Result<Ending, Failure> {
-        let Outcome { status, mut lost, orphaned, hold, .. } = outcome;
+        let Outcome { status, mut lost, wrapper_died, hold, .. } = outcome;
         let mut interrupted = None;
         let mut lost_after_exit = false;
-        if let (Some(least), false) = (self.args.hold_at_least, lost || orphaned) {
+        if let (Some(least), false) = (self.args.hold_at_least, lost || wrapper_died) {
             interrupted = self.sleep_until_elapsed(least, acquired, signals)?;
             // The command ended before this loss, so its status stands.
             if let Some(reason) = hold.as_ref().and_then(hold::Hold::loss) {
@@ -393,7 +395,7 @@ impl Job<'_> {
                 reporter.report(&Event::Released { held: acquired.elapsed() });
             }
             Some(hold) => match (hold.lease_left(), hold.release(locks)) {
-                // `lost` is the last event of a hold.
+                // Report no release after a `lost` event.
                 (_, Some(_)) if lost_after_exit => {}
                 (_, Some(Ok(Release::Released))) if lost => {}
                 (_, Some(Ok(Release::Released))) => reporter.report(&Event::Released { held: acquired.elapsed() }),
@@ -408,7 +410,7 @@ impl Job<'_> {
                         (_, Some(left)) => {
                             format!(
                                 "the backend did not answer in time; the lock is free within {} in any case",
-                                shown(left)
+                                format_duration(left)
                             )
                         }
                         (_, None) => {
@@ -428,21 +430,22 @@ impl Job<'_> {
         })
     }
 
-    /// Waits until the lock has been held for `least`, or until a signal arrives.
+    /// Sleeps until `duration` has passed since `start`. Returns the terminating signal that cut the sleep short, if
+    /// any.
     fn sleep_until_elapsed(
         &self,
-        least: Duration,
-        acquired: Moment,
+        duration: Duration,
+        start: Moment,
         signals: &Signals,
     ) -> Result<Option<Signal>, Failure> {
         loop {
-            let left = least.saturating_sub(acquired.elapsed());
+            let left = duration.saturating_sub(start.elapsed());
             if left.is_zero() {
                 return Ok(None);
             }
             match signals.next(self.wrapper, Some(left))? {
                 Some(Notice::Signal(signal)) if Signals::is_ending(signal) => return Ok(Some(signal)),
-                Some(Notice::Orphaned) => return Ok(Some(Signal::SIGKILL)),
+                Some(Notice::WrapperDied) => return Ok(Some(Signal::SIGKILL)),
                 Some(Notice::Signal(Signal::SIGTSTP)) => self.wrapper.stop(Signal::SIGTSTP, Scope::Wrapper)?,
                 _ => {}
             }
@@ -450,8 +453,8 @@ impl Job<'_> {
     }
 }
 
-/// Ends the process, by a signal if the caller must see one. All output must already be flushed.
-pub(crate) fn leave(ending: Ending) -> ! {
+/// Exits, or dies of a signal if the parent process must see that signal. All output must already be flushed.
+pub(crate) fn exit_process(ending: Ending) -> ! {
     let signal = match ending {
         Ending::Signal(signal) => Signal::try_from(signal).ok(),
         // A shell stops its script after Ctrl-C only if the command died of the signal.

@@ -1,4 +1,4 @@
-//! Detects nested calls that would wait forever for a lock of an outer job.
+//! Detects a nested `pilotman` call that would wait forever for a lock held by a job that it runs in (an *outer job*).
 
 use std::collections::hash_map::DefaultHasher;
 use std::env;
@@ -15,22 +15,23 @@ use super::tree;
 use crate::backend::{Backend, Origin};
 use crate::connection::is_local;
 
-/// Lists the locks of outer jobs as `guardian:kind:lock:namespace`. The last two parts are hashes, which hide the
-/// server and the name.
+/// The environment variable that lists the locks of outer jobs, each as `guardian:kind:lock:namespace`. `guardian` is a
+/// pid, and `kind` is the primitive's letter. `lock` is a hash, which hides the server and the name. `namespace` is a
+/// hash of the URL options that select a server, database or account.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
 /// The wait limit for a read nested in a job that holds a read on the same lock. It allows for a slow server.
-const SHARED_LIMIT: Duration = Duration::from_secs(2);
+const NESTED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The message for a refused nested call.
-pub(crate) const REFUSAL: &str = "an outer job holds the lock, so waiting for it would deadlock";
+pub(crate) const DEADLOCK_WARNING: &str = "an outer job holds the lock, so waiting for it would deadlock";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct OuterHold {
     guardian: i32,
     kind: char,
     lock: u64,
-    /// Older versions ignore this part and omit it. Their holds match any namespace.
+    /// Older versions neither read nor write this part. Their holds match any namespace.
     namespace: Option<u64>,
 }
 
@@ -65,7 +66,7 @@ impl OuterHolds {
         let is_excluded = match primitive {
             Primitive::Mutex => holds("m") > 0,
             // Only a queued writer can block this read, and that writer is waiting for the outer job.
-            Primitive::Read | Primitive::UpgradeableRead if holds("r") > 0 => return Some(SHARED_LIMIT),
+            Primitive::Read | Primitive::UpgradeableRead if holds("r") > 0 => return Some(NESTED_READ_TIMEOUT),
             Primitive::Read | Primitive::UpgradeableRead => holds("w") > 0,
             Primitive::Write => holds("rw") > 0,
             Primitive::Permit(permits) => holds("p") >= permits.get() as usize,
@@ -151,18 +152,18 @@ mod tests {
     fn only_conflicting_outer_holds_limit_wait() {
         let held = |entries: &str| OuterHolds(entries.split(' ').filter_map(parse).collect());
         let permits = |count| Primitive::Permit(NonZeroU32::new(count).unwrap());
-        let never = Some(Duration::ZERO);
+        let no_wait = Some(Duration::ZERO);
         for (entries, primitive, limit) in [
-            ("7:m:2a", Primitive::Mutex, never),
-            ("7:m:2a:1", Primitive::Mutex, never),
+            ("7:m:2a", Primitive::Mutex, no_wait),
+            ("7:m:2a:1", Primitive::Mutex, no_wait),
             ("7:m:2a:2", Primitive::Mutex, None),
             ("7:m:2b", Primitive::Mutex, None),
             ("7:m:2a", Primitive::Read, None),
-            ("7:r:2a", Primitive::Read, Some(SHARED_LIMIT)),
-            ("7:r:2a", Primitive::Write, never),
-            ("7:w:2a", Primitive::Read, never),
+            ("7:r:2a", Primitive::Read, Some(NESTED_READ_TIMEOUT)),
+            ("7:r:2a", Primitive::Write, no_wait),
+            ("7:w:2a", Primitive::Read, no_wait),
             ("7:p:2a", permits(2), None),
-            ("7:p:2a 9:p:2a", permits(2), never),
+            ("7:p:2a 9:p:2a", permits(2), no_wait),
             ("nonsense 7:m :: 7:m:x", Primitive::Mutex, None),
         ] {
             assert_eq!(held(entries).limit_of(0x2a, 1, primitive), limit, "{entries} {primitive:?}");

@@ -1,4 +1,4 @@
-//! Writes the record of a scheduled job or an election.
+//! Records on the backend when a run of a scheduled job, or a leader's term, starts and ends.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use crate::args::Run;
 use crate::connection::{Connection, is_local};
 use crate::exit::{Code, Failure};
 
-/// The least time for recording the start, even if the wait limit ends sooner. An abandoned request may still be
-/// recorded, and then every machine skips a job that never ran.
+/// The minimum time allowed for recording the start, even if the wait limit ends sooner. An abandoned request may still
+/// be recorded, and then every machine skips a job that never ran.
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long recording the end of a job or term may take.
@@ -29,14 +29,14 @@ pub(super) enum Record {
     Term(Term),
 }
 
-/// The new record, or the recent run that makes this one unnecessary.
+/// The new record, or the recent run because of which the job is skipped.
 type Start = Result<Record, LastRun>;
 
 impl Record {
     /// Records the start. After an error the command must not run, because others wouldn't know of it.
     pub(super) fn begin(
         args: &Run,
-        value: Option<&str>,
+        leader_value: Option<&str>,
         hold: Hold,
         locks: &Locks,
         signals: &Signals,
@@ -45,15 +45,15 @@ impl Record {
     ) -> Result<Completion<(Start, Hold)>, Failure> {
         let Run { at_least, retry_failed, .. } = *args;
         let guard = match hold {
-            Hold::Fenced(guard) if value.is_some() || at_least.is_some() => guard,
+            Hold::Fenced(guard) if leader_value.is_some() || at_least.is_some() => guard,
             hold => return Ok(Completion::Done((Ok(Self::Nothing), hold))),
         };
-        // The record outlives the guardian, so its readers can't look up the wrapper.
+        // Store the wrapper's pid: once the guardian has exited, readers can't map the guardian's pid to it.
         let pid = wrapper.pid().as_raw().cast_unsigned();
-        let (is_local, locks, value) = (is_local(locks), locks.clone(), value.map(str::to_owned));
+        let (is_local, locks, leader_value) = (is_local(locks), locks.clone(), leader_value.map(str::to_owned));
         let write = move || {
-            let start = match (value, at_least) {
-                (Some(value), _) => Ok(Self::Term(locks.election(guard.name()).lead(&guard, value)?)),
+            let start = match (leader_value, at_least) {
+                (Some(leader_value), _) => Ok(Self::Term(locks.election(guard.name()).lead(&guard, leader_value)?)),
                 (None, Some(at_least)) => {
                     let job = locks.mutex(guard.name()).job().at_least(at_least).owner_pid(pid);
                     let job = if retry_failed { job.retry_failed() } else { job };

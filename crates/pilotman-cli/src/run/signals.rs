@@ -14,7 +14,7 @@ mod source;
 use source::Source;
 
 /// The terminating signals that are forwarded to the job.
-const ENDING: [Signal; 9] = [
+const TERMINATING: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
     Signal::SIGHUP,
@@ -28,36 +28,37 @@ const ENDING: [Signal; 9] = [
 ];
 
 /// The signals for job control and terminal size.
-const SUPERVISING: [Signal; 3] = [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGCONT];
+const JOB_CONTROL: [Signal; 3] = [Signal::SIGWINCH, Signal::SIGTSTP, Signal::SIGCONT];
 
 /// Signals that must not stop or end this process. Blocking SIGTTOU allows using the terminal from the background.
 /// Blocking SIGXFSZ turns an oversized write into an error.
-const HARMLESS: [Signal; 2] = [Signal::SIGTTOU, Signal::SIGXFSZ];
+const SUPPRESSED: [Signal; 2] = [Signal::SIGTTOU, Signal::SIGXFSZ];
 
 /// The blocked signals that this process handles.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Blocked {
+pub(crate) struct BlockedSignals {
     /// The mask at startup, which the child inherits.
     original: SigSet,
     watched: SigSet,
-    child_was_ignored: bool,
+    sigchld_was_ignored: bool,
 }
 
-impl Blocked {
+impl BlockedSignals {
     /// Blocks the signals. Call it before starting any thread, so that all threads block them.
     ///
     /// A signal that was ignored at startup (`nohup`) stays ignored, here and in the child.
     pub(crate) fn take() -> Result<Self, Failure> {
-        let child_was_ignored = is_ignored(Signal::SIGCHLD);
-        if child_was_ignored {
+        let sigchld_was_ignored = is_ignored(Signal::SIGCHLD);
+        if sigchld_was_ignored {
             // Otherwise the kernel would reap the child and discard its status.
             set(Signal::SIGCHLD, SigHandler::SigDfl).map_err(failed)?;
         }
-        let mut watched: SigSet = ENDING.into_iter().chain(SUPERVISING).filter(|signal| !is_ignored(*signal)).collect();
+        let mut watched: SigSet =
+            TERMINATING.into_iter().chain(JOB_CONTROL).filter(|signal| !is_ignored(*signal)).collect();
         watched.add(Signal::SIGCHLD);
-        let blocked = HARMLESS.into_iter().fold(watched, |set, signal| set | signal);
+        let blocked = SUPPRESSED.into_iter().fold(watched, |set, signal| set | signal);
         let original = blocked.thread_swap_mask(SigmaskHow::SIG_BLOCK).map_err(failed)?;
-        Ok(Self { original, watched, child_was_ignored })
+        Ok(Self { original, watched, sigchld_was_ignored })
     }
 
     /// Waits for the next signal.
@@ -66,7 +67,7 @@ impl Blocked {
     }
 
     /// Stops this process with `signal`, or its whole group if `group` is set. Returns `true` once it continues.
-    /// Returns `false` at once if the group is orphaned.
+    /// Returns `false` at once if the process group is orphaned, so that no shell could continue it.
     pub(crate) fn stop_by(&self, signal: Signal, group: bool) -> Result<bool, Errno> {
         // Send the signal while it is blocked, so that the process stops exactly where it is unblocked.
         let signals = SigSet::from(signal);
@@ -77,7 +78,7 @@ impl Blocked {
             signals.thread_block()?;
         }
         // Terminal signals don't stop an orphaned group, so it gets no SIGCONT. Sending the stop signal cleared any
-        // earlier one.
+        // SIGCONT that was already pending.
         is_pending(Signal::SIGCONT)
     }
 }
@@ -86,23 +87,24 @@ impl Blocked {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Notice {
     Signal(Signal),
-    /// The wrapper continues after a requested stop. `stopped` is `false` if its group is orphaned.
+    /// The wrapper continues after a requested stop. `stopped` is `false` if the stop had no effect, because the
+    /// wrapper's process group is orphaned.
     Resumed {
         stopped: bool,
     },
     /// The wrapper was killed.
-    Orphaned,
+    WrapperDied,
 }
 
 /// The signals of this process, read one by one.
 #[derive(Debug)]
 pub(crate) struct Signals {
-    blocked: Blocked,
+    blocked: BlockedSignals,
     source: Source,
 }
 
 impl Signals {
-    pub(crate) fn new(blocked: Blocked) -> Result<Self, Failure> {
+    pub(crate) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
         let source =
             Source::new(&blocked.watched).map_err(|error| Failure::system("can't create a signalfd", error))?;
         Ok(Self { blocked, source })
@@ -110,7 +112,7 @@ impl Signals {
 
     /// Returns whether `signal` asks a process to end.
     pub(crate) fn is_ending(signal: Signal) -> bool {
-        ENDING.contains(&signal)
+        TERMINATING.contains(&signal)
     }
 
     /// Waits up to `limit` for a signal or a notice from the wrapper.
@@ -120,9 +122,9 @@ impl Signals {
 
     /// Returns an async-signal-safe function that restores the original signal state in the child.
     pub(crate) fn restore_in_child(&self) -> impl Fn() -> Result<(), Errno> + Send + Sync + use<> {
-        let Blocked { original, child_was_ignored, .. } = self.blocked;
+        let BlockedSignals { original, sigchld_was_ignored, .. } = self.blocked;
         move || {
-            if child_was_ignored {
+            if sigchld_was_ignored {
                 set(Signal::SIGCHLD, SigHandler::SigIgn)?;
             }
             // The Rust runtime ignores this signal.

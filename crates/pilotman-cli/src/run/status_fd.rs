@@ -7,13 +7,13 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::exit::Failure;
 
-/// Takes over descriptor `number`. The child inherits it only if it is a standard stream, so the reader sees EOF when
-/// `pilotman` exits.
+/// Takes over descriptor `number`. The job doesn't inherit it, so that the reader sees EOF when `pilotman` exits.
+/// Standard streams are the exception: the job keeps them.
 pub(crate) fn open(number: i32) -> Result<File, Failure> {
     let failed = |error: std::io::Error| Failure::usage(format!("--status-fd {number}: {error}"));
     #[expect(unsafe_code, reason = "a number from the command line becomes a descriptor")]
-    // SAFETY: nothing here closes an inherited descriptor. The first use is a copy, which fails if the descriptor is
-    // not open.
+    // SAFETY: nothing here closes an inherited descriptor. Its first use duplicates it, which fails if the descriptor
+    // is not open.
     let given = unsafe { BorrowedFd::borrow_raw(number) };
     let own = given.try_clone_to_owned().map_err(failed)?;
     if number > 2 {

@@ -1,6 +1,7 @@
-//! Supervises the running child: forwards signals, stops the wrapper with it, and kills its tree when the lock is lost.
+//! Supervises the job's command (the child) from the guardian. Forwards signals, suspends the wrapper when the child is
+//! suspended, and kills the child's process tree when the lock is lost.
 //!
-//! Nothing here waits for a reader, a terminal or a server.
+//! Nothing here waits for a reader of the output, a terminal or a server.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use pilotman::LossReason;
 use super::child::{Change, Child, Status};
 use super::clock::Moment;
 use super::hold::Hold;
-use super::loss::{Action, OnLost, View, Watchdog};
+use super::loss::{Action, HoldSnapshot, OnLost, Watchdog};
 use super::signals::{self, Notice, Signals};
 use super::terminal::Terminal;
 use super::tree;
@@ -19,7 +20,7 @@ use super::wrapper::{Scope, Wrapper};
 use crate::events::{Event, Reporter};
 use crate::exit::Failure;
 
-/// The loss thread starts after this time, so short jobs don't pay for it.
+/// The thread that watches for a lost lock starts after this time, so short jobs don't pay for it.
 const LOSS_WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// How often a lease is checked, to report that it is at risk.
@@ -28,7 +29,7 @@ const RISK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to resend `SIGKILL` to the process tree until the child is dead. New processes may appear in between.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A child that survives this long is reported as overdue, and `SIGKILL` is then resent less often.
+/// A child that survives `SIGKILL` this long is reported as overdue, and `SIGKILL` is then resent less often.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of supervising a child.
@@ -38,7 +39,7 @@ pub(crate) struct Outcome {
     /// The lock was lost, or reached its limit, while the child ran.
     pub(crate) lost: bool,
     /// The wrapper was killed.
-    pub(crate) orphaned: bool,
+    pub(crate) wrapper_died: bool,
     /// A terminating signal was forwarded to the child.
     pub(crate) was_asked_to_end: bool,
     /// The hold, unless it was released.
@@ -72,24 +73,25 @@ pub(crate) struct Progress {
     /// The lock was lost, or reached its limit, while the child ran.
     lost: bool,
     /// The wrapper was killed.
-    orphaned: bool,
+    wrapper_died: bool,
     was_asked_to_end: bool,
-    /// The child got a signal that can only mean that it should end.
+    /// The child got a signal that unambiguously asks it to end: `SIGTERM` or `SIGINT`.
     was_terminated: bool,
-    /// When the child last got `SIGHUP` or `SIGQUIT`. Many programs only reload or print their threads, and continue.
+    /// When the child last got `SIGHUP` or `SIGQUIT`. Many programs only reload their configuration or print a thread
+    /// dump, and continue.
     last_ambiguous_signal: Option<Moment>,
     /// When the first `SIGKILL` was due.
-    killing: Option<Moment>,
+    killing_since: Option<Moment>,
     /// Whether the child was reported as overdue.
     overdue: bool,
     /// Whether the child was last seen stopped.
     paused: bool,
     /// The wrapper was asked to stop with the child.
     stop: Option<Stop>,
-    /// An adopted orphan may have ended.
-    has_orphans: bool,
-    /// When the child ended, if the processes that it left behind must end too.
-    ended: Option<Moment>,
+    /// A `SIGCHLD` arrived, so an orphaned process that the guardian adopted may need reaping.
+    should_reap_orphans: bool,
+    /// When the child ended, if the processes that it left behind (*leftovers*) must end too.
+    child_ended_at: Option<Moment>,
     /// Whether those processes were sent `SIGTERM`.
     leftovers_signalled: bool,
     /// Whether the child had the terminal when it ended.
@@ -128,8 +130,8 @@ impl Supervisor<'_> {
                 let _ = killpg(self.wrapper.group(), Signal::SIGINT);
             }
         }
-        let Progress { lost, orphaned, was_asked_to_end, .. } = self.progress;
-        Ok(Outcome { status, lost, orphaned, was_asked_to_end, hold })
+        let Progress { lost, wrapper_died, was_asked_to_end, .. } = self.progress;
+        Ok(Outcome { status, lost, wrapper_died, was_asked_to_end, hold })
     }
 
     fn event_loop(&mut self, hold: &mut Option<Hold>) -> Result<Status, Failure> {
@@ -141,7 +143,7 @@ impl Supervisor<'_> {
                     if !self.awaits_leftovers(by_signal) {
                         return self.handle_exit(hold.as_ref());
                     }
-                    self.progress.ended.get_or_insert_with(Moment::now);
+                    self.progress.child_ended_at.get_or_insert_with(Moment::now);
                 }
                 Some(Change::Stopped(signal)) => {
                     self.handle_stop(signal)?;
@@ -149,19 +151,19 @@ impl Supervisor<'_> {
                 }
                 None => {}
             }
-            if std::mem::take(&mut self.progress.has_orphans) && self.progress.ended.is_none() {
+            if std::mem::take(&mut self.progress.should_reap_orphans) && self.progress.child_ended_at.is_none() {
                 tree::reap_orphans(self.child.pid());
             }
             let mut pause = self.check_hold(hold, &mut watch)?.into_iter().chain(self.signal_leftovers()).min();
-            if let Some(since) = self.progress.killing {
+            if let Some(since) = self.progress.killing_since {
                 pause = Some(self.kill(since)?);
             }
             match self.signals.next(self.wrapper, pause)? {
                 Some(Notice::Signal(signal)) => self.forward(signal)?,
                 Some(Notice::Resumed { stopped }) => self.handle_resume(stopped, &watch)?,
-                Some(Notice::Orphaned) => {
-                    self.progress.orphaned = true;
-                    self.progress.killing.get_or_insert_with(Moment::now);
+                Some(Notice::WrapperDied) => {
+                    self.progress.wrapper_died = true;
+                    self.progress.killing_since.get_or_insert_with(Moment::now);
                 }
                 None => {}
             }
@@ -171,17 +173,21 @@ impl Supervisor<'_> {
     /// Returns whether the job continues although the child has ended. A shell dies of a signal at once, while the
     /// program that it started is still working.
     fn awaits_leftovers(&self, by_signal: bool) -> bool {
-        let Progress { lost, killing, ended, was_terminated, last_ambiguous_signal, .. } = self.progress;
+        let Progress { lost, killing_since, child_ended_at, was_terminated, last_ambiguous_signal, .. } = self.progress;
         let was_interrupted =
             by_signal || was_terminated || last_ambiguous_signal.is_some_and(|sent| sent.elapsed() <= self.grace);
-        let must_end = ended.is_some() || was_interrupted || !self.allows_daemons;
-        must_end && self.on_lost == OnLost::Kill && !lost && killing.is_none() && tree::reap_orphans(self.child.pid())
+        let must_end = child_ended_at.is_some() || was_interrupted || !self.allows_daemons;
+        must_end
+            && self.on_lost == OnLost::Kill
+            && !lost
+            && killing_since.is_none()
+            && tree::reap_orphans(self.child.pid())
     }
 
     /// Sends `SIGTERM` to the processes that outlive the child by the grace period. Returns the time until then.
     fn signal_leftovers(&mut self) -> Option<Duration> {
-        let ended = self.progress.ended.filter(|_| !self.progress.leftovers_signalled)?;
-        let left = self.grace.checked_sub(ended.elapsed());
+        let child_ended_at = self.progress.child_ended_at.filter(|_| !self.progress.leftovers_signalled)?;
+        let left = self.grace.checked_sub(child_ended_at.elapsed());
         if left.is_none() {
             self.progress.leftovers_signalled = true;
             tree::signal_all(Signal::SIGTERM, None);
@@ -218,11 +224,11 @@ impl Supervisor<'_> {
                 _ => self.progress.was_terminated = true,
             }
             if self.progress.leftovers_signalled {
-                self.progress.killing.get_or_insert_with(Moment::now);
+                self.progress.killing_since.get_or_insert_with(Moment::now);
             }
         }
         match signal {
-            Signal::SIGCHLD => self.progress.has_orphans = true,
+            Signal::SIGCHLD => self.progress.should_reap_orphans = true,
             Signal::SIGCONT => {}
             // This process reached its CPU limit; the child didn't.
             Signal::SIGXCPU => self.child.signal(Signal::SIGTERM)?,
@@ -244,7 +250,7 @@ impl Supervisor<'_> {
     fn handle_exit(&mut self, hold: Option<&Hold>) -> Result<Status, Failure> {
         let loss = hold.filter(|_| !self.progress.lost).and_then(Hold::loss);
         self.progress.lost |= loss.is_some();
-        let kills_tree = self.progress.killing.is_some() || self.progress.lost && self.on_lost == OnLost::Kill;
+        let kills_tree = self.progress.killing_since.is_some() || self.progress.lost && self.on_lost == OnLost::Kill;
         if kills_tree {
             self.child.signal(Signal::SIGKILL)?;
         }
@@ -263,10 +269,10 @@ impl Supervisor<'_> {
         let age = self.acquired.elapsed();
         let Some(held) = hold else { return Ok(None) };
         if !watch.listening && age >= LOSS_WATCH_DELAY {
-            let reported = watch.reported.clone();
+            let loss_reason = watch.loss_reason.clone();
             let report = move |reason| {
                 // Keep the first reason.
-                let _ = reported.set(reason);
+                let _ = loss_reason.set(reason);
                 signals::wake_main_thread();
             };
             watch.listening = true;
@@ -275,9 +281,9 @@ impl Supervisor<'_> {
                 self.reporter.warn(&format!("can't start a thread to watch the lock ({error}); polling it instead"));
             }
         }
-        let view = watch.view(held, age);
-        watch.report_risk(held, &view, self.reporter);
-        while let Some(action) = self.watchdog.step(&view) {
+        let snapshot = watch.snapshot(held, age);
+        watch.report_risk(held, &snapshot, self.reporter);
+        while let Some(action) = self.watchdog.step(&snapshot) {
             match action {
                 Action::Notify { signal, reason } => {
                     self.progress.lost = true;
@@ -291,7 +297,7 @@ impl Supervisor<'_> {
                     }
                     self.reporter.report(&Event::Lost { reason: &reason, held: age });
                 }
-                Action::Kill => _ = self.progress.killing.get_or_insert_with(Moment::now),
+                Action::Kill => _ = self.progress.killing_since.get_or_insert_with(Moment::now),
                 Action::Release => {
                     if let Some(held) = hold.take() {
                         held.release_in_background();
@@ -303,10 +309,10 @@ impl Supervisor<'_> {
         let check = if !watch.listening {
             Some(LOSS_WATCH_DELAY.saturating_sub(age))
         } else {
-            let polls = watch.polls || view.remaining.is_some();
-            (polls && view.lost.is_none()).then_some(RISK_INTERVAL)
+            let polls = watch.polls || snapshot.remaining.is_some();
+            (polls && snapshot.lost.is_none()).then_some(RISK_INTERVAL)
         };
-        Ok(self.watchdog.next_action_in(&view).into_iter().chain(check).min())
+        Ok(self.watchdog.next_action_in(&snapshot).into_iter().chain(check).min())
     }
 
     /// Handles a stop of the child.
@@ -336,14 +342,14 @@ impl Supervisor<'_> {
     fn handle_resume(&mut self, stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
         let Some(Stop { by_terminal, had_terminal }) = self.progress.stop.take() else { return Ok(()) };
         if !stopped {
-            // The wrapper's group is orphaned, so it didn't stop. Hang up if the child needs the terminal, as the
+            // The wrapper's group is orphaned, so it didn't stop. Send SIGHUP if the child needs the terminal, as the
             // kernel would.
             if by_terminal {
                 self.child.signal(Signal::SIGHUP)?;
             }
             return self.resume();
         }
-        if watch.reported.get().is_some() && self.on_lost == OnLost::Kill {
+        if watch.loss_reason.get().is_some() && self.on_lost == OnLost::Kill {
             // The child must not continue without its lock. `check_hold` ends it.
             return Ok(());
         }
@@ -362,29 +368,29 @@ struct LossWatch {
     /// Local locks are polled only as a last resort: the check is a system call, which hangs if the file system does.
     is_local: bool,
     /// Why the hold was lost.
-    reported: Arc<OnceLock<LossReason>>,
+    loss_reason: Arc<OnceLock<LossReason>>,
     at_risk: bool,
     /// When the lease expires, measured from the acquire, as of the last successful check.
     expires: Option<Duration>,
 }
 
 impl LossWatch {
-    fn view(&mut self, hold: &Hold, age: Duration) -> View {
+    fn snapshot(&mut self, hold: &Hold, age: Duration) -> HoldSnapshot {
         if self.is_local && !self.polls {
             // A local hold has no lease, and the watchdog knows its time limit.
-            return View { held: age, remaining: None, lost: self.reported.get().cloned() };
+            return HoldSnapshot { held: age, remaining: None, lost: self.loss_reason.get().cloned() };
         }
-        let lost = self.reported.get().cloned().or_else(|| hold.loss());
+        let lost = self.loss_reason.get().cloned().or_else(|| hold.loss());
         if lost.is_none() {
             self.expires = hold.remaining().map(|remaining| age + remaining);
         }
-        View { held: age, remaining: self.expires.map(|end| end.saturating_sub(age)), lost }
+        HoldSnapshot { held: age, remaining: self.expires.map(|end| end.saturating_sub(age)), lost }
     }
 
-    fn report_risk(&mut self, hold: &Hold, view: &View, reporter: &mut Reporter) {
+    fn report_risk(&mut self, hold: &Hold, snapshot: &HoldSnapshot, reporter: &mut Reporter) {
         let at_risk = !self.is_local && hold.is_at_risk();
         if at_risk && !self.at_risk {
-            reporter.report(&Event::AtRisk { remaining: view.remaining });
+            reporter.report(&Event::AtRisk { remaining: snapshot.remaining });
         }
         self.at_risk = at_risk;
     }

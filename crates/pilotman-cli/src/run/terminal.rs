@@ -1,11 +1,12 @@
-//! Lends the terminal's foreground to the child, so that keyboard signals reach it exactly once.
+//! Lends the terminal's foreground to the job's command (the child), so that keyboard signals reach it exactly once.
 //!
 //! An interactive shell puts the wrapper's process group in the foreground, but the child has its own group.
 //!
 //! If the wrapper leads its group and is not in a pipeline, the child gets the foreground from the start.
 //!
 //! In a script or a pipeline, the wrapper's group keeps the foreground. Ctrl-C then ends the script, and the wrapper
-//! forwards the signal. If the child reads the terminal, the kernel stops it, and it then gets the foreground.
+//! forwards the signal. If the child reads the terminal, the kernel stops the child, and the guardian then lends it the
+//! foreground.
 
 use std::fs::File;
 use std::io::{IsTerminal, stdin, stdout};
@@ -24,7 +25,7 @@ pub(crate) struct Terminal {
     /// The wrapper's group, which the shell put in the foreground.
     group: Pid,
     tty: Option<File>,
-    /// Whether the child gets the foreground without asking for it.
+    /// Whether the child gets the foreground from the start, instead of when it first uses the terminal.
     eager: bool,
     lent: bool,
     /// The terminal's settings before the child got it.
@@ -53,7 +54,7 @@ impl Terminal {
         };
         Ok(move || {
             let Some(tty) = &tty else { return };
-            // The kernel stops a background group that does this, unless the signal is blocked.
+            // The kernel stops a background group that calls `tcsetpgrp`, unless SIGTTOU is blocked.
             let _ = SigSet::from(Signal::SIGTTOU).thread_block();
             // This fails if the terminal is gone. The child can still start.
             let _ = tcsetpgrp(tty, getpid());
@@ -89,7 +90,7 @@ impl Terminal {
 
     /// Takes the foreground back from a child that could not be started.
     pub(crate) fn take_back_after_failed_start(&mut self) {
-        // No group has this number, so the terminal is taken back if its foreground group is gone.
+        // No process group has id 0, so the terminal is taken back only if its foreground group is gone.
         self.take_back(Pid::from_raw(0));
     }
 
@@ -104,8 +105,8 @@ impl Terminal {
     }
 
     /// Lends the foreground again after a stop, if the child should have it.
-    pub(crate) fn lend_again(&mut self, child: Pid, had_it: bool) {
-        if self.eager || had_it {
+    pub(crate) fn lend_again(&mut self, child: Pid, had_foreground: bool) {
+        if self.eager || had_foreground {
             self.lend(child);
         }
     }

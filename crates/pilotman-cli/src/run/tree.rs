@@ -1,7 +1,7 @@
 //! Finds and signals all processes of the job, in any group or session.
 //!
-//! This process is the job's *subreaper*: it adopts the job's orphans instead of PID 1. So the whole tree is dead once
-//! it has no children.
+//! This process is the job's *subreaper*: it adopts the job's orphans, which PID 1 would otherwise adopt. So the whole
+//! tree is dead once this process has no children.
 
 use std::cell::Cell;
 use std::os::fd::{AsFd, OwnedFd};
@@ -13,24 +13,26 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait, waitpid};
 
+/// The pause between rounds of `SIGKILL` starts here and doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_micros(200);
 const LONGEST_PAUSE: Duration = Duration::from_millis(10);
 
-/// How many searches in a row must be empty. A search can miss a process whose parent is just ending.
+/// How many searches in a row must find no descendant before the tree counts as dead. A search can miss a process whose
+/// parent is just ending.
 const EMPTY_SEARCHES: u32 = 3;
 
-thread_local!(static RESERVED: Cell<Option<OwnedFd>> = const { Cell::new(None) });
+thread_local!(static RESERVED_DESCRIPTOR: Cell<Option<OwnedFd>> = const { Cell::new(None) });
 
 /// Reserves a descriptor, so that this thread can read `/proc` even at the limit on open files.
 pub(super) fn reserve_descriptor() {
-    // If none is free, acquiring the lock fails too.
-    RESERVED.set(std::io::stdin().as_fd().try_clone_to_owned().ok());
+    // Ignore a failure: without a free descriptor, acquiring the lock fails too.
+    RESERVED_DESCRIPTOR.set(std::io::stdin().as_fd().try_clone_to_owned().ok());
 }
 
 /// Frees the reserved descriptor for `read`, which must open one file at a time.
 #[cfg(target_os = "linux")]
 fn with_descriptor<T>(read: impl FnOnce() -> T) -> T {
-    let was_reserved = RESERVED.take().is_some();
+    let was_reserved = RESERVED_DESCRIPTOR.take().is_some();
     let result = read();
     if was_reserved {
         reserve_descriptor();
@@ -59,8 +61,8 @@ pub(super) fn can_find_descendants() -> bool {
     !cfg!(target_os = "linux") || has_own_proc()
 }
 
-/// Returns whether Linux's `/proc` is mounted and shows this PID namespace. In another one, the same pids are other
-/// processes.
+/// Returns whether Linux's `/proc` is mounted and shows this PID namespace. In another namespace's `/proc`, the same
+/// pids are other processes.
 fn has_own_proc() -> bool {
     cfg!(target_os = "linux")
         && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
@@ -103,7 +105,7 @@ impl Drop for KillOnPanic {
     }
 }
 
-/// Sends `signal` to all descendants but those in the group `except`. Returns how many got it.
+/// Sends `signal` to all descendants but those in the group `except`. Returns how many were signalled.
 #[cfg(target_os = "linux")]
 pub(super) fn signal_all(signal: Signal, except: Option<Pid>) -> usize {
     let mut found = Vec::new();
@@ -162,8 +164,8 @@ impl Descendant {
         if !stat(self.pid).is_some_and(|now| now.is_alive && now.started == self.stat.started) {
             return Err(Errno::ESRCH);
         }
-        let signal_ = rustix::process::Signal::from_named_raw(signal as i32).ok_or(Errno::EINVAL)?;
-        match handle.and_then(|handle| pidfd_send_signal(handle, signal_)) {
+        let rustix_signal = rustix::process::Signal::from_named_raw(signal as i32).ok_or(Errno::EINVAL)?;
+        match handle.and_then(|handle| pidfd_send_signal(handle, rustix_signal)) {
             Ok(()) => Ok(()),
             Err(rustix::io::Errno::SRCH) => Err(Errno::ESRCH),
             // Linux before 5.3, or a sandbox, doesn't have these calls.

@@ -15,7 +15,7 @@ use super::signals;
 use crate::exit::{Code, Failure};
 use crate::panics;
 
-/// The pause between single attempts on an unreachable backend.
+/// The pause between non-waiting attempts on an unreachable backend.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A message from the waiting thread.
@@ -44,9 +44,9 @@ pub(super) struct Waiting {
     pub(super) limit: WaitLimit,
     pub(super) start: Moment,
     /// Whether to query the holders.
-    pub(super) inspects: bool,
-    /// Whether to repeat a single attempt until the backend answers it.
-    pub(super) awaits_answer: bool,
+    pub(super) queries_holders: bool,
+    /// Whether to repeat a non-waiting attempt until the backend answers it.
+    pub(super) retries_until_answered: bool,
     pub(super) sender: Sender<Report>,
 }
 
@@ -62,9 +62,9 @@ impl Waiting {
             match self.request.try_once(&self.locks) {
                 Err(error) if retries(&self.locks) && is_outage(&error) && self.limit != WaitLimit::Zero => {
                     self.report(Report::Unreachable(error.into()));
-                    return self.request.wait(&self.locks, self.left());
+                    return self.request.wait(&self.locks, self.time_left());
                 }
-                Err(error) if self.awaits_answer && is_outage(&error) => {
+                Err(error) if self.retries_until_answered && is_outage(&error) => {
                     self.report(Report::Unreachable(error.into()));
                     return self.try_until_answered();
                 }
@@ -72,9 +72,9 @@ impl Waiting {
                 end => return end,
             }
         }
-        let holders = if self.inspects { inspect(&self.request, &self.locks, INSPECT_TIMEOUT) } else { None };
+        let holders = if self.queries_holders { inspect(&self.request, &self.locks, INSPECT_TIMEOUT) } else { None };
         self.report(Report::Contended(holders));
-        self.request.wait(&self.locks, self.left())
+        self.request.wait(&self.locks, self.time_left())
     }
 
     fn try_until_answered(&self) -> Result<Option<Hold>> {
@@ -87,7 +87,7 @@ impl Waiting {
         }
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         match self.limit {
             WaitLimit::Zero => Duration::ZERO,
             WaitLimit::For(limit) => limit.saturating_sub(self.start.elapsed()),

@@ -1,8 +1,8 @@
 //! The two processes of `pilotman run`.
 //!
-//! The user starts the **wrapper**. It forwards signals, stops with the job, and exits with the job's status. Its
-//! child, the **guardian**, holds the lock and runs the job. If the wrapper is killed, the guardian keeps the lock
-//! until the job's whole tree is dead. If the guardian is killed, the wrapper kills that tree.
+//! The user starts the **wrapper**. It forwards signals, suspends itself when the job is suspended, and exits with the
+//! job's status. Its child, the **guardian**, holds the lock and runs the job. If the wrapper is killed, the guardian
+//! keeps the lock until the job's whole tree is dead. If the guardian is killed, the wrapper kills that tree.
 //!
 //! The guardian has its own process group, because `timeout -k` and `kill %1` kill whole groups.
 
@@ -17,7 +17,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{ForkResult, Pid, fork, getpgrp, getpid, setpgid};
 use rustix::process::{WaitOptions, wait};
 
-use super::signals::{Blocked, Notice, Signals};
+use super::signals::{BlockedSignals, Notice, Signals};
 use super::tree;
 use crate::exit::{Code, Ending, Failure};
 
@@ -45,12 +45,13 @@ pub(crate) enum Scope {
 pub(crate) struct Wrapper {
     pid: Pid,
     group: Pid,
-    blocked: Blocked,
+    blocked: BlockedSignals,
     link: Link,
     /// The wrapper was asked to stop, and has not yet reported that it continues.
     is_stopped: Cell<bool>,
 }
 
+/// The guardian's socket to the wrapper. It carries stop requests and their answers.
 #[derive(Debug)]
 enum Link {
     /// This process is the wrapper itself, and has no guardian.
@@ -66,10 +67,10 @@ pub(crate) enum Role {
 }
 
 /// Forks the guardian. Call it before starting any thread.
-pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
+pub(crate) fn fork_guardian(blocked: BlockedSignals) -> Result<Role, Failure> {
     let failed = |error: std::io::Error| Failure::system("can't start the guardian", error);
-    let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-    for end in [&ours, &theirs] {
+    let (wrapper_end, guardian_end) = UnixStream::pair().map_err(failed)?;
+    for end in [&wrapper_end, &guardian_end] {
         end.set_nonblocking(true).map_err(failed)?;
     }
     let (pid, group) = (getpid(), getpgrp());
@@ -78,16 +79,16 @@ pub(crate) fn split(blocked: Blocked) -> Result<Role, Failure> {
     let forked = unsafe { fork() }.map_err(|error| failed(error.into()))?;
     match forked {
         ForkResult::Parent { child } => {
-            drop(theirs);
-            Ok(Role::Wrapper(Relay { guardian: child, blocked, link: ours }))
+            drop(guardian_end);
+            Ok(Role::Wrapper(Relay { guardian: child, blocked, link: wrapper_end }))
         }
         ForkResult::Child => {
-            drop(ours);
+            drop(wrapper_end);
             // This can't fail, because a new child is not a session leader.
             let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_name(GUARDIAN);
-            let link = Link::Guarded { stream: theirs, is_open: Cell::new(true) };
+            let link = Link::Guarded { stream: guardian_end, is_open: Cell::new(true) };
             Ok(Role::Guardian(Wrapper { pid, group, blocked, link, is_stopped: Cell::new(false) }))
         }
     }
@@ -101,13 +102,13 @@ pub(crate) fn wrapper_of_guardian(pid: i32) -> Option<Pid> {
     if read(guardian, "comm")?.trim_ascii_end() != GUARDIAN.to_bytes() {
         return None;
     }
-    // An orphan's new parent runs another program.
+    // If the wrapper has died, the guardian's new parent has a different command line.
     tree::parent_of(guardian).filter(|parent| read(*parent, "cmdline") == read(guardian, "cmdline"))
 }
 
 impl Wrapper {
     /// Treats this process as the wrapper, for a command without a job.
-    pub(crate) fn own(blocked: Blocked) -> Self {
+    pub(crate) fn without_guardian(blocked: BlockedSignals) -> Self {
         Self { pid: getpid(), group: getpgrp(), blocked, link: Link::Own, is_stopped: Cell::new(false) }
     }
 
@@ -124,7 +125,7 @@ impl Wrapper {
         self.group == self.pid
     }
 
-    /// Returns the descriptor that is readable when a notice is pending.
+    /// Returns the descriptor that is readable when the wrapper has resumed or died.
     pub(crate) fn link(&self) -> Option<BorrowedFd<'_>> {
         match &self.link {
             Link::Guarded { stream, is_open } if is_open.get() => Some(stream.as_fd()),
@@ -147,7 +148,7 @@ impl Wrapper {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => None,
             Ok(0) | Err(_) => {
                 is_open.set(false);
-                Some(Notice::Orphaned)
+                Some(Notice::WrapperDied)
             }
         }
     }
@@ -185,7 +186,7 @@ impl Wrapper {
 /// The wrapper's side: it forwards signals to the guardian.
 pub(crate) struct Relay {
     guardian: Pid,
-    blocked: Blocked,
+    blocked: BlockedSignals,
     link: UnixStream,
 }
 
@@ -225,8 +226,9 @@ impl Relay {
                 return Some(Ending::Own(status.exit_status().unwrap_or(Code::Internal as i32) as u8));
             };
             if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
-                // The guardian was killed, or aborted for lack of memory. Other signals are deliberate.
-                // The job has its own group. Children in this one predate it: `sidecar & exec pilotman run`.
+                // The guardian was killed, or aborted for lack of memory. It dies of the other terminating signals only
+                // by raising them itself. Spare the wrapper's process group: the job has its own, so children in the
+                // wrapper's group predate the job, as in `sidecar & exec pilotman run`.
                 tree::kill_all_except(Some(getpgrp()));
             }
             return Some(Ending::Signal(signal));

@@ -1,4 +1,4 @@
-//! Draws the live view and handles its keys.
+//! Draws the live view of `pilotman top` and handles key presses.
 
 use std::time::Duration;
 
@@ -11,9 +11,9 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
-use super::picture::{Lock, Order, Picture};
+use super::history::{Lock, LockHistory, Order};
 use crate::args::Top;
-use crate::duration::{short, shown};
+use crate::duration::{format_compact, format_duration};
 use crate::events::{age, printable};
 use crate::holder::owner;
 use crate::table;
@@ -22,7 +22,7 @@ use crate::table;
 const MAX_HOLDERS: usize = 4;
 
 /// The minimum terminal width at which empty columns are shown too.
-const WIDE: u16 = 120;
+const ALL_COLUMNS_WIDTH: u16 = 120;
 
 /// The titles and widths of the columns after the name and the holder.
 const COLUMNS: [(&str, u16); 6] = [("AS", 6), ("SINCE", 5), ("LEFT", 5), ("WAIT", 4), ("HAND/S", 6), ("LOST", 4)];
@@ -77,7 +77,7 @@ impl View {
         }
     }
 
-    pub(super) fn press(&mut self, key: KeyEvent, picture: &Picture) -> Action {
+    pub(super) fn press(&mut self, key: KeyEvent, history: &LockHistory) -> Action {
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return if key.code == KeyCode::Char('c') { Action::Quit } else { Action::None };
         }
@@ -98,12 +98,12 @@ impl View {
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
             KeyCode::Char('a') => self.shows_free = !self.shows_free,
             KeyCode::Char('/') => self.is_typing = true,
-            KeyCode::Down | KeyCode::Char('j') => self.select(picture, 1),
-            KeyCode::Up | KeyCode::Char('k') => self.select(picture, -1),
-            KeyCode::PageDown => self.select(picture, 10),
-            KeyCode::PageUp => self.select(picture, -10),
-            KeyCode::Home => self.select(picture, isize::MIN),
-            KeyCode::End => self.select(picture, isize::MAX),
+            KeyCode::Down | KeyCode::Char('j') => self.select(history, 1),
+            KeyCode::Up | KeyCode::Char('k') => self.select(history, -1),
+            KeyCode::PageDown => self.select(history, 10),
+            KeyCode::PageUp => self.select(history, -10),
+            KeyCode::Home => self.select(history, isize::MIN),
+            KeyCode::End => self.select(history, isize::MAX),
             KeyCode::Esc if self.selected.is_some() => self.selected = None,
             KeyCode::Esc => self.filter.clear(),
             _ => {}
@@ -112,10 +112,10 @@ impl View {
     }
 
     /// Returns the visible locks in display order.
-    fn rows<'a>(&self, picture: &'a Picture) -> Vec<&'a Lock> {
+    fn rows<'a>(&self, history: &'a LockHistory) -> Vec<&'a Lock> {
         let filter = self.filter.to_lowercase();
         let matches_filter = |text: &str| text.to_lowercase().contains(&filter);
-        let mut rows = picture.rows(self.order, self.shows_free);
+        let mut rows = history.rows(self.order, self.shows_free);
         rows.retain(|lock| {
             let holders = &lock.inspection.holders;
             matches_filter(table::name(&lock.inspection)) || holders.iter().any(|holder| matches_filter(&owner(holder)))
@@ -126,10 +126,10 @@ impl View {
         rows
     }
 
-    fn select(&mut self, picture: &Picture, step: isize) {
-        let rows = self.rows(picture);
-        let next = match self.selected_of(&rows) {
-            Some(at) => at.saturating_add_signed(step),
+    fn select(&mut self, history: &LockHistory, step: isize) {
+        let rows = self.rows(history);
+        let next = match self.selected_index(&rows) {
+            Some(index) => index.saturating_add_signed(step),
             None if step == isize::MAX => usize::MAX,
             None => 0,
         };
@@ -137,16 +137,16 @@ impl View {
         self.selected = rows.get(next.min(last)).map(|lock| lock.inspection.physical.clone());
     }
 
-    fn selected_of(&self, rows: &[&Lock]) -> Option<usize> {
+    fn selected_index(&self, rows: &[&Lock]) -> Option<usize> {
         let selected = self.selected.as_ref()?;
         rows.iter().position(|lock| lock.inspection.physical == *selected)
     }
 
-    pub(super) fn draw(&mut self, frame: &mut Frame<'_>, picture: &Picture, outage: Option<Outage>) {
-        let rows = self.rows(picture);
-        let selected = self.selected_of(&rows);
-        let details = selected.map(|at| details(rows[at])).unwrap_or_default();
-        let headline = self.headline(picture, &rows, outage.as_ref());
+    pub(super) fn draw(&mut self, frame: &mut Frame<'_>, history: &LockHistory, outage: Option<Outage>) {
+        let rows = self.rows(history);
+        let selected = self.selected_index(&rows);
+        let details = selected.map(|index| details(rows[index])).unwrap_or_default();
+        let headline = self.headline(history, &rows, outage.as_ref());
         let lines = |line: &Line<'_>| wrapped_lines(&line.to_string(), frame.area().width);
         let height =
             |lines: usize| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(frame.area().height / 2));
@@ -163,7 +163,7 @@ impl View {
         frame.render_widget(wrapped(details), below);
         frame.render_widget(self.help(), bottom);
         if rows.is_empty() {
-            let text = match picture.last() {
+            let text = match history.last_answer() {
                 None => "",
                 Some(_) if !self.filter.is_empty() => "No lock matches the filter.",
                 Some(_) if self.shows_free => "There are no locks.",
@@ -171,7 +171,7 @@ impl View {
             };
             return frame.render_widget(Paragraph::new(text), middle);
         }
-        let table = self.table(&rows, picture, middle, outage.is_some());
+        let table = self.table(&rows, history, middle, outage.is_some());
         self.table.select(selected);
         frame.render_stateful_widget(table, middle, &mut self.table);
     }
@@ -180,14 +180,14 @@ impl View {
         if self.has_color { Style::new().fg(color) } else { Style::new().add_modifier(Modifier::BOLD) }
     }
 
-    fn headline(&self, picture: &Picture, rows: &[&Lock], outage: Option<&Outage>) -> Line<'static> {
+    fn headline(&self, history: &LockHistory, rows: &[&Lock], outage: Option<&Outage>) -> Line<'static> {
         if let Some(Outage { silent, message }) = outage {
-            let since = silent.map_or_else(|| "yet".to_owned(), |silent| format!("for {}", shown(silent)));
+            let since = silent.map_or_else(|| "yet".to_owned(), |silent| format!("for {}", format_duration(silent)));
             let why = message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
             let style = self.color(Color::Red).add_modifier(Modifier::BOLD | Modifier::REVERSED);
             return Line::styled(format!("{} has not answered {since}{why}", self.server), style);
         }
-        if picture.last().is_none() {
+        if history.last_answer().is_none() {
             return Line::from(format!("{}: connecting", self.server));
         }
         let held = rows.iter().filter(|lock| lock.is_held()).count();
@@ -214,12 +214,13 @@ impl View {
         Line::styled(text, Style::new().add_modifier(Modifier::DIM))
     }
 
-    fn table(&self, rows: &[&Lock], picture: &Picture, area: Rect, is_old: bool) -> Table<'static> {
-        let snapshot_age = picture.last().map(|last| last.elapsed()).unwrap_or_default();
+    fn table(&self, rows: &[&Lock], history: &LockHistory, area: Rect, is_stale: bool) -> Table<'static> {
+        let snapshot_age = history.last_answer().map(|last_answer| last_answer.elapsed()).unwrap_or_default();
         let cells: Vec<[Vec<String>; COLUMNS.len()]> =
-            rows.iter().map(|lock| column_cells(lock, picture, snapshot_age)).collect();
+            rows.iter().map(|lock| column_cells(lock, history, snapshot_age)).collect();
         let has_content = |column: usize| {
-            area.width >= WIDE || cells.iter().any(|row| row[column].iter().any(|text| !is_default_value(text)))
+            area.width >= ALL_COLUMNS_WIDTH
+                || cells.iter().any(|row| row[column].iter().any(|text| !is_default_value(text)))
         };
         let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| has_content(*column)).collect();
 
@@ -237,8 +238,8 @@ impl View {
             for column in &columns {
                 let cell = Cell::from(align(*column, Text::from_iter(cells[*column].iter().cloned())));
                 let is_highlighted = match COLUMNS[*column].0 {
-                    "LEFT" => lock.inspection.holders.iter().enumerate().any(|(at, holder)| {
-                        holder.remaining.is_some_and(|left| lock.is_at_risk(at, left.saturating_sub(snapshot_age)))
+                    "LEFT" => lock.inspection.holders.iter().enumerate().any(|(index, holder)| {
+                        holder.remaining.is_some_and(|left| lock.is_at_risk(index, left.saturating_sub(snapshot_age)))
                     }),
                     "LOST" => lock.losses > 0,
                     _ => false,
@@ -246,7 +247,7 @@ impl View {
                 row.push(if is_highlighted { cell.style(self.color(Color::Red)) } else { cell });
             }
             let style = match lock.inspection.waiters {
-                _ if is_old || !lock.is_held() => Style::new().add_modifier(Modifier::DIM),
+                _ if is_stale || !lock.is_held() => Style::new().add_modifier(Modifier::DIM),
                 Some(1..) => self.color(Color::Yellow),
                 _ => Style::new(),
             };
@@ -312,7 +313,7 @@ fn without_id(owner: &str) -> &str {
 }
 
 /// Returns the cells of the [`COLUMNS`]: a line for each holder, or one for the lock.
-fn column_cells(lock: &Lock, picture: &Picture, snapshot_age: Duration) -> [Vec<String>; COLUMNS.len()] {
+fn column_cells(lock: &Lock, history: &LockHistory, snapshot_age: Duration) -> [Vec<String>; COLUMNS.len()] {
     let inspection = &lock.inspection;
     let each = |text: &dyn Fn(&Holder) -> Option<String>| {
         let holders = inspection.holders.iter().take(MAX_HOLDERS);
@@ -321,11 +322,11 @@ fn column_cells(lock: &Lock, picture: &Picture, snapshot_age: Duration) -> [Vec<
     let or_dash = |text: Option<String>| vec![text.unwrap_or_else(|| "-".into())];
     [
         each(&|holder| holder.primitive.map(str::to_owned)),
-        each(&|holder| age(holder).map(short)),
-        each(&|holder| holder.remaining.map(|left| short(left.saturating_sub(snapshot_age)))),
+        each(&|holder| age(holder).map(format_compact)),
+        each(&|holder| holder.remaining.map(|left| format_compact(left.saturating_sub(snapshot_age)))),
         or_dash(inspection.waiters.map(|waiters| waiters.to_string())),
         or_dash(
-            picture
+            history
                 .hand_offs_per_second(lock)
                 .map(|number| if number == 0.0 { "0".to_owned() } else { format!("{number:.2}") }),
         ),
@@ -340,7 +341,7 @@ fn details(lock: &Lock) -> Vec<Line<'static>> {
     let mut lines = vec![Line::from(format!("{}{token}", printable(&inspection.physical)))];
     lines.extend(inspection.holders.iter().map(|holder| {
         let token = holder.token.map(|token| format!(", token {token}")).unwrap_or_default();
-        let since = age(holder).map(|age| format!(", held for {}", shown(age))).unwrap_or_default();
+        let since = age(holder).map(|age| format!(", held for {}", format_duration(age))).unwrap_or_default();
         Line::from(format!("  {}{since}{token}", printable(&owner(holder))))
     }));
     lines

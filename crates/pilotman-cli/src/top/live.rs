@@ -1,4 +1,4 @@
-//! Runs the live view. Queries, keys and drawing each have a thread.
+//! Runs the live view of `pilotman top`. Backend queries, keyboard input and drawing each have a thread.
 
 use std::io;
 use std::sync::mpsc;
@@ -11,9 +11,9 @@ use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
 
 use super::draw::{Action, Outage, View};
-use super::picture::Picture;
+use super::history::LockHistory;
 use super::screen::{Screen, Signals};
-use super::{Query, is_final};
+use super::{Query, is_permanent};
 use crate::args::Top;
 use crate::exit::{Ending, Failure};
 
@@ -21,7 +21,7 @@ use crate::exit::{Ending, Failure};
 const TICK: Duration = Duration::from_millis(200);
 
 /// A query that takes longer counts as an outage.
-const SLOW: Duration = Duration::from_secs(2);
+const SLOW_QUERY_THRESHOLD: Duration = Duration::from_secs(2);
 
 pub(super) fn watch(
     args: &Top,
@@ -31,27 +31,27 @@ pub(super) fn watch(
     signals: &Signals,
 ) -> Result<Ending, Failure> {
     let mut view = View::new(args, server);
-    let mut picture = Picture::default();
+    let mut history = LockHistory::default();
     let mut backend = QueryThread::start(locks.clone(), query)?;
     let failed = |error: io::Error| Failure::internal("can't use the terminal", error);
     let mut screen = Screen::take().map_err(failed)?;
     let input = read_input()?;
     loop {
         match backend.answer()? {
-            Some(Ok(inspections)) => picture.add(inspections, Instant::now()),
-            Some(Err(error)) if picture.last().is_none() && is_final(&error) => return Err(error.into()),
+            Some(Ok(inspections)) => history.add(inspections, Instant::now()),
+            Some(Err(error)) if history.last_answer().is_none() && is_permanent(&error) => return Err(error.into()),
             Some(Err(_)) | None => {}
         }
         if !view.is_paused {
-            backend.ask_after(args.interval);
+            backend.query_if_due(args.interval);
         }
         if let Some(signal) = signals.pending() {
             return Ok(Ending::Signal(signal));
         }
-        screen.terminal.draw(|frame| view.draw(frame, &picture, backend.outage(&picture))).map_err(failed)?;
+        screen.terminal.draw(|frame| view.draw(frame, &history, backend.outage(&history))).map_err(failed)?;
         match input.recv_timeout(TICK) {
             Ok(event) => match event.map_err(failed)? {
-                Event::Key(key) if key.kind != KeyEventKind::Release => match view.press(key, &picture) {
+                Event::Key(key) if key.kind != KeyEventKind::Release => match view.press(key, &history) {
                     Action::Quit => return Ok(Ending::Success),
                     Action::None => {}
                 },
@@ -105,7 +105,7 @@ impl QueryThread {
     }
 
     /// Starts a query if the last answer is older than `interval`.
-    fn ask_after(&mut self, interval: Duration) {
+    fn query_if_due(&mut self, interval: Duration) {
         let is_time = match self.state {
             State::New => true,
             State::Asked(_) => false,
@@ -131,10 +131,10 @@ impl QueryThread {
     }
 
     /// Returns the backend's current failure or delay, if any.
-    fn outage(&self, picture: &Picture) -> Option<Outage> {
-        let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= SLOW);
+    fn outage(&self, history: &LockHistory) -> Option<Outage> {
+        let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= SLOW_QUERY_THRESHOLD);
         (is_slow || self.error.is_some()).then(|| Outage {
-            silent: picture.last().map(|last| last.elapsed()),
+            silent: history.last_answer().map(|last_answer| last_answer.elapsed()),
             message: self.error.as_ref().map(ToString::to_string),
         })
     }

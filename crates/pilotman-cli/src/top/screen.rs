@@ -1,4 +1,4 @@
-//! Takes over the terminal, and restores it however the view ends.
+//! Takes over the terminal, and restores it no matter how the live view ends.
 
 use std::io::{self, Stdout, stdout};
 use std::sync::mpsc;
@@ -14,7 +14,7 @@ use crate::exit::Failure;
 /// Keeps the terminal in raw mode on the alternate screen until dropped.
 pub(super) struct Screen {
     pub(super) terminal: Terminal<CrosstermBackend<Stdout>>,
-    _taken: RestoreGuard,
+    _restore: RestoreGuard,
 }
 
 /// Restores the terminal when dropped.
@@ -22,10 +22,10 @@ struct RestoreGuard;
 
 impl Screen {
     pub(super) fn take() -> io::Result<Self> {
-        let taken = RestoreGuard;
+        let restore = RestoreGuard;
         enable_raw_mode()?;
         execute!(stdout(), EnterAlternateScreen, Hide)?;
-        Ok(Self { terminal: Terminal::new(CrosstermBackend::new(stdout()))?, _taken: taken })
+        Ok(Self { terminal: Terminal::new(CrosstermBackend::new(stdout()))?, _restore: restore })
     }
 }
 
@@ -48,8 +48,9 @@ impl Signals {
 
         use nix::sys::signal::{SigSet, Signal};
 
-        /// How long the view may take to exit. A stopped terminal blocks it.
-        const LIMIT: Duration = Duration::from_secs(1);
+        /// How long the view may take to exit after a signal, before the process ends anyway. A stopped terminal would
+        /// block the view.
+        const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
         let ending: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT].into_iter().collect();
         ending.thread_block().map_err(|error| Failure::internal("can't block signals", error))?;
@@ -57,8 +58,8 @@ impl Signals {
         let wait = move || {
             let Ok(signal) = ending.wait() else { return };
             let _ = sender.send(signal as i32);
-            std::thread::sleep(LIMIT);
-            crate::run::leave(crate::exit::Ending::Signal(signal as i32));
+            std::thread::sleep(EXIT_TIMEOUT);
+            crate::run::exit_process(crate::exit::Ending::Signal(signal as i32));
         };
         let thread = std::thread::Builder::new().name("pilotman-signals".into()).spawn(wait);
         thread.map(|_| Self(signals)).map_err(Failure::no_thread)

@@ -12,7 +12,7 @@ const ROUNDS: usize = 200;
 /// Reads, pauses and writes, so concurrent runs lose updates.
 const INCREMENT: &str = "read n <counter; i=0; while [ $i -lt 300 ]; do i=$((i + 1)); done; echo $((n + 1)) >counter";
 
-fn count(scratch: &Scratch, one_round: impl Fn() -> Command + Sync) -> usize {
+fn count_concurrently(scratch: &Scratch, one_round: impl Fn() -> Command + Sync) -> usize {
     scratch.write("counter", "0\n");
     thread::scope(|scope| {
         for _ in 0..PROCESSES {
@@ -30,14 +30,14 @@ fn count(scratch: &Scratch, one_round: impl Fn() -> Command + Sync) -> usize {
 #[test]
 fn no_increment_of_a_counter_file_is_lost() {
     let scratch = Scratch::new();
-    let counted = count(&scratch, || scratch.pilotman(&["run", "counter", "--", "sh", "-c", INCREMENT]));
+    let counted = count_concurrently(&scratch, || scratch.pilotman(&["run", "counter", "--", "sh", "-c", INCREMENT]));
     assert_eq!(counted, PROCESSES * ROUNDS);
 }
 
 #[test]
 fn without_the_lock_some_increments_are_lost() {
     let scratch = Scratch::new();
-    let counted = count(&scratch, || {
+    let counted = count_concurrently(&scratch, || {
         let mut command = Command::new("sh");
         command.args(["-c", INCREMENT]);
         command

@@ -1,4 +1,4 @@
-//! Tests that a slow or stalled reader never delays supervision.
+//! Tests that a slow or stalled reader of standard error or `--status-fd` never delays the supervision of a job.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -21,7 +21,7 @@ pub(crate) fn full_pipe() -> (File, File) {
     (reader, writer)
 }
 
-pub(crate) fn copy(file: &File) -> Stdio {
+pub(crate) fn duplicate_as_stdio(file: &File) -> Stdio {
     file.as_fd().try_clone_to_owned().unwrap().into()
 }
 
@@ -32,7 +32,7 @@ fn full_stderr_does_not_delay_time_limit() {
         let (mut reader, writer) = full_pipe();
         let arguments =
             [&["run"], verbosity, &["--hold-at-most", "500ms", "x", "--", "sh", "-c", "exec sleep 600"]].concat();
-        let mut wrapper = scratch.pilotman(&arguments).stderr(copy(&writer)).spawn().unwrap();
+        let mut wrapper = scratch.pilotman(&arguments).stderr(duplicate_as_stdio(&writer)).spawn().unwrap();
         let flags = fcntl(&writer, FcntlArg::F_GETFL).unwrap();
         until("the end of the command", || wrapper.try_wait().unwrap().is_some());
         assert_eq!(wrapper.wait().unwrap().code(), Some(76), "{verbosity:?}");
@@ -49,7 +49,7 @@ fn full_stderr_does_not_delay_signals() {
     let scratch = Scratch::new();
     let (_reader, writer) = full_pipe();
     let mut command = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo held; exec sleep 600"]);
-    command.stderr(copy(&writer));
+    command.stderr(duplicate_as_stdio(&writer));
     let holder = Running::start(command, "held");
     signal(holder.wrapper_pid(), Signal::SIGTERM);
     assert_eq!(holder.finish().0.code(), Some(143));
@@ -61,7 +61,7 @@ fn full_stderr_does_not_delay_end_of_wait() {
     let _holder = scratch.hold("x", &[]);
     let (_reader, writer) = full_pipe();
     for command in [&["run", "-v", "-w", "200ms", "x", "--", "true"][..], &["wait", "-v", "-w", "200ms", "x"]] {
-        let mut waiter = scratch.pilotman(command).stderr(copy(&writer)).spawn().unwrap();
+        let mut waiter = scratch.pilotman(command).stderr(duplicate_as_stdio(&writer)).spawn().unwrap();
         until("the end of the wait", || waiter.try_wait().unwrap().is_some());
         assert_eq!(waiter.wait().unwrap().code(), Some(75), "{command:?}");
     }
@@ -72,7 +72,7 @@ fn with_status(scratch: &Scratch, status: &File, arguments: &str) -> std::proces
     let script = format!("exec 3>&1 >/dev/null; exec {} run --status-fd 3 {arguments}", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));
-    shell.stdin(Stdio::null()).stdout(copy(status)).spawn().unwrap()
+    shell.stdin(Stdio::null()).stdout(duplicate_as_stdio(status)).spawn().unwrap()
 }
 
 #[test]
@@ -132,7 +132,7 @@ pub(crate) fn full_stderr_does_not_delay_loss() {
     for freezes in [false, true] {
         let mut command =
             pilotman_command(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
-        command.stderr(copy(&writer));
+        command.stderr(duplicate_as_stdio(&writer));
         let holder = Running::start(command, "held ");
         match freezes {
             true => server.freeze().unwrap(),

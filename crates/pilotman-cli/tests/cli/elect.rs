@@ -27,8 +27,8 @@ fn command_runs_while_its_process_leads() {
     ]);
     command.stdin(Stdio::piped());
     let mut leader = Running::start(command, "");
-    let seen = next();
-    assert_eq!((&seen["value"], seen["token"].to_string()), (&"one".into(), leader.said.trim().to_owned()));
+    let event = next();
+    assert_eq!((&event["value"], event["token"].to_string()), (&"one".into(), leader.ready_text.trim().to_owned()));
     // An election uses the mutex of the same name.
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
@@ -36,11 +36,11 @@ fn command_runs_while_its_process_leads() {
     let second = std::thread::spawn(|| Running::start(second, "leads"));
     drop(leader.wrapper.stdin.take());
     assert_eq!(leader.finish().0.code(), Some(7));
-    let mut seen = next();
-    while seen["value"].is_null() {
-        seen = next();
+    let mut event = next();
+    while event["value"].is_null() {
+        event = next();
     }
-    assert_eq!(seen["value"], "two");
+    assert_eq!(event["value"], "two");
     drop(second.join().unwrap());
     observer.kill().unwrap();
     observer.wait().unwrap();
@@ -59,7 +59,7 @@ fn leader_campaigns_again_until_a_signal() {
 }
 
 #[test]
-fn leader_campaigns_again_after_failed_proclamation() {
+fn leader_campaigns_again_after_failing_to_publish_its_value() {
     let scratch = Scratch::new();
     assert_eq!(code(&scratch.run(&["elect", "x", "--", "true"])), 0);
     let record = std::fs::File::open(format!("{}.pm-election", out(&scratch.run(&["name", "x"])).trim())).unwrap();

@@ -15,12 +15,13 @@ use pilotman_testkit::timing::Stalls;
 
 use crate::common::*;
 
-/// The lease, the session timeout, or two heartbeats.
-const TERM: Duration = Duration::from_secs(3);
+/// How long a leader takes to notice that it is cut off. Depending on the backend, this is the lease, the session
+/// timeout, or two heartbeats.
+const LOSS_DETECTION_TIME: Duration = Duration::from_secs(3);
 /// The time to start or end a job, before scheduling stalls are added.
-const REACTION: Duration = Duration::from_millis(500);
+const REACTION_TIME: Duration = Duration::from_millis(500);
 /// How long a candidate may pause after its last term or outage.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 struct Backend {
     url: String,
@@ -32,7 +33,7 @@ struct Backend {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// Kills all processes of a candidate, so that none resigns.
+    /// Kills all processes of a candidate, so that it can't resign.
     Crash,
     Freeze,
     /// Stalls all network traffic.
@@ -115,7 +116,7 @@ fn send(pid: i32, signal: Signal) {
     assert!(matches!(kill(Pid::from_raw(pid), signal), Ok(()) | Err(Errno::ESRCH)));
 }
 
-/// Evidence that a candidate acted as the leader.
+/// A line that a job printed, which shows that a candidate acted as the leader.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     candidate: usize,
@@ -160,12 +161,12 @@ fn run(backend: &Backend, mut seed: u64) {
     let mut candidates: Vec<_> = (0..3).map(candidate).collect();
     let mut observer = Client::start(&scratch, backend, &["elect", "--observe", "--json", &name], "observed");
     let (start, stalls, has_lease) = (Instant::now(), Stalls::watch(), !backend.failover.is_zero());
-    let reaction = || REACTION + 4 * stalls.longest();
-    let (mut thaws, mut newest, mut slowest) = (Vec::new(), 0, Duration::ZERO);
+    let reaction = || REACTION_TIME + 4 * stalls.longest();
+    let (mut thaws, mut newest_token, mut slowest) = (Vec::new(), 0, Duration::ZERO);
 
     for round in (0..).take_while(|round| *round < FAULTS.len() || start.elapsed().as_secs() < seconds) {
         let settled = now() + Duration::from_millis(200 + random(1_000) as u64);
-        let leader = Step::wait_for(&scratch, "a term", |step| step.time > settled && step.token >= newest);
+        let leader = Step::wait_for(&scratch, "a term", |step| step.time > settled && step.token >= newest_token);
         candidates.iter_mut().for_each(|candidate| candidate.assert_running(&scratch));
         let fault = FAULTS.get(round).copied().unwrap_or_else(|| FAULTS[random(FAULTS.len())]);
         let ends_term = round < FAULTS.len() || random(2) == 0;
@@ -183,11 +184,11 @@ fn run(backend: &Backend, mut seed: u64) {
             let (since, what) = (now(), format!("round {round}: the next term after {fault:?}"));
             let next = Step::wait_for(&scratch, &what, |step| step.token > leader.token);
             let took = next.time.saturating_sub(since);
-            assert!(took <= backend.failover + PAUSE + reaction(), "{what} took {took:?}");
-            (newest, slowest) = (next.token, slowest.max(took));
+            assert!(took <= backend.failover + RESTART_DELAY + reaction(), "{what} took {took:?}");
+            (newest_token, slowest) = (next.token, slowest.max(took));
             if !has_lease && fault == Fault::Partition {
                 // The old leader must stop without hearing from the server.
-                sleep(TERM + 2 * reaction());
+                sleep(LOSS_DETECTION_TIME + 2 * reaction());
             }
         }
         sleep(Duration::from_millis(random(if ends_term { 500 } else { 4_000 }) as u64));
@@ -204,7 +205,7 @@ fn run(backend: &Backend, mut seed: u64) {
         || -> Vec<_> { events(&scratch.read("observed")).iter().flat_map(|e| e["token"].as_u64()).collect() };
     until("the observer's report of the last term", || {
         observer.assert_running(&scratch);
-        observed().last() >= Some(&newest)
+        observed().last() >= Some(&newest_token)
     });
     assert!(observed().is_sorted(), "the observer went back: {:?}", observed());
 
@@ -218,7 +219,7 @@ fn run(backend: &Backend, mut seed: u64) {
         if let Some(next) = terms.iter().find(|term| term.token > step.token) {
             let was_paused =
                 thaws.iter().any(|(who, at)| *who == step.candidate && (*at..*at + reaction()).contains(&step.time));
-            let is_in_time = !has_lease && step.time - next.time <= TERM + reaction();
+            let is_in_time = !has_lease && step.time - next.time <= LOSS_DETECTION_TIME + reaction();
             assert!(was_paused || is_in_time, "{step:?} came after {next:?}");
         } else if same.is_none() {
             terms.push(step);
@@ -234,7 +235,7 @@ fn run_on_server(server: &str, option: &str, failover: Duration, seed: u64) {
 
 #[test]
 fn election_survives_faults_on_redis() {
-    run_on_server("redis", "lease=3s", TERM, 1);
+    run_on_server("redis", "lease=3s", LOSS_DETECTION_TIME, 1);
 }
 
 #[test]
@@ -247,7 +248,7 @@ fn election_survives_faults_on_quorum() {
         &Backend {
             url: format!("redlock://{}?lease=3s&longest-lease=5s&quorum-name=q", hosts.join(",")),
             ports,
-            failover: TERM,
+            failover: LOSS_DETECTION_TIME,
         },
         2,
     );
@@ -263,5 +264,5 @@ fn election_survives_faults_on_postgres() {
 #[ignore = "long: waits for several sessions to expire"]
 fn election_survives_faults_on_zookeeper() {
     // Sessions expire up to two ticks late, and a tick of the test server is 200 ms.
-    run_on_server("zookeeper", "session-timeout=3s", TERM + Duration::from_millis(400), 4);
+    run_on_server("zookeeper", "session-timeout=3s", LOSS_DETECTION_TIME + Duration::from_millis(400), 4);
 }

@@ -70,8 +70,8 @@ fn status_descriptor_names_source_of_status() {
         assert_eq!(last["code"], code(&output));
         (code(&output), last["source"].as_str().unwrap().to_owned(), kinds(&events).join(" "))
     };
-    let theirs = exit(&["x", "--", "sh", "-c", "'exit 75'"]);
-    assert_eq!(theirs, (75, "child".into(), "acquired released exit".into()));
+    let job_exit = exit(&["x", "--", "sh", "-c", "'exit 75'"]);
+    assert_eq!(job_exit, (75, "child".into(), "acquired released exit".into()));
     let _holder = scratch.hold("x", &[]);
     assert_eq!(exit(&["-n", "x", "--", "true"]), (75, "pilotman".into(), "not-acquired exit".into()));
     assert_eq!(exit(&["-w", "50ms", "x", "--", "true"]), (75, "pilotman".into(), "waiting not-acquired exit".into()));
@@ -114,9 +114,9 @@ fn missing_command_exits_with_127_and_non_executable_with_126() {
     }
     assert_eq!(lock_files(&scratch.path("locks")), 0, "nothing was locked");
 
-    let orphan = scratch.write("orphan", "#!/no/such/interpreter\n");
-    std::fs::set_permissions(&orphan, PermissionsExt::from_mode(0o755)).unwrap();
-    let output = scratch.run(&["run", "x", "--", orphan.to_str().unwrap()]);
+    let without_interpreter = scratch.write("orphan", "#!/no/such/interpreter\n");
+    std::fs::set_permissions(&without_interpreter, PermissionsExt::from_mode(0o755)).unwrap();
+    let output = scratch.run(&["run", "x", "--", without_interpreter.to_str().unwrap()]);
     assert_eq!(code(&output), 127);
     assert!(err(&output).contains("interpreter"), "{output:?}");
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "and the lock is free again");

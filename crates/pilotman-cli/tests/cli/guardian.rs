@@ -1,4 +1,4 @@
-//! Tests that the job's whole tree is dead before the next holder starts.
+//! Tests that the job's whole process tree is dead before the next holder starts.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use nix::unistd::{Pid, getpgid};
 
 /// A job with three processes that keep writing. One is in the job's group, and one has its own session. The third is
 /// an orphan that has closed its descriptors, like a Python subprocess.
-const TREE: &str = r#"
+const TREE_SCRIPT: &str = r#"
 cat >beat <<'END'
 trap "" TERM HUP
 i=0
@@ -24,7 +24,7 @@ exec sleep 30
 "#;
 
 /// A script that succeeds if none of those processes still writes.
-const IS_QUIET: &str = r#"
+const NO_WRITER_LEFT: &str = r#"
 size() { cat beat-group beat-session beat-orphan | wc -c; }
 a=$(size); sleep 0.2; b=$(size)
 [ "$a" = "$b" ] && [ "$a" != 0 ]
@@ -54,13 +54,13 @@ impl Jobs {
         for name in ["beat-group", "beat-session", "beat-orphan"] {
             self.scratch.write(name, "");
         }
-        Running::start(self.pilotman(options, TREE), "held ")
+        Running::start(self.pilotman(options, TREE_SCRIPT), "held ")
     }
 
     /// Queues the next job, calls `end` to end the holder, and asserts that the next job runs alone. Returns the time
     /// until the next job has finished.
     fn assert_next_runs_alone(&self, end: impl FnOnce()) -> Duration {
-        let mut next = self.pilotman(&["-v"], IS_QUIET).stderr(Stdio::piped()).spawn().unwrap();
+        let mut next = self.pilotman(&["-v"], NO_WRITER_LEFT).stderr(Stdio::piped()).spawn().unwrap();
         let mut errors = std::io::BufReader::new(next.stderr.take().unwrap());
         let mut lines = String::new();
         while !lines.contains("waiting for") {
@@ -108,7 +108,7 @@ fn killed_process_group_ends_whole_tree_before_next_holder() {
     for name in ["beat-group", "beat-session", "beat-orphan"] {
         jobs.scratch.write(name, "");
     }
-    let mut command = jobs.pilotman(&["--close"], TREE);
+    let mut command = jobs.pilotman(&["--close"], TREE_SCRIPT);
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let holder = Running::start(command, "held ");
     let group = Pid::from_raw(holder.wrapper_pid());
@@ -144,7 +144,7 @@ fn broken_lock_ends_whole_tree_within_grace() {
     let mut release = pilotman_command(&["release", "--force", "--yes", "x"]);
     assert!(release.env("PILOTMAN_BACKEND", &jobs.url).status().unwrap().success());
     assert_eq!(holder.finish().0.code(), Some(76));
-    let quiet = Command::new("sh").args(["-c", IS_QUIET]).current_dir(jobs.scratch.path("")).status().unwrap();
+    let quiet = Command::new("sh").args(["-c", NO_WRITER_LEFT]).current_dir(jobs.scratch.path("")).status().unwrap();
     assert!(quiet.success(), "a process outlived the wrapper");
 }
 
@@ -155,7 +155,7 @@ fn job_that_exits_normally_may_leave_daemon() {
                   until [ -s daemon ]; do sleep 0.01; done";
     assert_eq!(code(&scratch.run(&["run", "--close", "x", "--", "sh", "-c", script])), 0);
     let daemon = Pid::from_raw(scratch.read("daemon").trim().parse().unwrap());
-    assert_eq!(getpgid(Some(daemon)), Ok(daemon), "it lives");
+    assert_eq!(getpgid(Some(daemon)), Ok(daemon), "the daemon is still running");
     nix::sys::signal::kill(daemon, Signal::SIGKILL).unwrap();
 }
 
@@ -182,7 +182,7 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
     command.args(["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_pilotman")]).stdin(Stdio::null());
     let output = command.current_dir(scratch.path("")).env("PILOTMAN_BACKEND", scratch.url()).output();
     match output.map(|output| output.status.code()) {
-        // Only root may do this, and not in every container.
+        // Only root may mount the file system, and not in every container.
         Err(_) | Ok(Some(9)) => {}
         Ok(code) => assert_eq!(code, Some(0), "the job outlived its limit"),
     }
@@ -232,7 +232,7 @@ fn without_proc_lock_outlives_hidden_descendants() {
         unshare(&format!("umount -l /proc; {me} run --hold-at-most 700ms --close x -- sh -c \"{job}\"")).unwrap();
     assert_eq!(code(&output), 76, "{output:?}");
     assert!(err(&output).contains("/proc is not mounted"), "{output:?}");
-    assert_eq!(scratch.read("ended"), "ended\n", "it lived on when the lock was free");
+    assert_eq!(scratch.read("ended"), "ended\n", "the hidden process outlived the lock");
 }
 
 /// PID 1 of a container must reap all orphans.
@@ -295,7 +295,7 @@ fn killed_wrapper_ends_whole_tree_before_its_session() {
     jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }
 
-/// The kernel clears the parent-death signal when a process changes its group id.
+/// The kernel clears the parent-death signal when a process changes its effective gid.
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_wrapper_ends_job_that_changed_its_credentials() {
@@ -303,7 +303,7 @@ fn killed_wrapper_ends_job_that_changed_its_credentials() {
         return;
     }
     let jobs = files();
-    jobs.scratch.write("tree", TREE);
+    jobs.scratch.write("tree", TREE_SCRIPT);
     let holder =
         Running::start(jobs.pilotman(&["--close"], "exec setpriv --regid=65534 --clear-groups sh tree"), "held ");
     jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));

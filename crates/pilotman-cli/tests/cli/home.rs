@@ -8,19 +8,19 @@ use crate::common::*;
 /// unavailable.
 pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let scratch = Scratch::new();
-    let me = scratch.path("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
-    let sees_home = std::fs::read_to_string("/etc/passwd").is_ok_and(|users| users.contains(":/root:"));
+    let binary = scratch.path("pilotman");
+    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
+    let root_home_is_standard = std::fs::read_to_string("/etc/passwd").is_ok_and(|users| users.contains(":/root:"));
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-euc", script]).current_dir(scratch.path("."));
         for name in ["PILOTMAN_BACKEND", "PILOTMAN_HELD"] {
             command.env_remove(name);
         }
-        command.env("PILOTMAN", &me).output()
+        command.env("PILOTMAN", &binary).output()
     };
     let set_up = "mount -t tmpfs home /root; mount -t tmpfs tmp /var/tmp";
-    if !sees_home || !unshare(set_up).is_ok_and(|output| output.status.success()) {
+    if !root_home_is_standard || !unshare(set_up).is_ok_and(|output| output.status.success()) {
         return None;
     }
     let output = unshare(&format!("{set_up}\n{script}")).unwrap();
@@ -28,7 +28,8 @@ pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     Some(out(&output))
 }
 
-/// Holds the lock with the home hidden (mount options: `$1`), and prints the status of a competing job.
+/// A shell function that hides the home under a tmpfs (mount options: `$1`) and holds the lock. It prints the exit
+/// status of a competing job.
 const HIDDEN: &str = r#"
     hidden() {
         mkfifo held go

@@ -49,7 +49,7 @@ fn holders_are_shown_with_pid_of_wrapper() {
 #[test]
 fn list_shows_names() {
     let scratch = Scratch::new();
-    assert_eq!(code(&scratch.run(&["list"])), 0, "no directory is no lock");
+    assert_eq!(code(&scratch.run(&["list"])), 0, "a missing directory means that there are no locks");
     assert_eq!(json(&out(&scratch.run(&["list", "--json"]))), json("[]"));
     scratch.run(&["run", "free one", "--", "true"]);
     let _holder = scratch.hold("held one", &[]);
@@ -69,7 +69,7 @@ fn name_prints_lock_file() {
     assert_eq!(name(&["-s", "x"]), name(&["-x", "x"]));
     assert_ne!(name(&["-s", "x"]), name(&["x"]));
     assert_ne!(name(&["X"]), name(&["x"]));
-    assert_eq!(lock_files(&scratch.path("locks")), 0, "asking locks nothing");
+    assert_eq!(lock_files(&scratch.path("locks")), 0, "printing a name locks nothing");
 }
 
 #[test]
@@ -99,9 +99,9 @@ fn lock_can_be_broken_on_request() {
     assert_eq!(out(&scratch.run(&["release", "--force", "--yes", "x"])), "nobody holds 'x'\n");
 
     let holder = scratch.hold("x", &[]);
-    let unasked = scratch.run(&["release", "--force", "x"]);
-    assert_eq!(code(&unasked), 64, "standard input is not a terminal: {unasked:?}");
-    assert!(err(&unasked).contains("held by pid"), "{unasked:?}");
+    let unconfirmed = scratch.run(&["release", "--force", "x"]);
+    assert_eq!(code(&unconfirmed), 64, "standard input is not a terminal: {unconfirmed:?}");
+    assert!(err(&unconfirmed).contains("held by pid"), "{unconfirmed:?}");
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
     let broken = scratch.run(&["release", "--force", "--yes", "x"]);
@@ -153,7 +153,7 @@ fn doctor_checks_that_files_can_be_locked() {
     let finding = &report["findings"][0];
     assert_eq!((&finding["severity"], &finding["about"]), (&"fine".into(), &"use".into()), "{report}");
     assert!(finding["node"].is_null() && finding["advice"].is_null(), "{report}");
-    assert_eq!(lock_files(&scratch.path("locks")), 0, "it has left something");
+    assert_eq!(lock_files(&scratch.path("locks")), 0, "doctor left a file behind");
 
     let file = scratch.write("no-directory", "");
     let output = pilotman_command(&["--backend", &format!("file://{}", file.display()), "doctor"]).output().unwrap();

@@ -14,7 +14,7 @@ use pilotman_testkit::servers::shared;
 
 use crate::common::*;
 
-const STEPS: [c_long; 8] = [
+const STEP_SYSCALLS: [c_long; 8] = [
     libc::SYS_flock,
     libc::SYS_pwrite64,
     libc::SYS_renameat2,
@@ -76,10 +76,11 @@ fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + 
 
 fn is_at_step(thread: Pid) -> bool {
     let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default();
-    call.split(' ').next().and_then(|number| number.parse().ok()).is_some_and(|number| STEPS.contains(&number))
+    call.split(' ').next().and_then(|number| number.parse().ok()).is_some_and(|number| STEP_SYSCALLS.contains(&number))
 }
 
-/// Interrupts one job at each step, then starts each job again in the same interval.
+/// For each step, runs a separate job and interrupts it there. Then starts each job again within its `--at-least`
+/// interval.
 fn check_each_step(test: &str, url: &str, interrupt: impl Fn(Pid) + Sync, recover: impl Fn()) {
     let scratch = Scratch::new();
     let job = |step: usize, option: &str| {
@@ -97,7 +98,10 @@ fn check_each_step(test: &str, url: &str, interrupt: impl Fn(Pid) + Sync, recove
         recover();
     }
     println!("{test}: runs by interrupted step: {first_runs:?}");
-    assert!(first_runs.contains(&0) && first_runs.contains(&1), "the steps must surround the job: {first_runs:?}");
+    assert!(
+        first_runs.contains(&0) && first_runs.contains(&1),
+        "some steps must come before the job runs, and some after: {first_runs:?}"
+    );
     for step in 0..first_runs.len() {
         let output = job(step, "--wait=30s").output().unwrap();
         match events(&err(&output)).iter().find(|event| event["event"] == "skipped") {

@@ -43,7 +43,7 @@ fn job_runs_once_in_its_interval() {
     let output = job(&["--retry-failed", "--json"], "exit 4");
     assert_eq!(code(&output), 75);
     let events = events(&err(&output));
-    let skipped = events.iter().find(|event| event["event"] == "skipped").expect("it says so");
+    let skipped = events.iter().find(|event| event["event"] == "skipped").expect("the skip is reported");
     assert_eq!(skipped["succeeded"], true);
     // The lock itself is free: only runs with --at-least are skipped.
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
@@ -65,7 +65,7 @@ fn interval_above_the_limit_is_refused_with_advice() {
     assert!(err(&output).contains("shorten --at-least"), "{output:?}");
 }
 
-/// A job that is killed at any moment of its run must not run twice in its interval.
+/// A job that is killed at any moment of its run must not run twice in its `--at-least` interval.
 #[test]
 fn killed_job_does_not_run_twice() {
     for pause in [0, 1, 2, 5, 10, 20, 50] {

@@ -44,7 +44,7 @@ fn labels_are_shown_beside_holder() {
                 let shown = out(&run(&url, &inspection));
                 assert!(shown.contains("deploy=blue at=a:b|c"), "{url} {inspection:?}: {shown}");
                 assert!(!shown.contains("sleep"), "the command stays secret: {url} {inspection:?}: {shown}");
-                assert!(!shown.contains("perhaps"), "it is known as ours: {shown}");
+                assert!(!shown.contains("perhaps"), "the holder is recognized as a pilotman client: {shown}");
             }
             if kind.is_empty() {
                 // The query for the holders has a short timeout, which a busy machine can exceed.
@@ -84,7 +84,7 @@ fn command_line_is_shown_on_request() {
     assert!(shown.contains(r#"(sh) command="sh -c echo held; exec sleep 600 # ?[2J ?""#), "{shown}");
     let long = format!("echo held; exec sleep 600 # {}", "x".repeat(500));
     let _other = Running::start(scratch.pilotman(&["run", "--show-command", "y", "--", "sh", "-c", &long]), "held");
-    assert!(out(&scratch.run(&["status", "y"])).contains("xxx...\""), "it is cut");
+    assert!(out(&scratch.run(&["status", "y"])).contains("xxx...\""), "a long command line is truncated");
 }
 
 #[test]

@@ -93,7 +93,8 @@ fn guardian_without_free_descriptors_ends_whole_tree() {
         assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);
         scratch.read("worker").trim().parse().map(assert_dead).is_ok()
     };
-    // Only the lowest limits at which the job starts are tight. They depend on the inherited descriptors.
+    // The guardian runs out of descriptors only at the lowest limits that still let the job start. Search for those
+    // limits, because they depend on how many descriptors are inherited.
     assert_eq!((5..200).filter(|limit| run(*limit)).take(2).count(), 2);
 }
 
@@ -107,7 +108,8 @@ fn proc_of_another_pid_namespace_is_not_trusted() {
     assert_eq!(text, "ended\nnext\n");
 }
 
-/// Signals a job that exits with 0 after `delay` seconds. Returns whether its daemon survives.
+/// Signals a job, which handles the signal by exiting with 0 after `delay` seconds. Returns whether its daemon
+/// survives.
 fn daemon_survives(sent: Signal, grace: &str, delay: &str) -> bool {
     let scratch = Scratch::new();
     let script = format!("trap 'sleep {delay}; exit 0' HUP TERM; setsid sh -c 'echo daemon $$; exec sleep 30' & wait");

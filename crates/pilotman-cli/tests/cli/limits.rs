@@ -7,13 +7,13 @@ use std::time::Duration;
 use crate::common::*;
 use nix::sys::signal::Signal;
 
-/// Enough for an unoptimized build, and less than any backend timeout.
+/// How far a time limit may be overrun: enough for an unoptimized build, and less than any backend timeout.
 const SLACK: Duration = Duration::from_millis(1_500);
 
 /// A server that accepts connections and never answers.
-pub(crate) struct Silent(TcpListener);
+pub(crate) struct SilentServer(TcpListener);
 
-impl Silent {
+impl SilentServer {
     pub(crate) fn new() -> Self {
         Self(TcpListener::bind("127.0.0.1:0").unwrap())
     }
@@ -30,7 +30,7 @@ impl Silent {
 #[cfg(feature = "redis")]
 #[test]
 fn wait_for_silent_server_ends_at_its_limit_with_69() {
-    let server = Silent::new();
+    let server = SilentServer::new();
     for command in [&["run", "-w", "300ms", "x", "--", "true"][..], &["wait", "-w", "300ms", "x"]] {
         let (output, took) = time_of(|| server.pilotman(command).output().unwrap());
         assert_eq!(code(&output), 69, "{output:?}");
@@ -43,7 +43,7 @@ fn wait_for_silent_server_ends_at_its_limit_with_69() {
 fn waiter_at_silent_server_ends_soon_after_term() {
     use std::os::unix::process::ExitStatusExt;
 
-    let server = Silent::new();
+    let server = SilentServer::new();
     let mut waiter = server.pilotman(&["run", "x", "--", "true"]).spawn().unwrap();
     let _connection = server.0.accept().unwrap();
     signal(waiter.id() as i32, Signal::SIGTERM);
@@ -99,7 +99,7 @@ fn unreachable_backend_is_tried_again_on_request() {
     assert_eq!(code(&output), 69);
     let events = events(&err(&output));
     assert_eq!(kinds(&events), ["unreachable", "error", "exit"]);
-    assert_eq!(events[0]["message"], events[1]["message"], "the reason, and not only that the time is over");
+    assert_eq!(events[0]["message"], events[1]["message"], "the error names the outage, not just the timeout");
 
     let mut waiter = run(&["--retry-unreachable"]).spawn().unwrap();
     let mut lines = std::io::BufReader::new(waiter.stderr.take().unwrap());
@@ -176,7 +176,7 @@ fn outage_is_not_contention() {
 
 /// Checks that no job is skipped because its server is silent or refuses connections.
 pub(crate) fn check_outages(slack: Duration) {
-    let silent = Silent::new();
+    let silent = SilentServer::new();
     let ports = [silent.0.local_addr().unwrap().port(), pilotman_testkit::net::free_ports(1).unwrap()[0]];
     let urls = [
         cfg!(feature = "redis").then_some("redis://HOST"),

@@ -5,15 +5,17 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::common::*;
-use crate::diagnostics::{copy, full_pipe};
-use crate::limits::Silent;
+use crate::diagnostics::{duplicate_as_stdio, full_pipe};
+use crate::limits::SilentServer;
 use nix::sys::signal::Signal;
 
 const ROUNDS: usize = 50;
 
-/// The documented limit, plus the startup time of an unoptimized build.
-const AFTER_LIMIT: Duration = Duration::from_millis(250 + 250);
-const AFTER_TERM: Duration = Duration::from_millis(500);
+/// How long after a time limit the command may exit: the documented 250 ms, plus the startup time of an unoptimized
+/// build.
+const MAX_OVERRUN: Duration = Duration::from_millis(250 + 250);
+/// How long the command may take to exit after `TERM`, or after its job has ended.
+const MAX_EXIT_DELAY: Duration = Duration::from_millis(500);
 
 /// Two busy processes for each processor.
 struct Load(Vec<Child>);
@@ -39,18 +41,18 @@ impl Drop for Load {
 #[ignore = "long: fifty rounds beside busy processors"]
 fn limits_are_kept_under_load() {
     let _load = Load::new();
-    let server = Silent::new();
+    let server = SilentServer::new();
     for round in 0..ROUNDS {
         let (output, took) = time_of(|| server.pilotman(&["run", "-w", "300ms", "x", "--", "true"]).output().unwrap());
         assert_eq!(code(&output), 69, "{output:?}");
-        assert!(took < Duration::from_millis(300) + AFTER_LIMIT, "round {round}: {took:?} for the limit of a wait");
+        assert!(took < Duration::from_millis(300) + MAX_OVERRUN, "round {round}: {took:?} for the limit of a wait");
 
         let mut waiter = server.pilotman(&["run", "x", "--", "true"]).spawn().unwrap();
         std::thread::sleep(Duration::from_millis(200));
         signal(waiter.id() as i32, Signal::SIGTERM);
         let (status, took) = time_of(|| waiter.wait().unwrap());
         assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
-        assert!(took < AFTER_TERM, "round {round}: {took:?} after TERM");
+        assert!(took < MAX_EXIT_DELAY, "round {round}: {took:?} after TERM");
     }
 }
 
@@ -62,10 +64,10 @@ fn stalled_reader_does_not_delay_time_limit_under_load() {
     let (_reader, writer) = full_pipe();
     for round in 0..ROUNDS {
         let mut command = scratch.pilotman(&["run", "-v", "--hold-at-most", "500ms", "x", "--", "sleep", "600"]);
-        command.stderr(copy(&writer)).stdout(Stdio::null());
+        command.stderr(duplicate_as_stdio(&writer)).stdout(Stdio::null());
         let (status, took) = time_of(|| command.status().unwrap());
         assert_eq!(status.code(), Some(76));
-        assert!(took < Duration::from_millis(500) + AFTER_LIMIT, "round {round}: {took:?}");
+        assert!(took < Duration::from_millis(500) + MAX_OVERRUN, "round {round}: {took:?}");
     }
 }
 
@@ -90,7 +92,7 @@ fn stalled_reader_does_not_delay_loss_under_load() {
 #[ignore = "long: fifty rounds beside busy processors"]
 fn outage_is_not_contention_under_load() {
     let _load = Load::new();
-    (0..ROUNDS).for_each(|_| crate::limits::check_outages(AFTER_LIMIT));
+    (0..ROUNDS).for_each(|_| crate::limits::check_outages(MAX_OVERRUN));
 }
 
 #[test]
@@ -98,7 +100,7 @@ fn outage_is_not_contention_under_load() {
 fn frozen_server_does_not_delay_exit_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {
-        crate::limits::check_exit_after_job("run", AFTER_TERM);
+        crate::limits::check_exit_after_job("run", MAX_EXIT_DELAY);
         crate::limits::check_wait_behind_holder(Duration::from_millis(250));
     }
 }
@@ -107,5 +109,5 @@ fn frozen_server_does_not_delay_exit_under_load() {
 #[test]
 #[ignore = "long: freezes its own server"]
 fn frozen_server_does_not_delay_exit_of_leader() {
-    crate::limits::check_exit_after_job("elect", AFTER_TERM);
+    crate::limits::check_exit_after_job("elect", MAX_EXIT_DELAY);
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::common::*;
 
 /// A job that reports TERM and keeps running.
-const STUBBORN: &str = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
+const SURVIVES_TERM: &str = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
 
 #[test]
 fn command_is_ended_before_its_time_is_up() {
@@ -13,14 +13,14 @@ fn command_is_ended_before_its_time_is_up() {
     let start = Instant::now();
     let output = scratch.run(&["run", "--hold-at-most", "600ms", "x", "--", "sleep", "600"]);
     assert_eq!(code(&output), 76);
-    assert!(start.elapsed() >= Duration::from_millis(450), "a sixth is the grace");
+    assert!(start.elapsed() >= Duration::from_millis(450), "the grace period is only a sixth of the limit");
     assert!(err(&output).contains("reached its time limit"), "{output:?}");
 }
 
 #[test]
 fn job_that_ignores_term_is_killed_in_time() {
     let scratch = Scratch::new();
-    let arguments = ["run", "--json", "--hold-at-most", "2s", "--grace", "1s", "x", "--", "sh", "-c", STUBBORN];
+    let arguments = ["run", "--json", "--hold-at-most", "2s", "--grace", "1s", "x", "--", "sh", "-c", SURVIVES_TERM];
     let output = scratch.run(&arguments);
     assert_eq!((code(&output), out(&output).contains("term")), (76, true));
     let events = events(&err(&output));
@@ -35,7 +35,7 @@ fn job_that_ignores_term_is_killed_in_time() {
 fn limit_in_url_counts_from_first_of_several_locks() {
     let scratch = Scratch::new();
     let second = scratch.hold("b", &[]);
-    let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", STUBBORN]);
+    let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", SURVIVES_TERM]);
     command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=8s"));
     let job = std::thread::spawn(move || Running::start(command, "held "));
     let is_first_held = || code(&scratch.run(&["wait", "-n", "a"])) == 75;
@@ -52,8 +52,8 @@ fn limit_in_url_counts_from_first_of_several_locks() {
 #[test]
 fn loss_exits_with_76_even_if_job_succeeds() {
     let scratch = Scratch::new();
-    let polite = "trap 'exit 0' TERM; while :; do sleep 0.02; done";
-    let output = scratch.run(&["run", "--hold-at-most", "600ms", "x", "--", "sh", "-c", polite]);
+    let exits_on_term = "trap 'exit 0' TERM; while :; do sleep 0.02; done";
+    let output = scratch.run(&["run", "--hold-at-most", "600ms", "x", "--", "sh", "-c", exits_on_term]);
     assert_eq!(code(&output), 76);
 }
 
@@ -88,17 +88,17 @@ fn ignored_loss_still_releases_lock() {
 #[test]
 fn replaced_lock_file_is_a_lost_lock() {
     let scratch = Scratch::new();
-    let arguments = ["run", "--json", "x", "--", "sh", "-c", STUBBORN];
+    let arguments = ["run", "--json", "x", "--", "sh", "-c", SURVIVES_TERM];
     let mut command = scratch.pilotman(&arguments);
     command.stderr(std::process::Stdio::piped());
     let mut holder = Running::start(command, "held ");
-    // Wait until the loss thread has started.
+    // Wait until the thread that watches for a lost lock has started.
     std::thread::sleep(Duration::from_millis(300));
     let file = out(&scratch.run(&["name", "x"]));
     std::fs::remove_file(file.trim()).unwrap();
     assert_eq!(holder.next_line().as_deref(), Some("term"), "the signal comes at once");
     let stderr = holder.wrapper.stderr.take().unwrap();
-    assert_eq!(holder.finish().0.code(), Some(76), "and killed after the grace");
+    assert_eq!(holder.finish().0.code(), Some(76), "the job is killed after the grace period");
     let events = events(&std::io::read_to_string(stderr).unwrap());
     assert_eq!(kinds(&events), ["acquired", "lost", "exit"]);
     assert_eq!(events[1]["reason"], "replaced");
@@ -116,7 +116,7 @@ fn loss_after_job_is_reported_and_keeps_status() {
 }
 
 #[test]
-fn loss_just_before_the_end_counts() {
+fn loss_just_before_job_ends_exits_with_76() {
     let scratch = Scratch::new();
     let file = out(&scratch.run(&["name", "x"]));
     let script = format!("rm {}", file.trim());

@@ -4,7 +4,8 @@ use crate::common::*;
 
 const ME: &str = env!("CARGO_BIN_EXE_pilotman");
 
-/// Runs `inner` in a job that holds `outer`.
+/// Runs the script `inner` in a job started with the arguments `outer`. `ME` in the script stands for the `pilotman`
+/// binary.
 fn nested(scratch: &Scratch, outer: &[&str], inner: &str) -> std::process::Output {
     scratch.run(&[&["run"], outer, &["--", "sh", "-c", &inner.replace("ME", ME)]].concat())
 }
@@ -34,7 +35,7 @@ fn lock_of_outer_job_is_refused_at_once() {
     }
 }
 
-/// For example, `/var/lock` is a link to `/run/lock`.
+/// Lock directories can be symlinks: for example, `/var/lock` is a link to `/run/lock`.
 #[test]
 fn symlinked_directory_has_same_locks() {
     let scratch = Scratch::new();
@@ -97,7 +98,7 @@ fn withheld_backend_is_not_replaced_by_local_files() {
     assert!(!out(&named).contains("WITHHELD") && !out(&named).contains("hunter2"), "{named:?}");
     let script = format!("PILOTMAN_BACKEND= {ME} name x");
     let mut none = scratch.pilotman(&["run", "outer", "sh", "-c", &script]);
-    assert_eq!(code(&none.env("PILOTMAN_BACKEND", &url).output().unwrap()), 0, "an empty variable means none");
+    assert_eq!(code(&none.env("PILOTMAN_BACKEND", &url).output().unwrap()), 0, "an empty variable selects the default");
 }
 
 #[test]

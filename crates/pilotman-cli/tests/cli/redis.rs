@@ -97,13 +97,13 @@ fn refused_release_is_not_reported_as_release() {
         return;
     }
     let server = Node::start(&[]).unwrap();
-    let refuse = |writes: &str| server.cli(&["CONFIG", "SET", "min-replicas-to-write", writes]).unwrap();
+    let require_replicas = |writes: &str| server.cli(&["CONFIG", "SET", "min-replicas-to-write", writes]).unwrap();
     for verbosity in ["-v", "--json"] {
         let mut command =
             command_for(&server.url(), &["run", verbosity, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
         command.stdin(Stdio::piped()).stderr(Stdio::piped());
         let mut holder = Running::start(command, "held");
-        refuse("1");
+        require_replicas("1");
         drop(holder.wrapper.stdin.take());
         let mut said = String::new();
         std::io::Read::read_to_string(&mut holder.wrapper.stderr.take().unwrap(), &mut said).unwrap();
@@ -114,7 +114,7 @@ fn refused_release_is_not_reported_as_release() {
         } else {
             assert!(said.contains("not released") && !said.contains("released 'x'"), "{said}");
         }
-        refuse("0");
+        require_replicas("0");
         server.cli(&["DEL", "x"]).unwrap();
     }
 }
@@ -134,7 +134,7 @@ fn status_shows_holder_and_waiter_until_force_release() {
     assert!(owner.contains(&format!("pid {}", holder.wrapper_pid())), "{status}");
     let remaining = first["remaining_ms"].as_f64().unwrap();
     assert!(remaining > 0.0 && remaining <= 2_000.0, "{status}");
-    let token: u64 = holder.said.parse().unwrap();
+    let token: u64 = holder.ready_text.parse().unwrap();
     assert_eq!((&first["token"], &status["held"]), (&token.into(), &true.into()), "{status}");
     let table = out(&redis.run(&["status", "x"]));
     assert!(table.contains(owner) && table.contains(&token.to_string()), "{table}");
@@ -146,13 +146,13 @@ fn status_shows_holder_and_waiter_until_force_release() {
 
     assert_eq!(code(&redis.run(&["run", "-n", "x", "--", "true"])), 75);
     assert_eq!(code(&redis.run(&["wait", "-w", "100ms", "x"])), 75);
-    assert_eq!(redis.status("x")["holders"][0]["token"], token, "and it is still the first one's");
+    assert_eq!(redis.status("x")["holders"][0]["token"], token, "the first holder still has the lock");
 
     let broken = redis.run(&["release", "--force", "--yes", "x"]);
     assert_eq!(code(&broken), 0, "{broken:?}");
     assert!(out(&broken).contains(&format!("pid {}", holder.wrapper_pid())), "{broken:?}");
     let output = waiter.finish();
-    assert_eq!(code(&output), 0, "the waiter has it: {output:?}");
+    assert_eq!(code(&output), 0, "the waiter gets the lock: {output:?}");
     assert!(out(&output).trim().parse::<u64>().unwrap() > token, "{output:?}");
     assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");
     assert_eq!(code(&redis.run(&["wait", "x"])), 0);
@@ -205,8 +205,9 @@ fn frozen_server_ends_command_before_lease_expires() {
     }
     const LEASE: Duration = Duration::from_secs(6);
     let mut server = Node::start(&[]).unwrap();
-    let stubborn = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
-    let mut command = command_for(&server.url(), &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", stubborn]);
+    let survives_term = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
+    let mut command =
+        command_for(&server.url(), &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", survives_term]);
     command.stderr(Stdio::piped());
     let mut holder = Running::start(command, "held ");
     let child = Pid::from_raw(holder.child_pid());
@@ -215,9 +216,9 @@ fn frozen_server_ends_command_before_lease_expires() {
     let frozen = Instant::now();
     until("the end of the command", || kill(child, None).is_err());
     assert!(frozen.elapsed() < LEASE, "it outlived its lease: {:?}", frozen.elapsed());
-    assert_eq!(holder.next_line().as_deref(), Some("term"), "it was asked first");
+    assert_eq!(holder.next_line().as_deref(), Some("term"), "the job gets TERM before KILL");
     let stderr = holder.wrapper.stderr.take().unwrap();
-    assert_eq!(holder.finish().0.code(), Some(76), "and a hung server does not keep pilotman");
+    assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
     let events = events(&std::io::read_to_string(stderr).unwrap());
     let kinds = kinds(&events);
     assert_eq!(kinds, ["acquired", "at-risk", "lost", "exit"]);

@@ -1,4 +1,4 @@
-//! Tests the command on a quorum.
+//! Tests the command on a Redlock quorum.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -64,7 +64,7 @@ fn job_runs_while_majority_is_up() {
         assert_eq!(code(&output), 69, "{arguments:?}: {output:?}");
         assert_eq!(out(&output), "", "{arguments:?}");
         let down = format!("127.0.0.1:{}", nodes[2].port());
-        assert!(err(&output).contains(&down), "the nodes that are away are named: {output:?}");
+        assert!(err(&output).contains(&down), "the nodes that are down are named: {output:?}");
     }
     let output = command_for(&url, &["name", "x"]).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "x\n"), "a name needs no server");
@@ -83,7 +83,7 @@ fn hung_node_does_not_delay_a_job() {
         let (output, took) = time_of(|| command_for(&url, &["run", "x", "--", "true"]).output().unwrap());
         node.thaw().unwrap();
         assert_eq!(code(&output), 0, "{output:?}");
-        assert!(took < Duration::from_secs(1), "no timeout of a node is waited for: {took:?}");
+        assert!(took < Duration::from_secs(1), "the job waited for the hung node: {took:?}");
     }
 }
 
@@ -95,8 +95,8 @@ fn losing_majority_ends_command_before_lease_expires() {
     }
     let mut nodes = nodes();
     let url = url(&nodes);
-    let stubborn = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
-    let mut holder = Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", stubborn]), "held ");
+    let survives_term = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
+    let mut holder = Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", survives_term]), "held ");
     let child = Pid::from_raw(holder.child_pid());
     nodes[0].freeze().unwrap();
     nodes[1].kill().unwrap();
@@ -104,8 +104,8 @@ fn losing_majority_ends_command_before_lease_expires() {
     let gone = Instant::now();
     until("the end of the command", || kill(child, None).is_err());
     assert!(gone.elapsed() < Duration::from_secs(5), "it outlived its lease: {:?}", gone.elapsed());
-    assert_eq!(holder.next_line().as_deref(), Some("term"), "it was asked first");
-    assert_eq!(holder.finish().0.code(), Some(76), "and a hung server does not keep pilotman");
+    assert_eq!(holder.next_line().as_deref(), Some("term"), "the job gets TERM before KILL");
+    assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::common::*;
 use crate::home::run_in_namespace;
 
 /// Runs a job while a seccomp filter refuses one system call.
-fn run_without(call: libc::c_long) -> Output {
+fn run_with_refused_syscall(call: libc::c_long) -> Output {
     let instruction = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut filter = [
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
@@ -37,7 +37,7 @@ fn run_without(call: libc::c_long) -> Output {
 #[test]
 fn refused_system_call_is_named() {
     for (call, name, status) in [(libc::SYS_prctl, "prctl", 0), (libc::SYS_signalfd4, "signalfd", 70)] {
-        let output = run_without(call);
+        let output = run_with_refused_syscall(call);
         assert!(code(&output) == status && err(&output).contains(name), "{output:?}");
     }
 }

@@ -55,10 +55,10 @@ fn job_gets_variables_that_name_the_service_process() {
     };
     assert_eq!((listen, watchdog, other), (job, "7", &*main));
     assert_ne!(job, main);
-    assert_eq!(pidfd_id, "none", "it is the number of the process that systemd has started");
+    assert_eq!(pidfd_id, "none", "LISTEN_PIDFDID identifies the wrapper, so the job must not get it");
 }
 
-/// The watchdog signals only the main process, but needs a core dump of the job.
+/// systemd's watchdog signals only the main process, but needs a core dump of the job.
 #[test]
 fn watchdog_sigabrt_reaches_job() {
     let scratch = Scratch::new();

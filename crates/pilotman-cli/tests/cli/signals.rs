@@ -22,7 +22,7 @@ fn term_to_the_wrapper_ends_the_child_and_exits_143() {
 #[test]
 fn job_that_handles_signal_sets_status() {
     let scratch = Scratch::new();
-    for (signal_, name) in [
+    for (sent, name) in [
         (Signal::SIGTERM, "TERM"),
         (Signal::SIGINT, "INT"),
         (Signal::SIGHUP, "HUP"),
@@ -32,9 +32,9 @@ fn job_that_handles_signal_sets_status() {
     ] {
         let script = format!("trap 'echo got {name}; exit 5' {name}; echo ready; while :; do sleep 0.05; done");
         let holder = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", &script]), "ready");
-        signal(holder.wrapper_pid(), signal_);
-        let (status, said) = holder.finish();
-        assert_eq!((status.code(), said.trim()), (Some(5), format!("got {name}").as_str()));
+        signal(holder.wrapper_pid(), sent);
+        let (status, stdout) = holder.finish();
+        assert_eq!((status.code(), stdout.trim()), (Some(5), format!("got {name}").as_str()));
     }
 }
 
@@ -114,8 +114,8 @@ fn job_inherits_original_signal_state() {
     let scratch = Scratch::new();
     let show = "grep -E '^Sig(Blk|Ign)' /proc/self/status";
     let bare = std::process::Command::new("sh").args(["-c", show]).output().unwrap();
-    let under = scratch.run(&["run", "x", "--", "sh", "-c", show]);
-    assert_eq!(out(&under), out(&bare));
+    let under_pilotman = scratch.run(&["run", "x", "--", "sh", "-c", show]);
+    assert_eq!(out(&under_pilotman), out(&bare));
 }
 
 /// Kills a wrapper while a waiter waits. The child must be dead before the waiter's command runs, and that command must
@@ -142,9 +142,9 @@ fn job_of_killed_wrapper_dies_before_next_holder() {
 
         let killed = Instant::now();
         signal(holder.wrapper_pid(), Signal::SIGKILL);
-        let mut said = std::io::BufReader::new(waiter.stdout.take().unwrap());
+        let mut stdout = std::io::BufReader::new(waiter.stdout.take().unwrap());
         let mut line = String::new();
-        std::io::BufRead::read_line(&mut said, &mut line).unwrap();
+        std::io::BufRead::read_line(&mut stdout, &mut line).unwrap();
         let took = killed.elapsed();
         assert_eq!(line, "in\n");
         assert!(took < Duration::from_secs(1), "the waiter had the lock after {took:?}");
@@ -170,7 +170,7 @@ fn term_ends_a_stopped_command() {
     let holder = scratch.hold("x", &[]);
     signal(holder.child_pid(), Signal::SIGSTOP);
     let is_stopped = || {
-        let state = std::process::Command::new("ps").args(["-o", "stat=", "-p", &holder.said]).output().unwrap();
+        let state = std::process::Command::new("ps").args(["-o", "stat=", "-p", &holder.ready_text]).output().unwrap();
         out(&state).trim().starts_with('T')
     };
     until("the stop", is_stopped);
@@ -182,9 +182,9 @@ fn term_ends_a_stopped_command() {
 #[test]
 fn alarm_and_cpu_limit_end_job() {
     let scratch = Scratch::new();
-    for (signal_, status) in [(Signal::SIGALRM, 142), (Signal::SIGXCPU, 143)] {
+    for (sent, status) in [(Signal::SIGALRM, 142), (Signal::SIGXCPU, 143)] {
         let holder = scratch.hold("x", &[]);
-        signal(holder.wrapper_pid(), signal_);
+        signal(holder.wrapper_pid(), sent);
         assert_eq!(holder.finish().0.code(), Some(status));
     }
 }
@@ -209,7 +209,8 @@ fn output_beyond_file_size_limit_is_an_error() {
     assert_eq!(code(&shell.current_dir(scratch.path("")).output().unwrap()), 70);
 }
 
-/// If Ctrl-Z coincides with the grant, the guardian is stopped while it holds the lock. It couldn't supervise a job.
+/// If Ctrl-Z coincides with the grant, the guardian is stopped while it holds the lock. A stopped guardian can't
+/// supervise a job, so it must not start one.
 #[cfg(target_os = "linux")]
 #[test]
 fn suspended_waiter_starts_no_job_without_its_lock() {

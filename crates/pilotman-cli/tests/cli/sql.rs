@@ -57,7 +57,7 @@ fn job_runs_under_a_lock_and_others_wait_for_it() {
     for server in Server::all("run") {
         let name = server.name.as_str();
         let holder = server.held();
-        assert_eq!(holder.said, server.kind);
+        assert_eq!(holder.ready_text, server.kind);
         assert_eq!(code(&server.run(&["run", "-n", name, "--", "true"])), 75);
         // The server must answer within this time, or the status is 69.
         assert_eq!(code(&server.run(&["run", "-w", "6s", name, "--", "true"])), 75);
@@ -127,7 +127,7 @@ fn printed_name_is_accepted_as_physical() {
     }
 }
 
-/// Compares the printed names with recorded ones.
+/// Compares the printed names with known physical names.
 #[test]
 fn name_is_shown_as_the_server_sees_it() {
     for (url, name, physical) in [
@@ -145,13 +145,13 @@ fn name_is_shown_as_the_server_sees_it() {
 #[test]
 fn outage_exits_with_69_and_wrong_password_with_78() {
     for server in Server::all("down") {
-        let nowhere = pilotman_testkit::net::free_ports(1).unwrap()[0];
+        let unused_port = pilotman_testkit::net::free_ports(1).unwrap()[0];
         let port = server.shared.ports()[0].to_string();
-        let down = server.url().replace(&port, &nowhere.to_string());
+        let down = server.url().replace(&port, &unused_port.to_string());
         for arguments in [&["run", "x", "--", "echo", "ran"][..], &["status", "x"], &["doctor"]] {
             let output = command_for(&down, arguments).output().unwrap();
             assert_eq!((code(&output), out(&output).as_str()), (69, ""), "{arguments:?}: {output:?}");
-            assert!(err(&output).contains(&nowhere.to_string()), "{output:?}");
+            assert!(err(&output).contains(&unused_port.to_string()), "{output:?}");
         }
         let wrong = server.url().replace("pw-locker", "hunter2");
         let output = command_for(&wrong, &["run", "x", "--", "echo", "ran"]).output().unwrap();
@@ -214,7 +214,7 @@ fn two_names_of_one_lock_are_acquired_once() {
     }
 }
 
-/// The server can't see that a process is stopped, so it grants the lock.
+/// The server can't see that a waiter's process is stopped, so it still grants that waiter the lock.
 #[test]
 #[ignore = "long: starts its own MariaDB"]
 fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {

@@ -1,4 +1,5 @@
-//! Tests that signals and `-w` work while the backend is opened and while the start is recorded.
+//! Tests that signals and `-w` work while `pilotman` opens the backend, and while it records the start of a scheduled
+//! job or a leader's term.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -69,7 +70,8 @@ fn signal_interrupts_hung_password_file() {
     }
 }
 
-/// Starts the command behind a proxy that drops requests for records. Returns after the first such request.
+/// Starts the command behind a proxy that drops requests for job and election records. Returns after the first such
+/// request.
 fn start_with_hung_record(redis: u16, arguments: &str) -> Child {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}?prefix=startup-{}:", listener.local_addr().unwrap(), std::process::id());
@@ -92,7 +94,7 @@ fn start_with_hung_record(redis: u16, arguments: &str) -> Child {
         }
     });
     let child = start(&url, arguments);
-    dropped.recv_timeout(LONG).unwrap();
+    dropped.recv_timeout(TEST_TIMEOUT).unwrap();
     child
 }
 

@@ -99,8 +99,8 @@ fn background_process_keeps_inherited_lock() {
     let scratch = Scratch::new();
     let fifo = scratch.path("end");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let leave = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
-    let output = scratch.run(&["run", "x", "--", "sh", "-c", leave]);
+    let start_background_process = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
+    let output = scratch.run(&["run", "x", "--", "sh", "-c", start_background_process]);
     assert_eq!(code(&output), 0);
     let still_held = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
@@ -113,8 +113,8 @@ fn with_close_the_lock_ends_with_the_child() {
     let scratch = Scratch::new();
     let fifo = scratch.path("end");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let leave = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
-    let output = scratch.run(&["run", "--close", "x", "--", "sh", "-c", leave]);
+    let start_background_process = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
+    let output = scratch.run(&["run", "--close", "x", "--", "sh", "-c", start_background_process]);
     assert_eq!(code(&output), 0);
     let free = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
@@ -158,7 +158,7 @@ fn json_goes_to_standard_error_one_event_a_line() {
 }
 
 #[test]
-fn listed_names_are_trimmed() {
+fn spaces_around_comma_separated_names_are_trimmed() {
     let scratch = Scratch::new();
     let inner = format!("{} run -n b -- echo beside", env!("CARGO_BIN_EXE_pilotman"));
     let output = scratch.run(&["run", "--all", "a, b ,c", "--", "sh", "-c", &inner]);
@@ -191,7 +191,8 @@ fn doctor_creates_no_directory() {
     assert!(!directory.exists());
 }
 
-/// Threads count towards the process limit. A failed start is reported, and never ends a running job.
+/// Threads count towards the process limit. A failure to start a thread or process is reported, and never ends a
+/// running job.
 #[cfg(target_os = "linux")]
 #[test]
 fn process_limit_never_ends_running_job() {
@@ -226,7 +227,7 @@ fn process_limit_never_ends_running_job() {
         assert_eq!(code(&output) == 0, ran, "{limit}: {output:?}");
         // Status 2 means that the job couldn't start `sleep`.
         assert!([0, 2, 69].contains(&code(&output)), "{limit}: {output:?}");
-        assert!(ran || !err(&output).is_empty(), "{limit}: it says nothing");
+        assert!(ran || !err(&output).is_empty(), "{limit}: it failed without a message");
         codes.push(code(&output));
     }
     assert!(codes.first() == Some(&69) && codes.last() == Some(&0), "{codes:?}");

@@ -14,7 +14,8 @@ struct Session {
     shell: Child,
     keyboard: File,
     screen: Arc<Mutex<String>>,
-    seen: usize,
+    /// The offset in `screen` at which the previous match of `expect` ended.
+    match_end: usize,
 }
 
 impl Session {
@@ -35,7 +36,7 @@ impl Session {
                 to.lock().unwrap().push_str(&String::from_utf8_lossy(&buffer[..length]));
             }
         });
-        let mut session = Self { shell, keyboard, screen, seen: 0 };
+        let mut session = Self { shell, keyboard, screen, match_end: 0 };
         session.expect("ready> ");
         session
     }
@@ -50,12 +51,12 @@ impl Session {
         let start = Instant::now();
         loop {
             let screen = self.screen.lock().unwrap().clone();
-            if let Some(at) = screen[self.seen..].find(text) {
-                let between = screen[self.seen..][..at].to_owned();
-                self.seen += at + text.len();
+            if let Some(at) = screen[self.match_end..].find(text) {
+                let between = screen[self.match_end..][..at].to_owned();
+                self.match_end += at + text.len();
                 return between;
             }
-            assert!(start.elapsed() < LONG, "no {text:?} after {:?} in {screen:?}", &screen[..self.seen]);
+            assert!(start.elapsed() < TEST_TIMEOUT, "no {text:?} after {:?} in {screen:?}", &screen[..self.match_end]);
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -69,7 +70,7 @@ impl Drop for Session {
     }
 }
 
-fn me() -> &'static str {
+fn binary() -> &'static str {
     env!("CARGO_BIN_EXE_pilotman")
 }
 
@@ -77,7 +78,7 @@ fn me() -> &'static str {
 fn child_can_use_the_terminal() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", me()));
+    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", binary()));
     session.expect("waiting");
     session.send("hello\n");
     session.expect("got-hello");
@@ -88,7 +89,7 @@ fn child_can_use_the_terminal() {
 fn ctrl_c_ends_the_child_and_the_shell_sees_it() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    session.send(&format!("WAIT_TO_BE_ENDED=1 {} run x -- {}\n", me(), waiter()));
+    session.send(&format!("WAIT_TO_BE_ENDED=1 {} run x -- {}\n", binary(), sleeping_job()));
     session.expect("the child is up");
     session.send("\x03");
     session.expect("ready> ");
@@ -99,11 +100,11 @@ fn ctrl_c_ends_the_child_and_the_shell_sees_it() {
 
 /// Returns a command that prints "the child is up" and waits for a signal. A shell script won't do: a shell can lose a
 /// Ctrl-C during `vfork`.
-fn waiter() -> String {
+fn sleeping_job() -> String {
     format!("{} --exact terminal::wait_to_be_ended --nocapture", std::env::current_exe().unwrap().display())
 }
 
-/// The job for the test above. It does nothing when run as a test.
+/// The job that [`sleeping_job`] runs. It does nothing when run as a test.
 #[test]
 fn wait_to_be_ended() {
     if std::env::var_os("WAIT_TO_BE_ENDED").is_some() {
@@ -120,7 +121,7 @@ fn ctrl_c_reaches_the_child_once() {
         let counter = std::env::current_exe().unwrap();
         let command = format!(
             "COUNT_INTERRUPTS=1 {} run x -- {} --exact terminal::count_interrupts --nocapture",
-            me(),
+            binary(),
             counter.display()
         );
         if in_script {
@@ -165,7 +166,7 @@ extern "C" fn count(_: i32) {
 fn ctrl_z_stops_the_job_and_fg_continues_it() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", me()));
+    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"'\n", binary()));
     session.expect("waiting");
     session.send("\x1a");
     session.expect("ready> ");
@@ -185,7 +186,7 @@ fn ctrl_z_stops_the_job_and_fg_continues_it() {
 fn job_in_the_background_is_stopped_when_it_wants_the_terminal() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"' &\n", me()));
+    session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"' &\n", binary()));
     session.expect("waiting");
     until("the job is stopped", || {
         session.send("jobs\n");
@@ -203,8 +204,8 @@ fn job_in_the_background_is_stopped_when_it_wants_the_terminal() {
 fn in_a_script_ctrl_c_ends_the_script_too() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    for child in [&waiter(), "sh -c 'echo the child is up; read a'"] {
-        scratch.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", me()));
+    for child in [&sleeping_job(), "sh -c 'echo the child is up; read a'"] {
+        scratch.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", binary()));
         session.send("sh script\n");
         session.expect("the child is up");
         // The second job gets the terminal only after it was stopped for reading.
@@ -219,7 +220,8 @@ fn in_a_script_ctrl_c_ends_the_script_too() {
 fn in_a_script_the_child_gets_the_terminal_when_it_reads_it() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    scratch.write("script", &format!("{} run x -- sh -c 'read a; echo \"got-$a\"'\nread b\necho \"then-$b\"\n", me()));
+    scratch
+        .write("script", &format!("{} run x -- sh -c 'read a; echo \"got-$a\"'\nread b\necho \"then-$b\"\n", binary()));
     session.send("sh script\n");
     session.send("hello\n");
     session.expect("got-hello");
@@ -232,7 +234,7 @@ fn wait_is_reported_on_terminal() {
     let scratch = Scratch::new();
     let holder = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
+    session.send(&format!("{} run x -- echo its\"\" turn\n", binary()));
     session.expect("pilotman: waiting for 'x', held by pid");
     drop(holder);
     session.expect("its turn");
@@ -243,7 +245,7 @@ fn ctrl_c_ends_the_wait() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
+    session.send(&format!("{} run x -- echo its\"\" turn\n", binary()));
     session.expect("waiting for 'x'");
     session.send("\x03");
     let said = session.expect("ready> ");
@@ -257,7 +259,7 @@ fn stopped_terminal_does_not_delay_time_limit() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
     let child = "sh -c 'echo the child is up; exec sleep 600'";
-    session.send(&format!("{} run -v --hold-at-most 1s x -- {child}\n", me()));
+    session.send(&format!("{} run -v --hold-at-most 1s x -- {child}\n", binary()));
     session.expect("the child is up");
     session.send("\x13");
     assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "the lock is free at the limit");
@@ -269,7 +271,7 @@ fn stopped_terminal_does_not_delay_time_limit() {
 fn killing_shell_job_ends_command() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run --close x -- sh -c 'echo wa\"\"iting; exec sleep 600'\n", me()));
+    session.send(&format!("{} run --close x -- sh -c 'echo wa\"\"iting; exec sleep 600'\n", binary()));
     session.expect("waiting");
     session.send("\x1a");
     session.expect("ready> ");
@@ -278,11 +280,11 @@ fn killing_shell_job_ends_command() {
 }
 
 #[test]
-fn only_the_holder_that_was_shown_loses_the_lock() {
+fn force_release_asks_again_if_holder_has_changed() {
     let scratch = Scratch::new();
     let first = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} release --force x\n", me()));
+    session.send(&format!("{} release --force x\n", binary()));
     session.expect(&format!("pid {}", first.wrapper_pid()));
     session.expect("[y/N]");
     drop(first);
@@ -300,7 +302,7 @@ fn stopped_waiter_that_is_killed_leaves_nothing() {
     let scratch = Scratch::new();
     let holder = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
-    session.send(&format!("{} run x -- echo its\"\" turn\n", me()));
+    session.send(&format!("{} run x -- echo its\"\" turn\n", binary()));
     session.expect("waiting for 'x'");
     session.send("\x1a");
     session.expect("ready> ");

@@ -21,7 +21,7 @@ use serde_json::Value;
 struct Screen {
     top: Child,
     keyboard: File,
-    seen: Arc<Mutex<TerminalState>>,
+    state: Arc<Mutex<TerminalState>>,
 }
 
 struct TerminalState {
@@ -35,24 +35,24 @@ impl Screen {
         let mut command = command_for(url, &[&["top", "--interval", "200ms"], arguments].concat());
         command.env("TERM", "xterm-256color").env_remove("NO_COLOR");
         let (top, keyboard) = on_terminal(command, Some((24, 80)));
-        let seen = Arc::new(Mutex::new(TerminalState {
+        let state = Arc::new(Mutex::new(TerminalState {
             terminal: vt100::Parser::new(size(24), size(80), 0),
             sent: Vec::new(),
         }));
-        let (mut from, to) = (keyboard.try_clone().unwrap(), seen.clone());
+        let (mut from, to) = (keyboard.try_clone().unwrap(), state.clone());
         thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = from.read(&mut buffer) {
-                let mut seen = to.lock().unwrap();
-                seen.terminal.process(&buffer[..length]);
-                seen.sent.extend(&buffer[..length]);
+                let mut state = to.lock().unwrap();
+                state.terminal.process(&buffer[..length]);
+                state.sent.extend(&buffer[..length]);
             }
         });
-        Self { top, keyboard, seen }
+        Self { top, keyboard, state }
     }
 
     fn text(&self) -> String {
-        self.seen.lock().unwrap().terminal.screen().contents()
+        self.state.lock().unwrap().terminal.screen().contents()
     }
 
     /// Waits until the screen meets a condition, and returns its text.
@@ -63,7 +63,7 @@ impl Screen {
             if condition(&text) {
                 return text;
             }
-            assert!(start.elapsed() < LONG, "{what} did not appear:\n{text}");
+            assert!(start.elapsed() < TEST_TIMEOUT, "{what} did not appear:\n{text}");
             thread::sleep(Duration::from_millis(20));
         }
     }
@@ -77,10 +77,10 @@ impl Screen {
     }
 
     fn resize(&self, rows: u16, columns: u16) {
-        self.seen.lock().unwrap().terminal.screen_mut().set_size(size(rows), size(columns));
+        self.state.lock().unwrap().terminal.screen_mut().set_size(size(rows), size(columns));
         let size = nix::pty::Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
-        // SAFETY: it reads a structure of the right type that lives until it returns.
+        // SAFETY: the call reads a structure of the right type, which outlives the call.
         let done = unsafe { nix::libc::ioctl(self.keyboard.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
         assert_eq!(done, 0);
     }
@@ -90,8 +90,8 @@ impl Screen {
         until("the end", || self.top.try_wait().unwrap().is_some());
         let is_restored = || {
             let flags = tcgetattr(&self.keyboard).unwrap().local_flags;
-            let seen = self.seen.lock().unwrap();
-            let screen = seen.terminal.screen();
+            let state = self.state.lock().unwrap();
+            let screen = state.terminal.screen();
             flags.contains(LocalFlags::ICANON | LocalFlags::ECHO) && !screen.alternate_screen() && !screen.hide_cursor()
         };
         until("a usable terminal", is_restored);
@@ -121,7 +121,7 @@ fn hold(url: &str, name: &str) -> Running {
     Running::start(command_for(url, &command), "held")
 }
 
-/// Checks that the view keeps its content during an outage, handles keys, and recovers.
+/// Checks that the view keeps its content during an outage, handles key presses, and recovers.
 fn survives_restart<S>(
     url: &str,
     mut server: S,
@@ -134,7 +134,7 @@ fn survives_restart<S>(
     assert!(text.contains("deploy=blue") && text.contains("1 held"), "{text}");
     kill(&mut server).unwrap();
     let text = screen.expect_text("has not answered for");
-    assert!(text.contains("nightly"), "the last picture stays:\n{text}");
+    assert!(text.contains("nightly"), "the last snapshot stays visible:\n{text}");
     screen.press("s");
     screen.expect_text("sort=oldest");
     restart(&mut server).unwrap();
@@ -211,9 +211,9 @@ fn untrusted_escape_sequences_never_reach_terminal() {
     screen.press("\x1b[B");
     screen.expect_text("held for ");
     screen.press("q");
-    let seen = screen.seen.clone();
+    let state = screen.state.clone();
     screen.finish();
-    let sent = String::from_utf8_lossy(&seen.lock().unwrap().sent).into_owned();
+    let sent = String::from_utf8_lossy(&state.lock().unwrap().sent).into_owned();
     for stranger in ["\x1b]0;", "\x07", "\x1b[31mred", "\u{202e}", "\u{9b}", "\x1b[2Jname"] {
         assert!(!sent.contains(stranger), "{stranger:?} in {sent:?}");
     }
@@ -229,9 +229,9 @@ fn colours_are_left_out_on_request() {
         let mut screen = Screen::start(server.url(), &[arguments, &[&name]].concat());
         screen.expect_text("1 waiting");
         screen.press("q");
-        let seen = screen.seen.clone();
+        let state = screen.state.clone();
         screen.finish();
-        let sent = String::from_utf8_lossy(&seen.lock().unwrap().sent).into_owned();
+        let sent = String::from_utf8_lossy(&state.lock().unwrap().sent).into_owned();
         assert_eq!(sent.contains("\x1b[33m") || sent.contains("38;5;3"), has_color, "{sent:?}");
     }
     let _ = waiter.kill();

@@ -1,4 +1,4 @@
-//! Drives the programs in `clients/`, and checks pairs of them.
+//! Drives the programs in `clients/`, and checks that two of them exclude each other or share a lock.
 //!
 //! A client reads a line, `try` or `wait`, and prints `held` or `refused`. After `held`, the next line makes it release
 //! the lock and print `released`.
@@ -83,7 +83,8 @@ pub(crate) fn assert_sharing(one: &mut Client, other: &mut Client) {
     shares([other, one]);
 }
 
-/// Checks exclusion, and that two processes of each kind lose no counter updates.
+/// Checks exclusion, and that two pilotman clients (`ours`) and two foreign clients (`theirs`) lose no updates of a
+/// shared counter.
 pub(crate) fn assert_same_lock(ours: impl Fn() -> Client, theirs: impl Fn() -> Client) {
     let mut pairs = [[ours(), theirs()], [ours(), theirs()]];
     // This also waits until all four have started, so that they compete from the first round.

@@ -10,7 +10,7 @@ use harness::{Client, assert_exclusion, assert_same_lock, assert_sharing};
 use pilotman_testkit::servers::{self, shared};
 use pilotman_testkit::{Program, needs, unique};
 
-fn installed(program: Program) -> PathBuf {
+fn installed_path(program: Program) -> PathBuf {
     servers::program(&program).unwrap()
 }
 
@@ -21,25 +21,25 @@ fn pilotman(url: &str, lock: &[&str]) -> Client {
 }
 
 fn node_redlock(name: &str, ports: &[u16]) -> Client {
-    let manifest = installed(needs::NODE_REDLOCK);
+    let manifest = installed_path(needs::NODE_REDLOCK);
     let urls = ports.iter().map(|port| format!("redis://127.0.0.1:{port}"));
-    let mut node = Command::new(installed(needs::NODE));
+    let mut node = Command::new(installed_path(needs::NODE));
     Client::start(
         node.env("NODE_PATH", manifest.ancestors().nth(2).unwrap()).args(["node-redlock.cjs", name]).args(urls),
     )
 }
 
 fn curator(name: &str, kind: &str) -> Client {
-    let recipes = installed(needs::CURATOR);
+    let recipes = installed_path(needs::CURATOR);
     let jars = ["slf4j-nop", "curator-recipes", "curator-framework", "curator-client", "guava", "zookeeper"];
     let class_path = std::env::join_paths(jars.map(|jar| recipes.with_file_name(format!("{jar}.jar")))).unwrap();
     let address = format!("127.0.0.1:{}", shared("zookeeper").unwrap().ports()[0]);
-    let mut java = Command::new(installed(needs::JDK).with_file_name("java"));
+    let mut java = Command::new(installed_path(needs::JDK).with_file_name("java"));
     java.args(["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"]).arg(class_path);
     Client::start(java.args(["Curator.java", &address, &format!("/{name}"), kind]))
 }
 
-fn in_curator_layout(lock: &[&str]) -> Client {
+fn pilotman_for_curator(lock: &[&str]) -> Client {
     pilotman(&format!("{}?layout=curator&session-timeout=30s", shared("zookeeper").unwrap().url()), lock)
 }
 
@@ -48,8 +48,9 @@ fn in_curator_layout(lock: &[&str]) -> Client {
 fn flock_shares_the_mutex() {
     let directory = tempfile::tempdir().unwrap();
     let (url, file) = (format!("file://{}", directory.path().display()), directory.path().join("job"));
-    let flock =
-        |mode| Client::start(Command::new("sh").arg("command.sh").arg(installed(needs::FLOCK)).arg(mode).arg(&file));
+    let flock = |mode| {
+        Client::start(Command::new("sh").arg("command.sh").arg(installed_path(needs::FLOCK)).arg(mode).arg(&file))
+    };
     let ours = || pilotman(&url, &["--physical", file.to_str().unwrap()]);
     assert_same_lock(ours, || flock("-x"));
     assert_exclusion(&mut ours(), &mut flock("-s"));
@@ -83,15 +84,15 @@ fn node_redlock_shares_the_mutex_on_a_quorum() {
 #[ignore = "long: it runs Curator"]
 fn curator_shares_the_mutex() {
     let name = unique();
-    assert_same_lock(|| in_curator_layout(&[&name]), || curator(&name, "mutex"));
+    assert_same_lock(|| pilotman_for_curator(&[&name]), || curator(&name, "mutex"));
 }
 
 #[test]
 #[ignore = "long: it runs Curator"]
 fn curator_shares_the_reader_writer_lock() {
     let name = unique();
-    let (our_writer, their_writer) = (|| in_curator_layout(&["-x", &name]), || curator(&name, "write"));
-    let (mut our_reader, mut their_reader) = (in_curator_layout(&["-s", &name]), curator(&name, "read"));
+    let (our_writer, their_writer) = (|| pilotman_for_curator(&["-x", &name]), || curator(&name, "write"));
+    let (mut our_reader, mut their_reader) = (pilotman_for_curator(&["-s", &name]), curator(&name, "read"));
     assert_sharing(&mut our_reader, &mut their_reader);
     assert_exclusion(&mut our_reader, &mut their_writer());
     assert_exclusion(&mut our_writer(), &mut their_reader);
@@ -102,7 +103,7 @@ fn curator_shares_the_reader_writer_lock() {
 #[ignore = "long: it runs Curator"]
 fn curator_shares_the_semaphore() {
     let name = unique();
-    let (ours, theirs) = (|| in_curator_layout(&["--permits", "3", &name]), || curator(&name, "3"));
+    let (ours, theirs) = (|| pilotman_for_curator(&["--permits", "3", &name]), || curator(&name, "3"));
     let (mut our_holder, mut their_holder) = (ours(), theirs());
     assert_sharing(&mut our_holder, &mut their_holder);
     // With one permit held by each side, the third one acts as a mutex.

@@ -1,4 +1,4 @@
-//! Tests that both releases report a failed renewal in the same way.
+//! Tests that the first release and the current build report a failed renewal in the same way.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ fn frozen_server_puts_holds_at_risk() {
     let [released, today] = releases();
     let mut holders = [released.hold(&url, &["--json", "released"]), today.hold(&url, &["--json", "today"])];
     server.freeze().unwrap();
-    let [released, today] = holders.each_mut().map(report);
+    let [released, today] = holders.each_mut().map(at_risk_event);
     for (field, value) in &released {
         let now = today.get(field).unwrap_or_else(|| panic!("at-risk has lost {field}: {today:?}"));
         assert_eq!(value.is_number(), now.is_number(), "{field} of {released:?} and {today:?}");
@@ -33,7 +33,7 @@ fn frozen_server_puts_holds_at_risk() {
 }
 
 /// Waits for the event `at-risk`, and returns its fields.
-fn report(holder: &mut Running) -> BTreeMap<String, Value> {
+fn at_risk_event(holder: &mut Running) -> BTreeMap<String, Value> {
     let find = |events: &str| events.lines().find(|event| event.contains("\"at-risk\"")).map(str::to_owned);
     holder.wait_for("the report", |_, events| find(events).is_some());
     serde_json::from_str(&find(&holder.stderr()).unwrap()).unwrap()

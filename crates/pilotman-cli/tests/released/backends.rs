@@ -4,10 +4,10 @@ use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use pilotman_testkit_mssql::StandIn as MsSql;
 use pilotman_testkit_oracle::StandIn as Oracle;
 
-use crate::checks::{Inspection, check};
+use crate::checks::{InspectionSupport, check};
 
 /// Checks a backend on a testkit server, unless that server is skipped.
-fn on_server(server: &str, kind: &str, inspection: Inspection, url: impl FnOnce(&Shared) -> String) {
+fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl FnOnce(&Shared) -> String) {
     if is_skipped(server) {
         eprintln!("{server} is not installed, and its tests may be left out");
         return;
@@ -20,7 +20,8 @@ fn first_url(server: &Shared) -> String {
     server.url().to_owned()
 }
 
-/// The lease is longer than any wait here, so a waiter that relies on its expiry fails the test.
+/// Returns the URL with a lease that is longer than any wait here, so a waiter that gets the lock only when the lease
+/// expires fails the test.
 fn with_long_lease(server: &Shared) -> String {
     format!("{}?lease=5m", server.url())
 }
@@ -28,33 +29,33 @@ fn with_long_lease(server: &Shared) -> String {
 #[test]
 fn file() {
     let directory = tempfile::tempdir().unwrap();
-    check("file", &format!("file://{}", directory.path().join("locks").display()), Inspection::All);
+    check("file", &format!("file://{}", directory.path().join("locks").display()), InspectionSupport::All);
 }
 
 #[test]
 fn os() {
-    check("os", "os://", Inspection::All);
+    check("os", "os://", InspectionSupport::All);
 }
 
 #[test]
 fn redis() {
-    on_server("redis", "redis", Inspection::All, with_long_lease);
+    on_server("redis", "redis", InspectionSupport::All, with_long_lease);
 }
 
 #[test]
 fn redis_sentinel() {
-    on_server("redis-sentinel", "redis", Inspection::All, with_long_lease);
+    on_server("redis-sentinel", "redis", InspectionSupport::All, with_long_lease);
 }
 
 /// Locks can't be listed on a cluster.
 #[test]
 fn redis_cluster() {
-    on_server("redis-cluster", "redis", Inspection::OneLock, with_long_lease);
+    on_server("redis-cluster", "redis", InspectionSupport::OneLock, with_long_lease);
 }
 
 #[test]
 fn redlock() {
-    on_server("redlock", "redlock", Inspection::All, |server| {
+    on_server("redlock", "redlock", InspectionSupport::All, |server| {
         let nodes: Vec<_> = server.ports().iter().map(|port| format!("127.0.0.1:{port}")).collect();
         format!("redlock://{}?longest-lease=5m&lease=5m", nodes.join(","))
     });
@@ -62,33 +63,33 @@ fn redlock() {
 
 #[test]
 fn postgres() {
-    on_server("postgres", "postgres", Inspection::All, first_url);
+    on_server("postgres", "postgres", InspectionSupport::All, first_url);
 }
 
 #[test]
 fn mariadb() {
-    on_server("mariadb", "mysql", Inspection::All, first_url);
+    on_server("mariadb", "mysql", InspectionSupport::All, first_url);
 }
 
 #[test]
 fn mysql() {
-    on_server("mysql", "mysql", Inspection::All, first_url);
+    on_server("mysql", "mysql", InspectionSupport::All, first_url);
 }
 
 #[test]
 fn zookeeper() {
-    on_server("zookeeper", "zookeeper", Inspection::All, first_url);
+    on_server("zookeeper", "zookeeper", InspectionSupport::All, first_url);
 }
 
 #[test]
 fn azure() {
-    on_server("azurite", "azure", Inspection::All, first_url);
+    on_server("azurite", "azure", InspectionSupport::All, first_url);
 }
 
 #[test]
 fn mssql() {
     let server = MsSql::start().unwrap();
-    check("mssql", &format!("{}?tls=require", server.url()), Inspection::All);
+    check("mssql", &format!("{}?tls=require", server.url()), InspectionSupport::All);
     assert_eq!(server.unknown_statements(), [""; 0]);
 }
 
@@ -96,5 +97,5 @@ fn mssql() {
 fn oracle() {
     let server = Oracle::start().unwrap();
     // This server lacks the views that show locks.
-    check("oracle", &server.url(), Inspection::Nothing);
+    check("oracle", &server.url(), InspectionSupport::Nothing);
 }

@@ -5,14 +5,14 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::command::{Release, releases};
+use crate::command::{Version, releases};
 use crate::tokens;
 
-/// The capabilities of a backend, as the released command reports them.
+/// The capabilities of a backend, as the first released version reports them.
 struct Capabilities(Value);
 
 impl Capabilities {
-    fn for_backend(kind: &str, release: &Release) -> Self {
+    fn for_backend(kind: &str, release: &Version) -> Self {
         let all = release.json("memory://", &["backends", "--json"]);
         let found = all.as_array().unwrap().iter().find(|backend| backend["kind"] == kind);
         Self(found.unwrap_or_else(|| panic!("no backend {kind}"))["capabilities"].clone())
@@ -33,15 +33,15 @@ impl Capabilities {
 
 /// The inspection commands that a server supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Inspection {
+pub(crate) enum InspectionSupport {
     All,
     /// `status`, but not `list`.
     OneLock,
     Nothing,
 }
 
-/// Runs all checks on a backend, in both directions.
-pub(crate) fn check(kind: &str, url: &str, inspection: Inspection) {
+/// Runs all checks on a backend, with each version in turn as the holder.
+pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     let [released, today] = releases();
     let capabilities = Capabilities::for_backend(kind, &released);
     let name = |what: &str| format!("released-{}-{what}", std::process::id());
@@ -56,8 +56,8 @@ pub(crate) fn check(kind: &str, url: &str, inspection: Inspection) {
         if capabilities.has("semaphore") {
             permits_are_counted_together(first, second, url, &name("semaphore"));
         }
-        if inspection != Inspection::Nothing {
-            let has_list = capabilities.has("list") && inspection == Inspection::All;
+        if inspection != InspectionSupport::Nothing {
+            let has_list = capabilities.has("list") && inspection == InspectionSupport::All;
             status_shows_the_hold(first, second, url, &name("status"), has_list);
             if capabilities.has("force_release") {
                 forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
@@ -73,7 +73,7 @@ pub(crate) fn check(kind: &str, url: &str, inspection: Inspection) {
 }
 
 /// Checks that `second` is blocked while `first` holds the lock, and acquires it afterwards.
-fn check_hand_off(first: &Release, second: &Release, url: &str, held: &[&str], request: &[&str]) {
+fn check_hand_off(first: &Version, second: &Version, url: &str, held: &[&str], request: &[&str]) {
     let holder = first.hold(url, held);
     let is_excluded = !second.acquires(url, request);
     assert!(is_excluded, "the {} command holds {held:?}, and the {} one acquires {request:?}", first.name, second.name);
@@ -83,13 +83,13 @@ fn check_hand_off(first: &Release, second: &Release, url: &str, held: &[&str], r
     assert_eq!(waiter.wait().expect(0), "next\n");
 }
 
-fn readers_share(first: &Release, second: &Release, url: &str, name: &str) {
+fn readers_share(first: &Version, second: &Version, url: &str, name: &str) {
     let reader = first.hold(url, &["-s", name]);
     assert!(second.acquires(url, &["-s", name]), "a reader excludes the {} command's reader", second.name);
     reader.wait().expect(0);
 }
 
-fn permits_are_counted_together(first: &Release, second: &Release, url: &str, name: &str) {
+fn permits_are_counted_together(first: &Version, second: &Version, url: &str, name: &str) {
     let lock = ["--permits", "2", name];
     let holders = [first.hold(url, &lock), second.hold(url, &lock)];
     assert!(!first.acquires(url, &lock) && !second.acquires(url, &lock), "two permits are held");
@@ -101,7 +101,7 @@ fn permits_are_counted_together(first: &Release, second: &Release, url: &str, na
     second_holder.wait().expect(0);
 }
 
-fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &str, has_list: bool) {
+fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &str, has_list: bool) {
     let holder = first.hold(url, &[name]);
     let [own, other] = [first, second].map(|release| release.json(url, &["status", "--json", name]));
     assert_eq!((&other["held"], other["holders"].as_array().unwrap().len()), (&true.into(), 1), "{other}");
@@ -109,9 +109,9 @@ fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &st
         assert_eq!(own[field], other[field], "{field} of {own} and {other}");
     }
     // Only the current version maps a guardian's pid to its wrapper's, so the two versions may show different owners.
-    let is_known_to_both =
+    let owners_must_match =
         first.name == "released" && ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
-    let owner = is_known_to_both.then_some("owner");
+    let owner = owners_must_match.then_some("owner");
     for field in ["primitive", "token"].into_iter().chain(owner) {
         assert_eq!(own["holders"][0][field], other["holders"][0][field], "{field} of {own} and {other}");
     }
@@ -124,16 +124,16 @@ fn status_shows_the_hold(first: &Release, second: &Release, url: &str, name: &st
 }
 
 /// Some holders notice the loss only at their next renewal, so use a short lease.
-fn forced_release_breaks_the_hold(first: &Release, second: &Release, url: &str, name: &str, lease: Option<String>) {
+fn forced_release_breaks_the_hold(first: &Version, second: &Version, url: &str, name: &str, lease: Option<String>) {
     let options: Vec<&str> = lease.iter().map(String::as_str).chain([name]).collect();
     let holder = first.hold(url, &options);
     second.run(url, &["release", "--force", "--yes", name]).expect(0);
     second.run(url, &["run", name, "--", "true"]).expect(0);
-    holder.wait_with_input().expect(76);
+    holder.wait_with_stdin_open().expect(76);
 }
 
 /// Lets processes of both releases increment a number in a file. Overlapping holds would lose updates.
-fn no_update_is_lost(releases: [&Release; 2], url: &str, name: &str) {
+fn no_update_is_lost(releases: [&Version; 2], url: &str, name: &str) {
     const PROCESSES: usize = 2;
     const ROUNDS: usize = 5;
     let directory = tempfile::tempdir().unwrap();

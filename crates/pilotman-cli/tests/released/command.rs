@@ -15,17 +15,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The `pilotman` binary of one version.
 #[derive(Debug)]
-pub(crate) struct Release {
+pub(crate) struct Version {
     pub name: &'static str,
     program: PathBuf,
 }
 
 /// Returns the binaries of the first release and the current build.
-pub(crate) fn releases() -> [Release; 2] {
+pub(crate) fn releases() -> [Version; 2] {
     let released = std::env::var_os("PILOTMAN_RELEASED")
         .expect("PILOTMAN_RELEASED names the released command: run `cargo xtask compat --full`");
     let today = env!("CARGO_BIN_EXE_pilotman");
-    [Release { name: "released", program: released.into() }, Release { name: "new", program: today.into() }]
+    [Version { name: "released", program: released.into() }, Version { name: "new", program: today.into() }]
 }
 
 /// How a command ended.
@@ -46,7 +46,7 @@ impl Ended {
     }
 }
 
-impl Release {
+impl Version {
     /// Starts the command on a backend.
     pub(crate) fn start(&self, url: &str, arguments: &[&str]) -> Running {
         let mut command = Command::new(&self.program);
@@ -122,16 +122,16 @@ impl Running {
         });
     }
 
-    /// Closes the input, which ends the job of [`Release::hold`], and waits for the exit.
+    /// Closes the input, which ends the job of [`Version::hold`], and waits for the exit.
     #[track_caller]
     pub(crate) fn wait(mut self) -> Ended {
         drop(self.stdin.take());
-        self.wait_with_input()
+        self.wait_with_stdin_open()
     }
 
     /// Waits for the exit without closing the input.
     #[track_caller]
-    pub(crate) fn wait_with_input(mut self) -> Ended {
+    pub(crate) fn wait_with_stdin_open(mut self) -> Ended {
         let mut ended = None;
         until("the end of the command", || {
             ended = self.process.try_wait().unwrap();

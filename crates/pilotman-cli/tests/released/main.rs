@@ -1,7 +1,7 @@
 //! Runs the first release beside the current command, on every backend that can start here.
 //!
-//! Stored formats stay valid. So two releases on one server or directory exclude each other, hand off locks, and issue
-//! increasing tokens.
+//! Stored formats stay compatible. So two versions on one server or directory must exclude each other, hand off locks,
+//! and issue increasing tokens.
 //!
 //! `cargo xtask compat --full` builds the first release and runs these tests. Plain `cargo test` skips them.
 

@@ -1,14 +1,14 @@
-//! Tests that fencing tokens increase across releases.
+//! Tests that fencing tokens keep increasing when two versions of `pilotman` take turns with a lock.
 
 use std::fs;
 
-use crate::command::{Release, releases};
+use crate::command::{Version, releases};
 
 const TURNS: usize = 3;
 
-/// Returns the tokens of holders from alternating releases. Calls `between` after each one.
+/// Returns the tokens of holders from alternating versions. Calls `between` after each hold.
 pub(crate) fn collect_alternating(
-    releases: [&Release; 2],
+    releases: [&Version; 2],
     url: &str,
     lock: &[&str],
     mut between: impl FnMut(),
@@ -34,7 +34,7 @@ fn is_rising(tokens: &[u64]) -> bool {
 }
 
 #[test]
-fn restarted_counter_is_found() {
+fn token_check_detects_deleted_counter() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().join("locks").display());
     let [released, today] = releases();

@@ -1,4 +1,4 @@
-//! Waits for a signal, a notice from the wrapper, or a timeout.
+//! Waits for a signal, a timeout, or a notice that the wrapper has resumed or died.
 
 #[cfg(target_os = "linux")]
 pub(super) use with_signalfd::Source;
@@ -23,7 +23,7 @@ mod with_signalfd {
     use crate::run::clock::Moment;
 
     /// Waits longer than this use a timer that keeps running during a system suspend.
-    const SHORT: Duration = Duration::from_secs(1);
+    const TIMERFD_THRESHOLD: Duration = Duration::from_secs(1);
 
     #[derive(Debug)]
     pub(crate) struct Source {
@@ -45,7 +45,7 @@ mod with_signalfd {
             limit: Option<Duration>,
         ) -> Result<Option<Notice>, Errno> {
             let until = limit.and_then(|limit| Moment::now().checked_add(limit));
-            let timer = limit.filter(|limit| *limit > SHORT).and_then(|limit| self.start_timer(limit));
+            let timer = limit.filter(|limit| *limit > TIMERFD_THRESHOLD).and_then(|limit| self.start_timer(limit));
             loop {
                 if let Some(info) = self.signals.read_signal()? {
                     return Signal::try_from(info.ssi_signo as i32).map(|signal| Some(Notice::Signal(signal)));
@@ -58,7 +58,7 @@ mod with_signalfd {
                 };
                 let readable = |fd| PollFd::new(fd, PollFlags::POLLIN);
                 let signals = self.signals.as_fd();
-                // If there is no timer or wrapper link, poll the signal descriptor in its place.
+                // If there is no timer, or no socket to the wrapper, poll the signal descriptor in its place.
                 let timer = timer.map_or(signals, AsFd::as_fd);
                 let mut all = [readable(wrapper.link().unwrap_or(signals)), readable(signals), readable(timer)];
                 match poll(&mut all, timeout) {

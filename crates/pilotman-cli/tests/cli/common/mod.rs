@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 /// A timeout that is long enough for a busy machine.
-pub const LONG: Duration = Duration::from_secs(30);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A temporary directory for one test and its locks.
 pub struct Scratch(tempfile::TempDir);
@@ -106,22 +106,22 @@ pub fn on_terminal(mut command: Command, size: Option<(u16, u16)>) -> (Child, st
 pub struct Running {
     pub wrapper: Child,
     /// The rest of the line that `start` waited for.
-    pub said: String,
+    pub ready_text: String,
     pub stdout: std::process::ChildStdout,
 }
 
 impl Running {
-    /// Starts `command` and waits until it prints a line that begins with `word`.
-    pub fn start(mut command: Command, word: &str) -> Self {
+    /// Starts `command` and waits until it prints a line that begins with `prefix`.
+    pub fn start(mut command: Command, prefix: &str) -> Self {
         let mut wrapper = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut stdout = wrapper.stdout.take().unwrap();
-        let said = loop {
+        let ready_text = loop {
             let line = line(&mut stdout).expect("the command ended without the expected output");
-            if let Some(rest) = line.strip_prefix(word) {
+            if let Some(rest) = line.strip_prefix(prefix) {
                 break rest.to_owned();
             }
         };
-        Self { wrapper, said, stdout }
+        Self { wrapper, ready_text, stdout }
     }
 
     pub fn wrapper_pid(&self) -> i32 {
@@ -129,7 +129,7 @@ impl Running {
     }
 
     pub fn child_pid(&self) -> i32 {
-        self.said.parse().unwrap()
+        self.ready_text.parse().unwrap()
     }
 
     pub fn next_line(&mut self) -> Option<String> {
@@ -164,22 +164,22 @@ fn line(from: &mut impl Read) -> Option<String> {
 }
 
 /// Measures the scheduling delay of a thread. Other processes are delayed about as much at the same time.
-pub struct Delay(Arc<AtomicBool>, JoinHandle<Duration>);
+pub struct SchedulingDelay(Arc<AtomicBool>, JoinHandle<Duration>);
 
-impl Delay {
+impl SchedulingDelay {
     pub fn start() -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let work = move || {
-            let used = || {
+            let cpu_time = || {
                 let time = clock_gettime(ClockId::ThreadCPUTime);
                 Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
             };
-            let (start, before) = (Instant::now(), used());
+            let (start, before) = (Instant::now(), cpu_time());
             while !stopped.load(Ordering::Relaxed) {
                 std::hint::spin_loop();
             }
-            start.elapsed().saturating_sub(used() - before)
+            start.elapsed().saturating_sub(cpu_time() - before)
         };
         Self(stop, std::thread::spawn(work))
     }
@@ -192,7 +192,7 @@ impl Delay {
 
 /// Returns how long `work` takes, minus the scheduling delay.
 pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
-    let (delay, start) = (Delay::start(), Instant::now());
+    let (delay, start) = (SchedulingDelay::start(), Instant::now());
     let done = work();
     let took = start.elapsed();
     (done, took.saturating_sub(delay.stop()))
@@ -202,7 +202,7 @@ pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 pub fn until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < LONG, "{what} did not happen");
+        assert!(start.elapsed() < TEST_TIMEOUT, "{what} did not happen");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -245,7 +245,7 @@ pub fn with_option(url: &str, option: &str) -> String {
     format!("{url}{}{option}", if url.contains('?') { '&' } else { '?' })
 }
 
-/// Asserts that two names mean the same lock, and that `--all` with both doesn't wait for itself.
+/// Asserts that two names mean the same lock, and that `--all` with both names doesn't deadlock.
 pub fn assert_one_lock(pilotman: impl Fn(&[&str]) -> Command, name: &str, alias: &str) {
     assert_ne!(name, alias);
     let both = format!("{name},{alias}");

@@ -1,4 +1,4 @@
-//! Derives hand-offs and losses from successive snapshots.
+//! Derives hand-offs and losses from successive snapshots of the backend's locks, for `pilotman top`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +12,7 @@ use crate::table;
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// Some backends report the start of a hold only to about a second.
-const SINCE_ERROR: Duration = Duration::from_secs(2);
+const START_TIME_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// The sort order of locks. Ties are sorted by name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,10 +29,10 @@ pub(super) enum Order {
 
 /// The locks of the last snapshot, with their history.
 #[derive(Debug, Default)]
-pub(super) struct Picture {
+pub(super) struct LockHistory {
     locks: BTreeMap<String, Lock>,
-    first: Option<Instant>,
-    last: Option<Instant>,
+    first_answer: Option<Instant>,
+    last_answer: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -40,25 +40,25 @@ pub(super) struct Lock {
     pub(super) inspection: Inspection,
     /// The number of leases that expired.
     pub(super) losses: u64,
-    /// The longest remaining time seen for each holder.
+    /// The longest remaining time seen for each holder, as an estimate of its lease.
     longest: Vec<Option<Duration>>,
     hand_offs: VecDeque<Instant>,
 }
 
-impl Picture {
+impl LockHistory {
     /// Returns when the backend last answered.
-    pub(super) fn last(&self) -> Option<Instant> {
-        self.last
+    pub(super) fn last_answer(&self) -> Option<Instant> {
+        self.last_answer
     }
 
     pub(super) fn add(&mut self, inspections: Vec<Inspection>, now: Instant) {
-        let passed = self.last.map(|last| now.duration_since(last));
+        let elapsed = self.last_answer.map(|last_answer| now.duration_since(last_answer));
         let mut unlisted = std::mem::take(&mut self.locks);
         for inspection in inspections {
             let known = unlisted.remove(&inspection.physical);
             let is_new = known.is_none();
             let mut lock = known.unwrap_or_default();
-            lock.update(inspection, passed.filter(|_| !is_new), now);
+            lock.update(inspection, elapsed.filter(|_| !is_new), now);
             self.locks.insert(lock.inspection.physical.clone(), lock);
         }
         // Many backends list only held locks. Keep the history of the others.
@@ -66,13 +66,13 @@ impl Picture {
             let mut free = lock.inspection.clone();
             free.holders.clear();
             free.waiters = free.waiters.map(|_| 0);
-            lock.update(free, passed, now);
+            lock.update(free, elapsed, now);
             if lock.losses > 0 || !lock.hand_offs.is_empty() {
                 self.locks.insert(physical, lock);
             }
         }
-        self.first.get_or_insert(now);
-        self.last = Some(now);
+        self.first_answer.get_or_insert(now);
+        self.last_answer = Some(now);
     }
 
     /// Returns the locks to show. Without `all`, omits those without holders, waiters or losses.
@@ -91,28 +91,28 @@ impl Picture {
 
     /// Returns the rate of holder changes between snapshots, or `None` before the second snapshot.
     pub(super) fn hand_offs_per_second(&self, lock: &Lock) -> Option<f64> {
-        let seen = self.last?.duration_since(self.first?).min(WINDOW);
-        (!seen.is_zero()).then(|| lock.hand_offs.len() as f64 / seen.as_secs_f64())
+        let observed_for = self.last_answer?.duration_since(self.first_answer?).min(WINDOW);
+        (!observed_for.is_zero()).then(|| lock.hand_offs.len() as f64 / observed_for.as_secs_f64())
     }
 }
 
 impl Lock {
-    /// Adds a snapshot. `passed` is the time since the previous one, if any.
-    fn update(&mut self, inspection: Inspection, passed: Option<Duration>, now: Instant) {
+    /// Adds a snapshot. `elapsed` is the time since the previous one, if any.
+    fn update(&mut self, inspection: Inspection, elapsed: Option<Duration>, now: Instant) {
         let before = std::mem::replace(&mut self.inspection, inspection);
         let holders = &self.inspection.holders;
         let known = |holder: &Holder| before.holders.iter().position(|other| is_same(holder, other));
         let longest = |holder: &Holder| holder.remaining.max(known(holder).and_then(|at| self.longest[at]));
         let longest: Vec<_> = holders.iter().map(longest).collect();
-        if let Some(passed) = passed {
+        if let Some(elapsed) = elapsed {
             let new_holders = holders.iter().filter(|holder| known(holder).is_none()).count();
             let gone = |(holder, _): &(&Holder, _)| !holders.iter().any(|other| is_same(holder, other));
             let gone: Vec<_> = before.holders.iter().zip(&self.longest).filter(gone).collect();
             // A lease only gets this close to expiry if its renewals have stopped.
-            let ended = |holder: &Holder, longest: Option<Duration>| {
-                holder.remaining.is_some_and(|left| left <= passed && is_at_risk(left, longest))
+            let has_expired = |holder: &Holder, longest: Option<Duration>| {
+                holder.remaining.is_some_and(|left| left <= elapsed && is_at_risk(left, longest))
             };
-            self.losses += gone.iter().filter(|(holder, longest)| ended(holder, **longest)).count() as u64;
+            self.losses += gone.iter().filter(|(holder, longest)| has_expired(holder, **longest)).count() as u64;
             self.hand_offs.extend(std::iter::repeat_n(now, new_holders.min(gone.len())));
         }
         while self.hand_offs.front().is_some_and(|at| now.duration_since(*at) > WINDOW) {
@@ -140,7 +140,8 @@ impl Lock {
     }
 }
 
-/// Returns whether a renewal is overdue. It is due after a third of the lease.
+/// Returns whether a renewal is overdue: less than half of the lease is left, although holders renew with two thirds
+/// left.
 fn is_at_risk(left: Duration, longest: Option<Duration>) -> bool {
     longest.is_some_and(|longest| left < longest / 2)
 }
@@ -149,7 +150,7 @@ fn is_at_risk(left: Duration, longest: Option<Duration>) -> bool {
 fn is_same(a: &Holder, b: &Holder) -> bool {
     let since = match (a.since, b.since) {
         (Some(a), Some(b)) => {
-            a.duration_since(b).or_else(|_| b.duration_since(a)).is_ok_and(|apart| apart < SINCE_ERROR)
+            a.duration_since(b).or_else(|_| b.duration_since(a)).is_ok_and(|apart| apart < START_TIME_TOLERANCE)
         }
         (a, b) => a.is_none() && b.is_none(),
     };
@@ -182,42 +183,42 @@ mod tests {
 
     #[test]
     fn locks_are_sorted_by_waiters_with_free_ones_last() {
-        let mut picture = Picture::default();
+        let mut history = LockHistory::default();
         let snapshots =
             vec![lock("free", &[], 0), lock("b", &[("x", 9)], 0), lock("a", &[("x", 9)], 0), lock("c", &[("x", 9)], 2)];
-        picture.add(snapshots, Instant::now());
-        assert_eq!(names(&picture.rows(Order::Waiting, true)), ["c", "a", "b", "free"]);
-        assert_eq!(names(&picture.rows(Order::Name, false)), ["a", "b", "c"]);
+        history.add(snapshots, Instant::now());
+        assert_eq!(names(&history.rows(Order::Waiting, true)), ["c", "a", "b", "free"]);
+        assert_eq!(names(&history.rows(Order::Name, false)), ["a", "b", "c"]);
     }
 
     #[test]
     fn hand_offs_are_counted_and_forgotten() {
-        let (mut picture, start) = (Picture::default(), Instant::now());
+        let (mut history, start) = (LockHistory::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         for (second, owner) in [(0, "x"), (2, "y"), (4, "y"), (6, "x"), (8, "x"), (10, "x")] {
-            picture.add(vec![lock("a", &[(owner, 9)], 0)], at(second));
+            history.add(vec![lock("a", &[(owner, 9)], 0)], at(second));
         }
-        assert_eq!(picture.hand_offs_per_second(&picture.locks["a"]), Some(0.2));
-        picture.add(vec![], at(11));
-        picture.add(vec![lock("a", &[("z", 9)], 0)], at(12));
-        assert_eq!(picture.locks["a"].hand_offs.len(), 2, "it was free in between");
-        picture.add(vec![lock("a", &[("z", 9)], 0)], at(60));
-        assert_eq!(picture.hand_offs_per_second(&picture.locks["a"]), Some(0.0));
+        assert_eq!(history.hand_offs_per_second(&history.locks["a"]), Some(0.2));
+        history.add(vec![], at(11));
+        history.add(vec![lock("a", &[("z", 9)], 0)], at(12));
+        assert_eq!(history.locks["a"].hand_offs.len(), 2, "it was free in between");
+        history.add(vec![lock("a", &[("z", 9)], 0)], at(60));
+        assert_eq!(history.hand_offs_per_second(&history.locks["a"]), Some(0.0));
     }
 
     #[test]
     fn expiry_counts_as_loss_but_release_does_not() {
-        let (mut picture, start) = (Picture::default(), Instant::now());
+        let (mut history, start) = (LockHistory::default(), Instant::now());
         for (second, holders) in [
             (0, &[("released", 29), ("died", 29)][..]),
             (20, &[("released", 22), ("died", 9)]),
             (28, &[("released", 28), ("died", 1)]),
             (30, &[]),
         ] {
-            picture.add(vec![lock("a", holders, 0)], start + Duration::from_secs(second));
+            history.add(vec![lock("a", holders, 0)], start + Duration::from_secs(second));
         }
-        assert_eq!(picture.locks["a"].losses, 1);
-        picture.add(vec![], start + Duration::from_secs(99));
-        assert_eq!(names(&picture.rows(Order::Waiting, false)), ["a"], "a lost lock stays visible");
+        assert_eq!(history.locks["a"].losses, 1);
+        history.add(vec![], start + Duration::from_secs(99));
+        assert_eq!(names(&history.rows(Order::Waiting, false)), ["a"], "a lost lock stays visible");
     }
 }
