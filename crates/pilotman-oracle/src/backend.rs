@@ -56,6 +56,7 @@ impl OracleBackend {
         self.sessions.open_sessions()
     }
 
+    /// Kills the sessions that hold `target`. If `only` is set, spares the holders that it doesn't list.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let name = self.request(target, false)?.name;
         self.sessions
@@ -83,19 +84,19 @@ fn driver(oracle: &Oracle) -> Result<Arc<dyn Driver>> {
             #[cfg(feature = "odpi")]
             return Ok(Arc::new(crate::driver::odpi::Odpi::new(oracle)?));
             #[cfg(not(feature = "odpi"))]
-            return Err(missing("the client library", "odpi"));
+            return Err(missing_driver_error("the client library", "odpi"));
         }
         false => {
             #[cfg(feature = "thin")]
             return Ok(Arc::new(crate::driver::thin::Thin::new(oracle)?));
             #[cfg(not(feature = "thin"))]
-            return Err(missing("the thin driver", "thin"));
+            return Err(missing_driver_error("the thin driver", "thin"));
         }
     }
 }
 
 #[cfg(not(all(feature = "odpi", feature = "thin")))]
-fn missing(what: &str, feature: &str) -> Error {
+fn missing_driver_error(what: &str, feature: &str) -> Error {
     Error::unsupported(format!("{what} is not built in")).with_advice(format!("enable the feature '{feature}'"))
 }
 
@@ -124,8 +125,8 @@ impl Backend for OracleBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // The database notices a lost client at once, or at the end of the one-second wait slice if the session is
-        // waiting.
+        // The database notices a lost client at once, unless the session is waiting for a lock. Then it notices when
+        // the current request ends, after one second at most.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.list = true;

@@ -12,18 +12,18 @@ use crate::driver::{Driver, Failure};
 use crate::failure;
 use crate::logins::Logins;
 use crate::options::Oracle;
-use crate::statements::{self, SessionId, count, text};
+use crate::statements::{self, SessionId, text, unsigned};
 use crate::worker::{self, Worker};
 
 /// The maximum length of a session's `MODULE`, in bytes.
 const MAX_MODULE_BYTES: usize = 48;
 /// The maximum number of concurrent logins.
-const MAX_CONNECTING: usize = 8;
+const MAX_LOGINS: usize = 8;
 /// The number of threads that may hang in connects or abandoned calls, in addition to those of sessions in use.
-const MAX_HANGING: usize = 64;
+const MAX_HUNG_THREADS: usize = 64;
 /// Separate limits for the control connections that kill sessions, so that hung logins can't block them.
-const MAX_CONTROL_CONNECTING: usize = 4;
-const MAX_CONTROL_HANGING: usize = 16;
+const MAX_CONTROL_LOGINS: usize = 4;
+const MAX_CONTROL_THREADS: usize = 16;
 
 /// The state that all sessions share.
 pub(crate) struct Connector {
@@ -32,7 +32,7 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     /// Detects when the token sequence goes backwards.
     pub(crate) tokens: Tokens,
-    /// Whether the token sequence has passed its check.
+    /// Whether the token sequence has passed the check that it neither descends nor cycles.
     pub(crate) is_sequence_checked: AtomicBool,
     session_logins: Logins,
     control_logins: Logins,
@@ -40,8 +40,8 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(oracle: Oracle, driver: Arc<dyn Driver>) -> Self {
-        let session_logins = Logins::new(MAX_CONNECTING, oracle.sessions.max_sessions + MAX_HANGING);
-        let control_logins = Logins::new(MAX_CONTROL_CONNECTING, MAX_CONTROL_HANGING);
+        let session_logins = Logins::new(MAX_LOGINS, oracle.sessions.max_sessions + MAX_HUNG_THREADS);
+        let control_logins = Logins::new(MAX_CONTROL_LOGINS, MAX_CONTROL_THREADS);
         Self {
             oracle,
             driver,
@@ -66,27 +66,27 @@ impl Connector {
     /// Opens a session, and checks that the database is a primary.
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<(Worker, Option<SessionId>)> {
         let limit = self.oracle.connect_timeout;
-        let late = || {
+        let timeout_error = || {
             Error::unavailable(format!("the database did not open a session within {limit:?}"))
                 .with_advice("check that the host is reachable, and that its listener and database respond")
                 .no_effect(true)
         };
-        self.environment.within(limit, self.open_session(limit), late).await
+        self.environment.within(limit, self.open_session(limit), timeout_error).await
     }
 
-    /// Opens a connection to end another session.
+    /// Opens a connection from which another session can be killed.
     pub(crate) async fn open_control_connection(&self, limit: Duration) -> Result<Worker> {
         self.log_in(&self.control_logins, limit).await
     }
 
-    /// Opens a connection.
+    /// Opens a connection as soon as `logins` allows another login.
     async fn log_in(&self, logins: &Logins, limit: Duration) -> Result<Worker> {
         let clock = &self.environment.get()?.clock;
         let closed = || Error::new(ErrorKind::Closed, "no more sessions can be opened");
-        let turn = async { logins.turn(clock, limit).await.ok_or_else(closed) };
+        let permits = async { logins.acquire(clock, limit).await.ok_or_else(closed) };
         // Wait for only half the limit, so that the caller gets this specific error instead of a generic timeout.
-        let turn = self.environment.within(limit / 2, turn, || worker::login_backlog_error(limit / 2)).await?;
-        Worker::open(self.driver.clone(), limit, turn)
+        let permits = self.environment.within(limit / 2, permits, || worker::login_backlog_error(limit / 2)).await?;
+        Worker::open(self.driver.clone(), limit, permits)
             .await
             .map_err(|failure| failure::map_connect_error(&self.oracle, failure))
     }
@@ -111,7 +111,7 @@ impl Connector {
         }
         let id = worker
             .serial
-            .and_then(|serial| Some(SessionId { sid: count(&answer, 0)?, serial, instance: count(&answer, 1)? }));
+            .and_then(|serial| Some(SessionId { sid: unsigned(&answer, 0)?, serial, instance: unsigned(&answer, 1)? }));
         Ok((worker, id))
     }
 }

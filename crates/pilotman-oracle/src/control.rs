@@ -1,4 +1,4 @@
-//! Ends unreachable sessions over another connection.
+//! Kills an unreachable session from a separate connection, the *control connection*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,20 +19,20 @@ const ALREADY_ENDED: [Option<u32>; 2] = [Some(30), Some(31)];
 /// Kills a session. This needs `ALTER SYSTEM`, which few users have; without it, logs a warning and gives up.
 pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
-    let backend = Arc::downgrade(&connector);
-    let mut kept = Some(connector);
+    let weak_connector = Arc::downgrade(&connector);
+    let mut first_try_connector = Some(connector);
     let mut pause = Duration::from_millis(500);
     for _ in 0..MAX_TRIES {
-        let Some(connector) = kept.take().or_else(|| backend.upgrade()) else { return };
+        let Some(connector) = first_try_connector.take().or_else(|| weak_connector.upgrade()) else { return };
         let limit = connector.oracle.connect_timeout;
-        let ended = async {
+        let kill_session = async {
             let worker = connector.open_control_connection(limit).await?;
             let answer = worker.run(statements::kill(&id), limit).await;
             worker.close().await;
             Ok(answer)
         };
-        let late = || pilotman_core::Error::unavailable("the database did not respond");
-        match connector.environment.within(limit * 2, ended, late).await {
+        let timeout_error = || pilotman_core::Error::unavailable("the database did not respond");
+        match connector.environment.within(limit * 2, kill_session, timeout_error).await {
             Ok(Ok(_)) => return,
             Ok(Err(failure)) if ALREADY_ENDED.contains(&failure.code) => return,
             Ok(Err(failure)) if failure::is_forbidden(&failure) => {

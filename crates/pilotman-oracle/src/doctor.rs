@@ -7,7 +7,9 @@ use crate::session::OracleSession;
 use crate::statements::{self, number, text};
 use crate::{failure, inspect, tokens};
 
-/// A token takes about this many microseconds. An interrupted repair leaves a much larger increment.
+/// The largest increment that keeps the token sequence behind the clock: tokens start at the time in microseconds, and
+/// issuing one takes about this many microseconds. If raising the sequence is interrupted, a much larger increment
+/// remains.
 const MAX_INCREMENT: i128 = 100;
 
 /// Checks the database's configuration and returns the findings.
@@ -19,11 +21,11 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     findings.extend(limits(session, max_sessions).await);
     findings.push(character_set(session).await);
     let privileges = session.query(statements::privileges()).await.unwrap_or_default();
-    let has = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
-    let can_create = has("CREATE ANY SEQUENCE") || has("CREATE SEQUENCE") && owns_sequence(session);
+    let has_privilege = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
+    let can_create = has_privilege("CREATE ANY SEQUENCE") || has_privilege("CREATE SEQUENCE") && owns_sequence(session);
     let sequence = check_sequence(session, can_create).await;
     findings.push(session.tokens().finding(sequence));
-    findings.push(check_rights(session, has("ALTER SYSTEM")).await);
+    findings.push(check_rights(session, has_privilege("ALTER SYSTEM")).await);
     findings.push(Finding::note(
         "verified",
         "this backend was never run on a real Oracle Database, only on stand-ins that behave as documented",
@@ -102,7 +104,7 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
         // A value that is not a number is UNLIMITED.
         number(row, 1)
     };
-    let connected = match limit("CONNECT_TIME") {
+    let connect_time = match limit("CONNECT_TIME") {
         Some(minutes) => Finding::warning(
             "connect time",
             format!("the profile ends each session after {minutes} minutes, and its locks are lost"),
@@ -110,7 +112,7 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
         .advice("give the user a profile with CONNECT_TIME UNLIMITED"),
         None => Finding::fine("connect time", "the profile doesn't limit the duration of sessions"),
     };
-    let idle = match limit("IDLE_TIME") {
+    let idle_time = match limit("IDLE_TIME") {
         Some(minutes) => Finding::fine(
             "idle time",
             format!("the profile ends sessions after {minutes} idle minutes; sessions with holds are never idle"),
@@ -139,7 +141,7 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
         )
         .advice("give the user a profile in which these limits are UNLIMITED"),
     };
-    vec![connected, idle, sessions, work]
+    vec![connect_time, idle_time, sessions, work]
 }
 
 async fn character_set(session: &mut OracleSession) -> Finding {

@@ -6,7 +6,7 @@ use crate::driver::{After, Failure};
 use crate::options::Oracle;
 use crate::request::Mode;
 
-/// Amazon RDS has no `SYS` login that could run a `GRANT`.
+/// The suffix of advice to run a `GRANT`. Amazon RDS has no `SYS` login that could run it.
 pub(crate) const RDS_GRANT: &str = "(Amazon RDS: use rdsadmin.rdsadmin_util.grant_sys_object)";
 
 /// A `DBMS_LOCK` return code.
@@ -17,13 +17,13 @@ pub(crate) enum Answer {
     /// Another session has the lock.
     TimedOut,
     /// For a request, the session already holds the lock. For a release or conversion, it doesn't hold it.
-    Owned,
+    OwnershipMismatch,
     /// The handle is invalid.
     IllegalHandle,
 }
 
 /// Parses a `DBMS_LOCK` return code.
-pub(crate) fn answer(number: Option<i64>) -> Result<Answer> {
+pub(crate) fn parse_answer(number: Option<i64>) -> Result<Answer> {
     match number {
         Some(0) => Ok(Answer::Done),
         Some(1) => Ok(Answer::TimedOut),
@@ -33,7 +33,7 @@ pub(crate) fn answer(number: Option<i64>) -> Result<Answer> {
         Some(3) => {
             Err(Error::new(ErrorKind::Internal, "the database rejected a parameter (DBMS_LOCK: 3)").no_effect(true))
         }
-        Some(4) => Ok(Answer::Owned),
+        Some(4) => Ok(Answer::OwnershipMismatch),
         Some(5) => Ok(Answer::IllegalHandle),
         other => {
             let what = other.map_or_else(|| "nothing".to_owned(), |number| number.to_string());
@@ -148,14 +148,14 @@ mod tests {
 
     #[test]
     fn results_of_dbms_lock_are_parsed() {
-        assert_eq!(answer(Some(0)).unwrap(), Answer::Done);
-        assert_eq!(answer(Some(1)).unwrap(), Answer::TimedOut);
-        assert_eq!(answer(Some(2)).unwrap_err().kind(), ErrorKind::Deadlock);
-        assert_eq!(answer(Some(3)).unwrap_err().kind(), ErrorKind::Internal);
-        assert_eq!(answer(Some(4)).unwrap(), Answer::Owned);
-        assert_eq!(answer(Some(5)).unwrap(), Answer::IllegalHandle);
-        for none in [None, Some(6), Some(-1)] {
-            assert!(answer(none).unwrap_err().to_string().contains("unknown result"));
+        assert_eq!(parse_answer(Some(0)).unwrap(), Answer::Done);
+        assert_eq!(parse_answer(Some(1)).unwrap(), Answer::TimedOut);
+        assert_eq!(parse_answer(Some(2)).unwrap_err().kind(), ErrorKind::Deadlock);
+        assert_eq!(parse_answer(Some(3)).unwrap_err().kind(), ErrorKind::Internal);
+        assert_eq!(parse_answer(Some(4)).unwrap(), Answer::OwnershipMismatch);
+        assert_eq!(parse_answer(Some(5)).unwrap(), Answer::IllegalHandle);
+        for unknown_code in [None, Some(6), Some(-1)] {
+            assert!(parse_answer(unknown_code).unwrap_err().to_string().contains("unknown result"));
         }
     }
 
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn error_codes_set_kind_and_effect() {
-        for (code, kind, effect) in [
+        for (code, kind, has_no_effect) in [
             (60, ErrorKind::Deadlock, true),
             (1031, ErrorKind::Misconfigured, true),
             (8004, ErrorKind::Misconfigured, true),
@@ -194,7 +194,7 @@ mod tests {
             (20_001, ErrorKind::Unavailable, true),
         ] {
             let error = map_statement_error(&oracle(), Failure::server(code, "so"));
-            assert_eq!((error.kind(), error.has_no_effect()), (kind, effect), "{code}: {error}");
+            assert_eq!((error.kind(), error.has_no_effect()), (kind, has_no_effect), "{code}: {error}");
         }
     }
 

@@ -54,7 +54,8 @@ use crate::failure;
 /// The maximum length of a lock name in the table, in bytes.
 const MAX_LOCK_NAME: usize = 512;
 
-/// Creates the table `pilotman_fence`. It has a row for each lock and source that has written.
+/// Creates the table `pilotman_fence`. It has a row for each pair of lock name and [`Fence::source`] that has been used
+/// for a write.
 pub const CREATE_TABLE: &str = "\
 CREATE TABLE pilotman_fence (
     lock_name VARCHAR2(512 BYTE) NOT NULL,
@@ -96,7 +97,7 @@ pub const SET_ROW: &str = "fence_epoch = :epoch, fence_token = :token";
 /// them by name.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch < :epoch OR fence_epoch = :epoch AND fence_token <= :token)";
 
-/// A connection from either driver.
+/// A connection of the thin driver (`oracledb`) or of Oracle's client library (`oracle`).
 pub trait Connection: sealed::Connection {}
 
 mod sealed {
@@ -134,9 +135,9 @@ impl sealed::Connection for oracle::Connection {
 ///
 /// Returns `Misconfigured` if the user has no permission to create tables, and `Unavailable` if the connection fails.
 pub fn create_table(connection: &impl Connection) -> Result<()> {
-    const EXISTS: u32 = 955;
+    const ALREADY_EXISTS: u32 = 955;
     match connection.run(&Call::new(CREATE_TABLE)) {
-        Err(failure) if failure.code == Some(EXISTS) => Ok(()),
+        Err(failure) if failure.code == Some(ALREADY_EXISTS) => Ok(()),
         result => result.map(drop).map_err(|failure| failure::map_database_error(failure).with_backend("oracle")),
     }
 }
@@ -188,9 +189,9 @@ mod tests {
     impl sealed::Connection for Scripted {
         fn run(&self, call: &Call) -> Result<Vec<Value>, Failure> {
             // Drivers may bind by position, so binds must be in order of first occurrence.
-            let places: Vec<_> =
+            let positions: Vec<_> =
                 call.binds.iter().map(|(name, _)| call.text.find(&format!(":{name}")).unwrap()).collect();
-            assert!(places.is_sorted(), "{places:?}");
+            assert!(positions.is_sorted(), "{positions:?}");
             self.0.borrow_mut().remove(0)
         }
     }
@@ -213,20 +214,20 @@ mod tests {
     #[test]
     fn errors_have_kind_advice_and_lock() {
         let fence = Fence::new("invoice:42", "redis/mutex", 7).unwrap();
-        for (code, kind, words) in [
+        for (code, kind, expected_text) in [
             (6550, ErrorKind::Misconfigured, "create_table"),
             (60, ErrorKind::Deadlock, "in the same order"),
             (3113, ErrorKind::Unavailable, "the connection"),
         ] {
             let error = admit_with_reply(&fence, Err(Failure::server(code, "so"))).unwrap_err();
-            assert!(error.kind() == kind && error.to_string().contains(words), "{error}");
+            assert!(error.kind() == kind && error.to_string().contains(expected_text), "{error}");
             assert_eq!(error.lock(), Some("invoice:42"));
         }
-        let none = Scripted(RefCell::default());
+        let unused_connection = Scripted(RefCell::default());
         let long = Fence::new("x".repeat(513), "redis/mutex", 1).unwrap();
-        assert_eq!(admit(&none, &long).unwrap_err().kind(), ErrorKind::InvalidName);
+        assert_eq!(admit(&unused_connection, &long).unwrap_err().kind(), ErrorKind::InvalidName);
         let large = Fence::new("invoice:42", "redis/mutex", 1 << 63).unwrap();
-        assert_eq!(admit(&none, &large).unwrap_err().kind(), ErrorKind::Misconfigured);
+        assert_eq!(admit(&unused_connection, &large).unwrap_err().kind(), ErrorKind::Misconfigured);
 
         create_table(&Scripted(RefCell::new(vec![Err(Failure::server(955, "so")), Ok(vec![])]))).unwrap();
         let refused = Scripted(RefCell::new(vec![Err(Failure::server(1031, "so"))]));

@@ -10,7 +10,7 @@ use crate::driver::{Failure, Value};
 use crate::failure::{self, Answer, RDS_GRANT};
 use crate::names::LockName;
 use crate::session::OracleSession;
-use crate::statements::{self, SessionId, count, number, text};
+use crate::statements::{self, SessionId, number, text, unsigned};
 
 /// Error codes: a session can't kill itself; the session doesn't exist; the session is marked to be killed.
 const OWN_SESSION: u32 = 27;
@@ -20,28 +20,30 @@ const MARKED_FOR_KILL: u32 = 31;
 /// A hold or a wait of one session.
 struct Row {
     name: String,
-    holds: Option<i64>,
-    waits: bool,
-    since: Option<Duration>,
+    held_mode: Option<i64>,
+    is_waiting: bool,
+    age: Option<Duration>,
     session: Option<SessionId>,
     owner: String,
 }
 
 fn parse_row(row: &[Value]) -> Row {
-    let printable =
-        |at: usize| text(row, at).map(|text| text.chars().take(60).flat_map(char::escape_debug).collect::<String>());
-    let session = (|| Some(SessionId { sid: count(row, 4)?, serial: count(row, 5)?, instance: count(row, 6)? }))();
-    let words = [("user", printable(7)), ("on", printable(8)), ("program", printable(9)), ("module", printable(10))];
-    let words = words.into_iter().filter_map(|(word, text)| text.map(|text| format!(", {word} {text}")));
-    let number_of = session.map_or_else(String::new, |id| format!(" {},{},@{}", id.sid, id.serial, id.instance));
+    let printable = |index: usize| {
+        text(row, index).map(|text| text.chars().take(60).flat_map(char::escape_debug).collect::<String>())
+    };
+    let session =
+        (|| Some(SessionId { sid: unsigned(row, 4)?, serial: unsigned(row, 5)?, instance: unsigned(row, 6)? }))();
+    let details = [("user", printable(7)), ("on", printable(8)), ("program", printable(9)), ("module", printable(10))];
+    let details = details.into_iter().filter_map(|(label, text)| text.map(|text| format!(", {label} {text}")));
+    let id_text = session.map_or_else(String::new, |id| format!(" {},{},@{}", id.sid, id.serial, id.instance));
     Row {
         name: text(row, 0).unwrap_or_default(),
         // A session with the null mode holds nothing.
-        holds: number(row, 1).filter(|mode| *mode > 1),
-        waits: number(row, 2).is_some_and(|mode| mode > 0),
-        since: count(row, 3).map(Duration::from_secs),
+        held_mode: number(row, 1).filter(|mode| *mode > 1),
+        is_waiting: number(row, 2).is_some_and(|mode| mode > 0),
+        age: unsigned(row, 3).map(Duration::from_secs),
         session,
-        owner: format!("session{number_of}{}", words.collect::<String>()),
+        owner: format!("session{id_text}{}", details.collect::<String>()),
     }
 }
 
@@ -49,13 +51,13 @@ impl Row {
     fn holder(&self) -> Holder {
         let mut holder = Holder::default();
         holder.owner = self.owner.clone();
-        holder.primitive = match self.holds {
+        holder.primitive = match self.held_mode {
             Some(2) => Some("read"),
             Some(5) => Some("upgradeable_read"),
             // A mutex, a write or an upgraded read.
             _ => None,
         };
-        holder.since = self.since.and_then(|since| SystemTime::now().checked_sub(since));
+        holder.since = self.age.and_then(|age| SystemTime::now().checked_sub(age));
         holder
     }
 }
@@ -105,8 +107,8 @@ pub(crate) async fn inspect(session: &mut OracleSession, name: &LockName, target
 fn inspection_from_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a Row> + Clone) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.physical = physical.to_owned();
-    inspection.holders = rows.clone().into_iter().filter(|row| row.holds.is_some()).map(Row::holder).collect();
-    inspection.waiters = Some(rows.into_iter().filter(|row| row.waits).count());
+    inspection.holders = rows.clone().into_iter().filter(|row| row.held_mode.is_some()).map(Row::holder).collect();
+    inspection.waiters = Some(rows.into_iter().filter(|row| row.is_waiting).count());
     inspection
 }
 
@@ -120,8 +122,9 @@ pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>>
     Ok(names.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
 }
 
-/// Ends the sessions that hold a lock, and returns them. With `only`, it spares all other holders, and returns the
-/// owners as they were shown. An owner includes the serial number, so it never matches a later session.
+/// Ends the sessions that hold a lock, and returns them. If `only` is set, ends just the holders that it lists, and
+/// leaves their `owner` text unchanged. That text includes the session's serial number, so it never matches a later
+/// session.
 pub(crate) async fn end_holders(
     session: &mut OracleSession,
     name: &LockName,
@@ -129,7 +132,7 @@ pub(crate) async fn end_holders(
 ) -> Result<Vec<Holder>> {
     let mut ended = Vec::new();
     for row in read_rows(session, Some(name)).await? {
-        let (Some(_), Some(id)) = (row.holds, row.session) else { continue };
+        let (Some(_), Some(id)) = (row.held_mode, row.session) else { continue };
         let mut holder = row.holder();
         match only {
             Some(only) if !holder.is_among(only) => continue,
@@ -155,10 +158,10 @@ pub(crate) async fn end_holders(
 
 /// Checks that locks can be acquired.
 pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
-    let outs = session.run(statements::check()).await;
-    let outs = outs.map_err(|failure| session.error(failure))?;
-    match failure::answer(number(&outs, 0))? {
-        Answer::Owned | Answer::Done => Ok(()),
+    let outputs = session.run(statements::check()).await;
+    let outputs = outputs.map_err(|failure| session.error(failure))?;
+    match failure::parse_answer(number(&outputs, 0))? {
+        Answer::OwnershipMismatch | Answer::Done => Ok(()),
         _ => Err(Error::unavailable("DBMS_LOCK returned an unexpected result").no_effect(true)),
     }
 }

@@ -4,9 +4,11 @@
 // Modules:
 // - `options`: connection and lock settings
 // - `backend`: implements the engine's `Backend` trait
+// - `url`: parses `oracle://` URLs
 // - `names`: maps lock names to DBMS_LOCK names
 // - `request`: lock requests and their modes
 // - `connect`: opens sessions
+// - `logins`: limits concurrent logins and session threads
 // - `worker`: one thread per session, because the drivers block
 // - `driver`: the driver interface and its two implementations
 // - `session`: the state of one session, and its calls to the server

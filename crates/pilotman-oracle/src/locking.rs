@@ -58,6 +58,7 @@ impl OracleSession {
 
 impl Session for OracleSession {
     type Request = OracleRequest;
+    /// The `DBMS_LOCK` handle of a hold.
     type Cookie = Arc<str>;
 
     async fn try_lock(&mut self, request: &OracleRequest, _: &[Arc<str>]) -> Result<Attempted<Arc<str>>> {
@@ -65,7 +66,7 @@ impl Session for OracleSession {
             (handle, Answer::Done) => self.complete_grant(request, handle).await.map(Attempted::Granted),
             (_, Answer::TimedOut) => Ok(Attempted::Contended),
             // This session unexpectedly holds the lock already, so try another one.
-            (_, Answer::Owned) => Ok(Attempted::Elsewhere),
+            (_, Answer::OwnershipMismatch) => Ok(Attempted::Elsewhere),
             (_, Answer::IllegalHandle) => Err(self.illegal_handle()),
         }
     }
@@ -76,7 +77,7 @@ impl Session for OracleSession {
                 (handle, Answer::Done) if stop.is_requested() => self.undo(&handle.text).await,
                 (handle, Answer::Done) => return self.complete_grant(request, handle).await.map(Some),
                 (_, Answer::TimedOut) => {}
-                (_, Answer::Owned) => {
+                (_, Answer::OwnershipMismatch) => {
                     self.is_lost = true;
                     return Err(failure::already_held(request.mode));
                 }
@@ -87,18 +88,18 @@ impl Session for OracleSession {
     }
 
     async fn unlock(&mut self, holds: &[(OracleRequest, Arc<str>)]) -> Result<Vec<bool>> {
-        let mut found = Vec::with_capacity(holds.len());
-        for part in holds.chunks(MAX_RELEASES) {
-            let call = statements::release(part.iter().map(|(_, handle)| &**handle));
-            let outs = self.run(call).await.map_err(|failure| self.error(failure))?;
-            for (at, (request, _)) in part.iter().enumerate() {
+        let mut was_held = Vec::with_capacity(holds.len());
+        for batch in holds.chunks(MAX_RELEASES) {
+            let call = statements::release(batch.iter().map(|(_, handle)| &**handle));
+            let outputs = self.run(call).await.map_err(|failure| self.error(failure))?;
+            for (index, (request, _)) in batch.iter().enumerate() {
                 self.held.remove(&request.name);
-                found.push(self.parse_result(Ok(outs.clone()), at)? == Answer::Done);
+                was_held.push(self.parse_result(Ok(outputs.clone()), index)? == Answer::Done);
             }
         }
         // If a lock vanished, the session was replaced or reset, and its other holds can't be trusted.
-        self.is_lost |= found.contains(&false);
-        Ok(found)
+        self.is_lost |= was_held.contains(&false);
+        Ok(was_held)
     }
 
     fn releases_at_once(&self) -> usize {
@@ -113,7 +114,7 @@ impl Session for OracleSession {
                 Answer::Done => return Ok(true),
                 Answer::TimedOut if stop.as_ref().is_some_and(|stop| !stop.is_requested()) => {}
                 Answer::TimedOut => return Ok(false),
-                Answer::Owned => {
+                Answer::OwnershipMismatch => {
                     self.is_lost = true;
                     return Err(Error::lost(LossReason::Gone));
                 }

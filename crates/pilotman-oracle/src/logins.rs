@@ -12,15 +12,15 @@ const HANGING_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Limits the number of threads that can hang in a login.
 pub(crate) struct Logins {
-    turns: Arc<Semaphore>,
-    threads: Arc<Semaphore>,
+    login_permits: Arc<Semaphore>,
+    thread_permits: Arc<Semaphore>,
     running: Mutex<Vec<RunningLogin>>,
 }
 
 /// A login that may hang.
 struct RunningLogin {
-    due: Time,
-    turn: Weak<Mutex<Option<OwnedSemaphorePermit>>>,
+    expires_at: Time,
+    permit: Weak<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
 /// A permit to log in, held until the login ends.
@@ -30,43 +30,47 @@ pub(crate) struct LoginPermit(#[allow(dead_code)] Arc<Mutex<Option<OwnedSemaphor
 pub(crate) struct ThreadPermit(#[allow(dead_code)] OwnedSemaphorePermit);
 
 impl Logins {
-    /// Allows up to `turns` concurrent logins and `threads` threads in total.
-    pub(crate) fn new(turns: usize, threads: usize) -> Self {
-        Self { turns: Semaphore::new(turns).into(), threads: Semaphore::new(threads).into(), running: Mutex::default() }
+    /// Allows up to `max_logins` concurrent logins and `max_threads` threads in total.
+    pub(crate) fn new(max_logins: usize, max_threads: usize) -> Self {
+        Self {
+            login_permits: Semaphore::new(max_logins).into(),
+            thread_permits: Semaphore::new(max_threads).into(),
+            running: Mutex::default(),
+        }
     }
 
     /// Waits for both permits, for a login that should end within `limit`. Returns `None` if a semaphore is closed.
-    pub(crate) async fn turn(&self, clock: &Arc<dyn Clock>, limit: Duration) -> Option<(ThreadPermit, LoginPermit)> {
-        let thread = self.threads.clone().acquire_owned().await.ok()?;
-        let mut turn = std::pin::pin!(self.turns.clone().acquire_owned());
-        let turn = loop {
-            let next = self.free_turns(clock.now());
+    pub(crate) async fn acquire(&self, clock: &Arc<dyn Clock>, limit: Duration) -> Option<(ThreadPermit, LoginPermit)> {
+        let thread = self.thread_permits.clone().acquire_owned().await.ok()?;
+        let mut permit = std::pin::pin!(self.login_permits.clone().acquire_owned());
+        let permit = loop {
+            let next_expiry = self.free_expired_permits(clock.now());
             tokio::select! {
                 biased;
-                turn = &mut turn => break turn.ok()?,
-                () = Sleep::until(clock.clone(), next) => {}
+                permit = &mut permit => break permit.ok()?,
+                () = Sleep::until(clock.clone(), next_expiry) => {}
             }
         };
-        let turn = Arc::new(Mutex::new(Some(turn)));
-        let due = clock.now().after(limit + HANGING_TIMEOUT);
+        let permit = Arc::new(Mutex::new(Some(permit)));
+        let expires_at = clock.now().after(limit + HANGING_TIMEOUT);
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        running.push(RunningLogin { due, turn: Arc::downgrade(&turn) });
-        Some((ThreadPermit(thread), LoginPermit(turn)))
+        running.push(RunningLogin { expires_at, permit: Arc::downgrade(&permit) });
+        Some((ThreadPermit(thread), LoginPermit(permit)))
     }
 
-    /// Frees the permits of logins that have hung for too long. Returns when the next one is due.
-    fn free_turns(&self, now: Time) -> Time {
+    /// Frees the permits of logins that have hung for too long. Returns the time at which the next permit expires.
+    fn free_expired_permits(&self, now: Time) -> Time {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|login| {
-            let Some(turn) = login.turn.upgrade() else { return false };
-            if now < login.due {
+            let Some(permit) = login.permit.upgrade() else { return false };
+            if now < login.expires_at {
                 return true;
             }
             tracing::debug!("a login hangs, and gives up its turn");
-            turn.lock().unwrap_or_else(PoisonError::into_inner).take();
+            permit.lock().unwrap_or_else(PoisonError::into_inner).take();
             false
         });
-        running.iter().map(|login| login.due).min().unwrap_or(Time::NEVER)
+        running.iter().map(|login| login.expires_at).min().unwrap_or(Time::NEVER)
     }
 }
 
@@ -79,7 +83,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(5);
 
     /// Returns the result if it is ready at once.
-    async fn now<T>(work: impl Future<Output = Option<T>>) -> Option<T> {
+    async fn poll_once<T>(work: impl Future<Output = Option<T>>) -> Option<T> {
         tokio::select! {
             biased;
             done = work => done,
@@ -88,41 +92,44 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn finished_login_frees_its_turn() {
+    async fn finished_login_frees_its_permit() {
         let clock: Arc<dyn Clock> = ManualClock::new();
         let logins = Logins::new(1, 10);
-        let first = now(logins.turn(&clock, LIMIT)).await.unwrap();
-        assert!(now(logins.turn(&clock, LIMIT)).await.is_none());
-        let (thread, turn) = first;
-        drop(turn);
-        let second = now(logins.turn(&clock, LIMIT)).await;
+        let first = poll_once(logins.acquire(&clock, LIMIT)).await.unwrap();
+        assert!(poll_once(logins.acquire(&clock, LIMIT)).await.is_none());
+        let (thread, permit) = first;
+        drop(permit);
+        let second = poll_once(logins.acquire(&clock, LIMIT)).await;
         assert!(second.is_some());
         drop((thread, second));
-        assert_eq!((logins.turns.available_permits(), logins.threads.available_permits()), (1, 10));
+        assert_eq!((logins.login_permits.available_permits(), logins.thread_permits.available_permits()), (1, 10));
     }
 
     #[tokio::test]
-    async fn hanging_login_frees_its_turn_but_not_its_thread() {
+    async fn hanging_login_frees_its_permit_but_not_its_thread() {
         let clock = ManualClock::new();
         let dyn_clock: Arc<dyn Clock> = clock.clone();
         let logins = Logins::new(2, 3);
         let mut hanging = vec![
-            now(logins.turn(&dyn_clock, LIMIT)).await.unwrap(),
-            now(logins.turn(&dyn_clock, LIMIT)).await.unwrap(),
+            poll_once(logins.acquire(&dyn_clock, LIMIT)).await.unwrap(),
+            poll_once(logins.acquire(&dyn_clock, LIMIT)).await.unwrap(),
         ];
         clock.advance(HANGING_TIMEOUT);
-        assert!(now(logins.turn(&dyn_clock, LIMIT)).await.is_none(), "the limit of the logins has not passed yet");
-        // A waiting login gets the freed turn.
+        assert!(
+            poll_once(logins.acquire(&dyn_clock, LIMIT)).await.is_none(),
+            "the limit of the logins has not passed yet"
+        );
+        // A waiting login gets the freed permit.
         let logins = &logins;
-        let waits = logins.turn(&dyn_clock, LIMIT);
+        let waits = logins.acquire(&dyn_clock, LIMIT);
         let advances = async {
             tokio::task::yield_now().await;
             clock.advance(LIMIT);
         };
         let (third, ()) = tokio::join!(waits, advances);
         hanging.push(third.unwrap());
-        assert!(now(logins.turn(&dyn_clock, LIMIT)).await.is_none(), "no thread is left");
+        assert!(poll_once(logins.acquire(&dyn_clock, LIMIT)).await.is_none(), "no thread is left");
         hanging.clear();
-        assert_eq!((logins.turns.available_permits(), logins.threads.available_permits()), (2, 3));
+        assert_eq!((logins.login_permits.available_permits(), logins.thread_permits.available_permits()), (2, 3));
     }
 }

@@ -14,8 +14,8 @@ use crate::options::Oracle;
 const MAX_LENGTH: usize = 128;
 /// The length of the .NET library's hash, a base64-encoded SHA-512.
 const DOTNET_HASH_LENGTH: usize = 88;
-/// The length of the readable prefix of a strict name.
-const SHOWN_CHARS: usize = 40;
+/// The length of the readable prefix of a name under `names=strict`.
+const READABLE_CHARS: usize = 40;
 /// The prefix of names that Oracle reserves.
 const RESERVED_PREFIX: &str = "ORA$";
 
@@ -44,7 +44,7 @@ impl LockName {
         Ok(Self(physical.into()))
     }
 
-    /// Uses the name of an existing lock in the database.
+    /// Takes `name` as a physical name, without a prefix or mapping.
     pub(crate) fn physical(name: &str) -> Result<Self> {
         Ok(Self(exact(name)?.into()))
     }
@@ -73,25 +73,25 @@ fn dotnet(name: &str) -> String {
 
 /// Returns a readable prefix plus a hash of the name. The result is ASCII, so no database character set can alter it.
 fn strict(name: &str, kind: &str) -> String {
-    let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
-    let readable: String = name.chars().take(SHOWN_CHARS).map(plain).collect();
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
+    let readable: String = name.chars().take(READABLE_CHARS).map(sanitize).collect();
     format!("{readable}{kind}.{}", hex(&Sha256::digest(name.as_bytes())))
 }
 
 /// Returns the name unchanged if the server supports it.
 fn exact(name: &str) -> Result<String> {
-    let bad = |why: &str| {
+    let invalid = |why: &str| {
         Error::invalid_name(format!("an exact name {why}"))
             .with_advice("choose another name, or let pilotman map it (names=dotnet or names=strict)")
     };
     if name.is_empty() {
-        return Err(bad("can't be empty"));
+        return Err(invalid("can't be empty"));
     }
     if name.len() > MAX_LENGTH {
-        return Err(bad("can have at most 128 bytes"));
+        return Err(invalid("can have at most 128 bytes"));
     }
     if name.get(..RESERVED_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(RESERVED_PREFIX)) {
-        return Err(bad("can't start with ORA$, which Oracle reserves"));
+        return Err(invalid("can't start with ORA$, which Oracle reserves"));
     }
     Ok(name.to_owned())
 }
@@ -152,9 +152,9 @@ mod tests {
     fn exact_names_are_kept_or_rejected() {
         assert_eq!(mutex("a b/ü", NameRule::Exact), "a b/ü");
         let oracle = Oracle::new("h/S").unwrap().names(NameRule::Exact);
-        for bad in ["", "ORA$x", "ora$x", &"x".repeat(129), &"é".repeat(65)] {
-            let error = LockName::new(bad, Primitive::Mutex, &oracle).unwrap_err();
-            assert_eq!(error.kind(), pilotman_core::ErrorKind::InvalidName, "{bad}");
+        for invalid in ["", "ORA$x", "ora$x", &"x".repeat(129), &"é".repeat(65)] {
+            let error = LockName::new(invalid, Primitive::Mutex, &oracle).unwrap_err();
+            assert_eq!(error.kind(), pilotman_core::ErrorKind::InvalidName, "{invalid}");
         }
     }
 

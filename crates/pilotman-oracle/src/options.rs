@@ -9,7 +9,8 @@ use pilotman_session::{ObjectNames, SessionOptions, Source, option_setters};
 /// The advice attached to errors about an invalid connect string.
 pub(crate) const CONNECT_STRING_ADVICE: &str = "write it like db.example:1521/SERVICE, \
     tcps://db.example:2484/SERVICE or (DESCRIPTION=…), or use an alias of a tnsnames.ora";
-/// The minimum heartbeat. A waiting session responds only once per one-second slice, plus network latency.
+/// The minimum heartbeat. A waiting session responds only when its one-second lock request returns, and network latency
+/// adds to that.
 pub(crate) const MIN_HEARTBEAT: Duration = Duration::from_secs(2);
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 30,
@@ -62,9 +63,10 @@ impl Oracle {
     ///
     /// # Errors
     ///
-    /// Returns `Misconfigured` if it is empty, contains control characters or what looks like a password, or requests
-    /// transparent failover (`FAILOVER_MODE`) or a pooled server (`SERVER=POOLED`, `:pooled`). Transparent failover
-    /// would continue with another session, without its locks. The error doesn't quote the connect string.
+    /// Returns `Misconfigured` if the connect string is empty, contains control characters or what looks like a
+    /// password, or requests transparent failover (`FAILOVER_MODE`) or a pooled server (`SERVER=POOLED`, `:pooled`).
+    /// Transparent failover would continue with another session, without its locks. The error doesn't quote the connect
+    /// string.
     pub fn new(connect_string: impl Into<String>) -> Result<Self> {
         // Descriptors that are copied from a tnsnames.ora span several lines.
         let connect_string = connect_string.into().trim().replace(['\r', '\n', '\t'], " ");
@@ -126,8 +128,8 @@ impl Oracle {
         /// Sets a prefix for all names. It is added before they are mapped. All users of a database share its locks.
         /// Default: none.
         prefix,
-        /// Gives reader-writer locks the same names as the .NET library, so that both exclude each other. In .NET, a mutex
-        /// and a reader-writer lock with the same name are one lock. Default: `false`.
+        /// Gives reader-writer locks the same names as the .NET library, so that pilotman and .NET clients exclude each
+        /// other. In .NET, a mutex and a reader-writer lock with the same name are one lock. Default: `false`.
         dotnet_rw,
         /// Sets the session options. The heartbeat must be at least 2 s. Regardless of the heartbeat, a session with
         /// holds is checked four times a second. Each session has a thread.
@@ -183,8 +185,8 @@ impl Oracle {
     /// Returns the application name, replacing characters that Oracle's network names don't allow.
     #[cfg(feature = "thin")]
     pub(crate) fn program(&self) -> String {
-        let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
-        self.application_name.chars().take(48).map(plain).collect()
+        let sanitize = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' };
+        self.application_name.chars().take(48).map(sanitize).collect()
     }
 }
 

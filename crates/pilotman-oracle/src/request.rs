@@ -33,6 +33,7 @@ impl Mode {
 pub(crate) struct OracleRequest {
     pub(crate) name: LockName,
     pub(crate) mode: Mode,
+    /// Whether the hold needs a fencing token.
     pub(crate) token: bool,
 }
 
@@ -49,6 +50,7 @@ impl Request for OracleRequest {
     }
 
     fn is_alone(&self) -> bool {
+        // A later upgrade may block the session, so it must carry no other holds.
         self.mode == Mode::Upgradeable
     }
 }

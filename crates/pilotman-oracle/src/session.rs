@@ -17,8 +17,7 @@ use crate::request::OracleRequest;
 use crate::statements::{self, SessionId, number, text};
 use crate::worker::Worker;
 
-/// The duration of one wait in the queue of the database, in seconds. Waits are split into slices because the driver
-/// can't be interrupted.
+/// The driver can't be interrupted, so a wait for a lock is split into requests (*slices*) of this many seconds.
 pub(crate) const SLICE_SECONDS: u8 = 1;
 /// How often the name of a held lock is refreshed. The database may forget a name that nobody has requested for ten
 /// days.
@@ -43,12 +42,12 @@ pub(crate) struct OracleSession {
     pub(crate) is_lost: bool,
 }
 
-/// The id of a lock in this session.
+/// The handle that `DBMS_LOCK.ALLOCATE_UNIQUE` returned for a lock name in this session.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {
     pub(crate) text: Arc<str>,
     /// When to refresh the name.
-    due: Time,
+    refresh_at: Time,
 }
 
 impl OracleSession {
@@ -79,10 +78,10 @@ impl OracleSession {
             Some(id) if self.run(statements::audit_id()).await? == id => Ok(()),
             Some(_) => Err(Failure::over("a transparent failover replaced the session")),
         };
-        self.check_state(answer)
+        self.mark_lost_if_unusable(answer)
     }
 
-    /// Returns the user name, for advice.
+    /// Returns the user name, for the advice in error messages.
     pub(crate) fn user(&self) -> &str {
         self.oracle().user.as_deref().unwrap_or("the user")
     }
@@ -108,30 +107,30 @@ impl OracleSession {
         self.is_lost = true;
     }
 
-    pub(crate) fn check_state<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) fn mark_lost_if_unusable<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
         answer.inspect_err(|failure| self.is_lost |= failure.after != After::Usable)
     }
 
-    /// Runs a block that should return at once. The timeout is enforced here, because a driver may time out late or
-    /// never.
+    /// Runs a PL/SQL block that should return at once. The timeout is enforced here, because a driver may time out late
+    /// or never.
     pub(crate) async fn run(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = self.oracle().sessions.heartbeat;
         let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
-        self.check_state(answer)
+        self.mark_lost_if_unusable(answer)
     }
 
     /// Runs a query.
     pub(crate) async fn query(&mut self, call: Call) -> Result<Vec<Vec<Value>>, Failure> {
         let limit = self.oracle().sessions.heartbeat;
         let answer = self.connector.answer_within(limit, self.worker.query(call, limit)).await;
-        self.check_state(answer)
+        self.mark_lost_if_unusable(answer)
     }
 
     /// Runs a block that may take as long as a slice.
     pub(crate) async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = Duration::from_secs(SLICE_SECONDS.into()) + self.oracle().sessions.heartbeat;
         let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
-        self.check_state(answer)
+        self.mark_lost_if_unusable(answer)
     }
 
     pub(crate) fn error(&self, failure: Failure) -> Error {
@@ -139,13 +138,13 @@ impl OracleSession {
     }
 
     fn cached_handle(&self, name: &LockName) -> Option<Handle> {
-        self.handles.get(name).filter(|handle| self.connector.environment.now() < handle.due).cloned()
+        self.handles.get(name).filter(|handle| self.connector.environment.now() < handle.refresh_at).cloned()
     }
 
     fn add_handle(&mut self, name: &LockName, text: Option<String>) -> Result<Handle> {
         let text =
             text.ok_or_else(|| Error::new(ErrorKind::Internal, "the database returned no handle for the lock"))?;
-        let handle = Handle { text: text.into(), due: self.connector.environment.now().after(REFRESH_INTERVAL) };
+        let handle = Handle { text: text.into(), refresh_at: self.connector.environment.now().after(REFRESH_INTERVAL) };
         if self.handles.len() >= MAX_HANDLES {
             self.handles.clear();
         }
@@ -160,7 +159,7 @@ impl OracleSession {
             let handle = match self.cached_handle(name) {
                 Some(handle) => Some(handle.text.to_string()),
                 // If no handle can be allocated, the block has failed at that step too, before the request.
-                None => self.run(statements::refresh(name.as_str())).await.ok().and_then(|outs| text(&outs, 0)),
+                None => self.run(statements::refresh(name.as_str())).await.ok().and_then(|outputs| text(&outputs, 0)),
             };
             if let Some(handle) = handle {
                 self.undo(&handle).await;
@@ -181,16 +180,16 @@ impl OracleSession {
             self.handles.remove(name);
         }
         let answer = self.run_request(name, statements::first_request(name.as_str(), mode, seconds)).await;
-        let outs = answer.map_err(|failure| self.error(failure))?;
-        let answer = self.parse_result(Ok(outs.clone()), 1)?;
-        let handle = self.add_handle(name, text(&outs, 0)).inspect_err(|_| self.is_lost = true)?;
+        let outputs = answer.map_err(|failure| self.error(failure))?;
+        let answer = self.parse_result(Ok(outputs.clone()), 1)?;
+        let handle = self.add_handle(name, text(&outputs, 0)).inspect_err(|_| self.is_lost = true)?;
         Ok((handle, answer))
     }
 
     /// Parses the result of `DBMS_LOCK`. An unknown result makes the session unusable.
-    pub(crate) fn parse_result(&mut self, outs: Result<Vec<Value>, Failure>, at: usize) -> Result<Answer> {
-        let outs = outs.map_err(|failure| self.error(failure))?;
-        let answer = failure::answer(number(&outs, at));
+    pub(crate) fn parse_result(&mut self, outputs: Result<Vec<Value>, Failure>, index: usize) -> Result<Answer> {
+        let outputs = outputs.map_err(|failure| self.error(failure))?;
+        let answer = failure::parse_answer(number(&outputs, index));
         self.is_lost |= matches!(&answer, Err(error) if !error.has_no_effect());
         answer
     }
@@ -208,21 +207,21 @@ impl OracleSession {
             return;
         }
         let answer = self.run(statements::release(std::iter::once(handle))).await;
-        // After a release, `Owned` means that the session didn't hold the lock.
-        if !matches!(self.parse_result(answer, 0), Ok(Answer::Done | Answer::Owned)) {
+        // After a release, `OwnershipMismatch` means that the session didn't hold the lock.
+        if !matches!(self.parse_result(answer, 0), Ok(Answer::Done | Answer::OwnershipMismatch)) {
             tracing::debug!("can't release an unwanted lock; ending the session");
             self.is_lost = true;
         }
     }
 
-    /// Refreshes one held name if it is due. A rejected refresh doesn't end the session, because names last ten days
-    /// and it can be retried.
+    /// Allocates the name of one held lock again, if its refresh is due. A rejected refresh doesn't end the session,
+    /// because names last ten days, which leaves time to retry.
     pub(crate) async fn refresh(&mut self) -> Result<()> {
         let now = self.connector.environment.now();
-        let old = self.held.iter().find(|(_, handle)| now >= handle.due);
+        let old = self.held.iter().find(|(_, handle)| now >= handle.refresh_at);
         let Some((name, old)) = old.map(|(name, handle)| (name.clone(), handle.text.clone())) else { return Ok(()) };
-        let outs = match self.run(statements::refresh(name.as_str())).await {
-            Ok(outs) => outs,
+        let outputs = match self.run(statements::refresh(name.as_str())).await {
+            Ok(outputs) => outputs,
             Err(failure) if failure.after == After::Usable => {
                 let error = self.error(failure);
                 tracing::warn!(
@@ -231,13 +230,13 @@ impl OracleSession {
                     %error,
                     "can't refresh the name of a held lock; trying again in 10 minutes"
                 );
-                let due = self.connector.environment.now().after(REFRESH_RETRY_INTERVAL);
-                self.held.entry(name).and_modify(|handle| handle.due = due);
+                let refresh_at = self.connector.environment.now().after(REFRESH_RETRY_INTERVAL);
+                self.held.entry(name).and_modify(|handle| handle.refresh_at = refresh_at);
                 return Ok(());
             }
             Err(failure) => return Err(self.error(failure)),
         };
-        let handle = self.add_handle(&name, text(&outs, 0))?;
+        let handle = self.add_handle(&name, text(&outputs, 0))?;
         if handle.text != old {
             self.is_lost = true;
             return Err(Error::unavailable("the name of a held lock expired in the database").no_effect(false));

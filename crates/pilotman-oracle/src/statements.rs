@@ -6,7 +6,7 @@ use crate::request::Mode;
 /// The maximum number of locks that one block releases.
 pub(crate) const MAX_RELEASES: usize = 16;
 
-/// Releases a lock that nobody has, which requires only the permission to use the package.
+/// Releases a lock that nobody holds, which requires only the permission to use the package.
 const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
 
 /// Sets up a session and queries its ids. Names are compared byte by byte, whatever the settings of the client.
@@ -80,8 +80,8 @@ pub(crate) fn release<'a>(handles: impl Iterator<Item = &'a str>) -> Call {
         .fold(call, |call, (nth, handle)| call.out_number(format!("answer{nth}")).text(format!("handle{nth}"), handle))
 }
 
-/// Refreshes a name. The database may forget a name that nobody has requested for ten days, and would then give its
-/// lock another id.
+/// Allocates a lock name again, so that it doesn't expire. The database may forget a name that nobody has requested for
+/// ten days, and would then give its lock another id.
 pub(crate) fn refresh(name: &str) -> Call {
     Call::new(
         "DECLARE handle VARCHAR2(128); BEGIN \
@@ -123,7 +123,7 @@ pub(crate) fn create_sequence(sequence: &str, first: u64) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE '{}'; END;", sequence_ddl(sequence, first)))
 }
 
-/// Returns the statement that creates a sequence, also for error messages.
+/// Returns the statement that creates a sequence. Error messages quote it too.
 pub(crate) fn sequence_ddl(sequence: &str, first: u64) -> String {
     format!("CREATE SEQUENCE {sequence} START WITH {first} INCREMENT BY 1 NOCYCLE CACHE 20 ORDER")
 }
@@ -181,12 +181,12 @@ pub(crate) fn privileges() -> Call {
 }
 
 /// Returns the increment, maximum, cycle flag and order flag of a sequence, or NULL if it isn't visible. This is a
-/// block, because a panic of the thin driver can't be caught in a query.
+/// PL/SQL block and not a query, because a panic of the thin driver can't be caught in a query.
 pub(crate) fn sequence(quoted: &str) -> Call {
-    let plain = quoted.replace('"', "");
-    let (owner, name) = match plain.split_once('.') {
+    let unquoted = quoted.replace('"', "");
+    let (owner, name) = match unquoted.split_once('.') {
         Some((owner, name)) => (format!("''{owner}''"), name),
-        None => ("SYS_CONTEXT(''USERENV'', ''CURRENT_SCHEMA'')".to_owned(), plain.as_str()),
+        None => ("SYS_CONTEXT(''USERENV'', ''CURRENT_SCHEMA'')".to_owned(), unquoted.as_str()),
     };
     Call::new(format!(
         "DECLARE settings VARCHAR2(100); BEGIN EXECUTE IMMEDIATE 'SELECT MAX(increment_by || '' '' || max_value || \
@@ -210,8 +210,8 @@ pub(crate) struct SessionId {
 }
 
 /// Returns a value as text, or `None` if it is null or missing.
-pub(crate) fn text(values: &[Value], at: usize) -> Option<String> {
-    match values.get(at)? {
+pub(crate) fn text(values: &[Value], index: usize) -> Option<String> {
+    match values.get(index)? {
         Value::Text(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
         Value::Null => None,
@@ -219,8 +219,8 @@ pub(crate) fn text(values: &[Value], at: usize) -> Option<String> {
 }
 
 /// Returns a value as a number, or `None` if it is null, missing or not a number.
-pub(crate) fn number(values: &[Value], at: usize) -> Option<i64> {
-    match values.get(at)? {
+pub(crate) fn number(values: &[Value], index: usize) -> Option<i64> {
+    match values.get(index)? {
         Value::Number(number) => Some(*number),
         Value::Text(text) => text.trim().parse().ok(),
         Value::Null => None,
@@ -228,8 +228,8 @@ pub(crate) fn number(values: &[Value], at: usize) -> Option<i64> {
 }
 
 /// Returns a value as a non-negative number.
-pub(crate) fn count(values: &[Value], at: usize) -> Option<u64> {
-    number(values, at).and_then(|number| u64::try_from(number).ok())
+pub(crate) fn unsigned(values: &[Value], index: usize) -> Option<u64> {
+    number(values, index).and_then(|number| u64::try_from(number).ok())
 }
 
 #[cfg(test)]
@@ -294,8 +294,11 @@ mod tests {
     #[test]
     fn values_are_parsed_or_none() {
         let values = [Value::Number(-1), Value::Text(" 7".into()), Value::Text("x".into()), Value::Null];
-        assert_eq!((number(&values, 0), count(&values, 0), text(&values, 0)), (Some(-1), None, Some("-1".to_owned())));
-        assert_eq!((number(&values, 1), count(&values, 1)), (Some(7), Some(7)));
+        assert_eq!(
+            (number(&values, 0), unsigned(&values, 0), text(&values, 0)),
+            (Some(-1), None, Some("-1".to_owned()))
+        );
+        assert_eq!((number(&values, 1), unsigned(&values, 1)), (Some(7), Some(7)));
         assert_eq!((number(&values, 2), number(&values, 3), number(&values, 4)), (None, None, None));
     }
 

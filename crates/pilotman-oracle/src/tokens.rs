@@ -6,7 +6,7 @@ use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::failure;
 use crate::session::OracleSession;
-use crate::statements::{self, count, text};
+use crate::statements::{self, text, unsigned};
 
 /// The error code when another session has already created the sequence.
 const ALREADY_EXISTS: Option<u32> = Some(955);
@@ -14,25 +14,26 @@ const ALREADY_EXISTS: Option<u32> = Some(955);
 const MAX_REPAIRS: usize = 3;
 /// The Julian day of 1970-01-01.
 const UNIX_EPOCH_DAY: u64 = 2_440_588;
-/// The lowest maximum that leaves room for clock-based tokens.
+/// The lowest `MAXVALUE` that leaves room for clock-based tokens, which start at the time in microseconds since 1970.
 const CLOCK_RANGE: i128 = (1 << 53) - 1;
 
 /// The settings of the token sequence.
 pub(crate) struct Settings {
     pub(crate) increment: i128,
-    /// Whether the numbers can be fencing tokens.
+    /// Whether the sequence ascends and doesn't cycle, as fencing tokens require.
     pub(crate) is_increasing: bool,
     /// Whether the maximum leaves room for clock-based tokens.
     pub(crate) fits_clock: bool,
+    /// Whether the sequence has `ORDER`, which keeps it in order across the instances of a cluster.
     pub(crate) is_ordered: bool,
 }
 
 /// Returns the settings of the sequence, or `None` if it is missing, invisible or a synonym.
 pub(crate) async fn settings(session: &mut OracleSession) -> Result<Option<Settings>> {
     let call = statements::sequence(&session.oracle().token_sequence);
-    let outs = session.run(call).await.map_err(|failure| session.error(failure))?;
+    let outputs = session.run(call).await.map_err(|failure| session.error(failure))?;
     let invalid = || Error::unavailable("the database returned invalid sequence settings").no_effect(true);
-    text(&outs, 0).map(|text| parse_settings(&text).ok_or_else(invalid)).transpose()
+    text(&outputs, 0).map(|text| parse_settings(&text).ok_or_else(invalid)).transpose()
 }
 
 fn parse_settings(text: &str) -> Option<Settings> {
@@ -68,14 +69,15 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     for _ in 0..=MAX_REPAIRS {
         let floor = session.tokens().floor(0);
         match session.run(statements::token(&sequence)).await {
-            Ok(outs) => {
-                let number = count(&outs, 0).filter(|number| *number > 0).ok_or_else(|| {
+            Ok(outputs) => {
+                let number = unsigned(&outputs, 0).filter(|number| *number > 0).ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the sequence returned no number for a fencing token")
                         .no_effect(false)
                 })?;
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
                 }
+                // The sequence is behind a token that this process has seen, so raise it.
                 let now = if check_sequence(session, &sequence).await? { time(session).await? } else { 0 };
                 let step = now.max(floor.least()).saturating_sub(number).max(1);
                 session.run(statements::raise(&sequence, step)).await.map_err(|failure| {
@@ -111,9 +113,9 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
 /// Returns the database time in microseconds since 1970. A recreated sequence starts at this value, above every token
 /// from the old one. Such tokens won't overflow for more than 200 000 years.
 async fn time(session: &mut OracleSession) -> Result<u64> {
-    let outs = session.run(statements::time()).await;
-    let outs = outs.map_err(|failure| session.error(failure))?;
-    let time = text(&outs, 0).as_deref().and_then(parse_time);
+    let outputs = session.run(statements::time()).await;
+    let outputs = outputs.map_err(|failure| session.error(failure))?;
+    let time = text(&outputs, 0).as_deref().and_then(parse_time);
     time.ok_or_else(|| Error::unavailable("the database didn't return its time").no_effect(true))
 }
 

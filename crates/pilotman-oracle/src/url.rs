@@ -121,13 +121,13 @@ fn source(secret: Secret) -> Result<Source<String>> {
 
 /// Returns the option `connect-string`, or an Easy Connect string for the hosts and the service.
 fn connect_string(hosts: Vec<String>, path: &[String], query: &mut Query) -> Result<String> {
-    let (whole, tls) = (query.take(CONNECT_STRING), query.take_bool(TLS)?);
-    let is_empty = hosts.iter().all(String::is_empty);
-    match (whole, path) {
-        (Some(whole), []) if is_empty && tls.is_none() => Ok(whole),
+    let (explicit, tls) = (query.take(CONNECT_STRING), query.take_bool(TLS)?);
+    let has_no_host = hosts.iter().all(String::is_empty);
+    match (explicit, path) {
+        (Some(explicit), []) if has_no_host && tls.is_none() => Ok(explicit),
         (Some(_), _) => Err(Error::misconfigured("connect-string can't be combined with a host, a service or tls")
             .with_advice("write it as in oracle:///?connect-string=ALIAS&user=app, and percent-encode ( and =")),
-        (None, [service]) if !is_empty => {
+        (None, [service]) if !has_no_host => {
             let protocol = if tls == Some(true) { "tcps://" } else { "" };
             Ok(format!("{protocol}{}/{service}", hosts.join(",")))
         }

@@ -11,12 +11,13 @@ use tokio::sync::oneshot;
 
 use crate::driver::{Call, Connection, Driver, Failure, Value};
 
+/// A call on the connection. Returns whether the connection is still usable.
 type Job = Box<dyn FnOnce(&mut dyn Connection) -> bool + Send>;
 
 /// The thread that runs a session's blocking calls. After a drop, the connection closes once its current call ends.
 pub(crate) struct Worker {
     jobs: mpsc::Sender<Job>,
-    /// Whether to close the connection without a logoff, because the state of the session is unknown.
+    /// Whether to end the connection with [`Connection::abort`], because the state of the session is unknown.
     is_abandoned: Arc<AtomicBool>,
     ended: Option<oneshot::Receiver<()>>,
     /// The `SERIAL#` of the session, if the driver knows it.
@@ -56,17 +57,17 @@ impl Worker {
         let (reply, answer) = oneshot::channel();
         let job: Job = Box::new(move |connection| {
             let answer = catch_panic(|| work(connection));
-            let continues = !matches!(&answer, Err(failure) if failure.after != crate::driver::After::Usable);
+            let is_usable = !matches!(&answer, Err(failure) if failure.after != crate::driver::After::Usable);
             // A caller that has given up abandons the session.
             let _ = reply.send(answer);
-            continues
+            is_usable
         });
-        let gone = || Failure::over("the session's thread has ended");
-        self.jobs.send(job).map_err(|_| gone())?;
-        answer.await.unwrap_or_else(|_| Err(gone()))
+        let thread_ended = || Failure::over("the session's thread has ended");
+        self.jobs.send(job).map_err(|_| thread_ended())?;
+        answer.await.unwrap_or_else(|_| Err(thread_ended()))
     }
 
-    /// Runs a block, and returns its output values.
+    /// Runs a PL/SQL block, and returns its output values.
     pub(crate) async fn run(&self, call: Call, limit: Duration) -> Result<Vec<Value>, Failure> {
         self.submit(move |connection| connection.run(&call, limit)).await
     }
@@ -105,7 +106,7 @@ impl Drop for Worker {
 
 /// Runs jobs until the worker is dropped or a job makes the connection unusable.
 fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Worker, Failure>>) {
-    let (jobs, todo) = mpsc::channel::<Job>();
+    let (jobs, pending_jobs) = mpsc::channel::<Job>();
     let (end, ended) = oneshot::channel();
     let is_abandoned = Arc::new(AtomicBool::new(false));
     let worker = Worker { jobs, is_abandoned: is_abandoned.clone(), ended: Some(ended), serial: connection.serial() };
@@ -113,13 +114,13 @@ fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Work
         drop(unwanted);
         return finish(connection, false);
     }
-    let mut continues = true;
-    while continues && let Ok(job) = todo.recv() {
-        continues = job(&mut *connection);
+    let mut is_usable = true;
+    while is_usable && let Ok(job) = pending_jobs.recv() {
+        is_usable = job(&mut *connection);
     }
     // Dropping the remaining jobs reports an error to their callers.
-    drop(todo);
-    finish(connection, !continues || is_abandoned.load(Ordering::Acquire));
+    drop(pending_jobs);
+    finish(connection, !is_usable || is_abandoned.load(Ordering::Acquire));
     // The receiver may be gone.
     let _ = end.send(());
 }

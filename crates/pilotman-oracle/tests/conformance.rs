@@ -1,5 +1,6 @@
-//! Runs the conformance suite on a fake database; in the full tier also with the thin driver over a socket, on a
-//! stand-in that speaks Oracle's protocol. If `PILOTMAN_TEST_ORACLE_URL` is set, runs it on that real database instead.
+//! Runs the conformance suite on a fake database. The full test tier also runs it with the thin driver over a socket,
+//! on a stand-in that speaks Oracle's protocol. If `PILOTMAN_TEST_ORACLE_URL` is set, the suite runs on that real
+//! database instead.
 
 mod fake;
 mod real;
@@ -16,7 +17,8 @@ use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 
 use fake::{Database, FakeDriver};
 
-/// The database of each running case, keyed by its `place` string. Empty in the suite's child processes.
+/// The database of each running case, keyed by the case's `place`: `p` and the server's port. Empty in the suite's
+/// child processes.
 static DATABASES: Mutex<BTreeMap<String, Weak<Database>>> = Mutex::new(BTreeMap::new());
 
 fn main() -> std::process::ExitCode {

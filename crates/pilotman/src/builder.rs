@@ -202,8 +202,8 @@ impl Builder {
     /// # }
     /// ```
     ///
-    /// Some backends truncate them: to 28 characters for *os*, 39 for Oracle Database, and 54 for PostgreSQL. MariaDB
-    /// keeps labels if its performance schema is on; *os* on Windows keeps none.
+    /// Some backends truncate the labels: to 28 characters for *os*, 39 for Oracle Database, and 54 for PostgreSQL.
+    /// MariaDB keeps labels if its performance schema is on; *os* on Windows keeps none.
     pub fn labels(mut self, labels: Labels) -> Self {
         self.labels = labels;
         self
@@ -214,7 +214,7 @@ impl Builder {
     /// # Errors
     ///
     /// `Misconfigured` without a backend, with more than one, or with options that the backend refuses;
-    /// `Unsupported` for a lease where holds don't expire.
+    /// `Unsupported` if a lease is set, but the backend's holds don't expire.
     pub fn build(mut self) -> Result<Locks> {
         let (backend, others) = (self.backends.pop(), self.backends.len());
         let backend = match backend {

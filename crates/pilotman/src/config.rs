@@ -44,8 +44,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for a missing or invalid URL, or a lease outside the backend's bounds. `Unsupported` for a lease
-    /// where holds don't expire.
+    /// `Misconfigured` for a missing or invalid URL, or a lease outside the backend's bounds. `Unsupported` if a lease
+    /// is set, but the backend's holds don't expire.
     pub fn build(&self) -> Result<Locks> {
         let mut builder = Locks::builder();
         if let Some(lease) = self.lease {
@@ -72,12 +72,12 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Any address may contain a password, with or without a scheme.
-        let shown = |url: &str| match crate::address::split_scheme(url) {
+        let redact = |url: &str| match crate::address::split_scheme(url) {
             Some((scheme, _)) => format!("{scheme}://…"),
             None => "…".to_owned(),
         };
         f.debug_struct("Config")
-            .field("url", &self.url.as_deref().map(shown))
+            .field("url", &self.url.as_deref().map(redact))
             .field("lease", &self.lease)
             .field("retry", &self.retry)
             .field("hold_at_most", &self.hold_at_most)

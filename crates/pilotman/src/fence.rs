@@ -1,9 +1,9 @@
 //! Fenced writes: a resource rejects a write once a newer lock holder has written. Each kind of resource has a module.
 //!
-//! A paused holder can resume after it has lost its lock. The lock can't stop its writes, but the resource can: send
-//! the guard's [`Fence`](crate::Fence), and **admit** it before you write. These modules do that for databases, Redis,
-//! files and blobs. The resource need not be the lock backend. If your own service is the resource, use
-//! [`FenceGate`](crate::FenceGate).
+//! A paused holder can resume after it has lost its lock. The lock can't stop its writes, but the resource can: before
+//! you write, ask it to **admit** the guard's [`Fence`](crate::Fence) (its fencing token and lock name). The resource
+//! refuses if it has seen a newer fence. These modules implement that check for databases, Redis, files and blobs. The
+//! resource need not be the lock backend. If your own service is the resource, use [`FenceGate`](crate::FenceGate).
 //!
 //! A database needs the table `pilotman_fence`: call `create_table` of its module once.
 //!

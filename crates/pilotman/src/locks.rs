@@ -43,7 +43,7 @@ impl Locks {
     ///
     /// # Cancel safety
     ///
-    /// It completes on the first poll and opens no connection.
+    /// The future completes on the first poll and opens no connection.
     pub async fn connect(url: &str) -> Result<Self> {
         Self::open(url)
     }

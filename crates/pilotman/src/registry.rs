@@ -99,7 +99,8 @@ pub fn backends() -> Vec<BackendInfo> {
 /// Returns a backend address without surrounding spaces and quotes, and with a known scheme in lower case.
 ///
 /// `docker --env-file` and systemd's `EnvironmentFile=` may keep such quotes. All functions that take an address remove
-/// them, so you need this only to examine an address yourself. The result is empty if the text contains nothing else.
+/// them, so you need this only to examine an address yourself. The result is empty if the text contains only spaces and
+/// quotes.
 pub fn plain_url(text: &str) -> String {
     match split_scheme(text) {
         Some((scheme, rest)) if by_scheme(scheme).is_some() => format!("{}://{rest}", scheme.to_ascii_lowercase()),

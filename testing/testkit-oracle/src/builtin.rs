@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::database::{Cell, Column, OraError, Outcome, Value};
 use crate::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Sid};
-use crate::plsql::{self, Call, Expression, Place, Sql, Statement};
+use crate::plsql::{self, Assignable, Call, Expression, Sql, Statement};
 
 /// The Julian day number of the Unix epoch.
 const UNIX_EPOCH_JULIAN_DAY: u64 = 2_440_588;
@@ -35,15 +35,17 @@ struct State {
     /// The last value and the increment of each sequence, by name.
     sequences: BTreeMap<String, (i64, i64)>,
     modules: BTreeMap<Sid, String>,
-    unknown: Vec<String>,
+    unknown_statements: Vec<String>,
 }
 
 /// One execution of a statement.
-struct Run<'a> {
+struct Execution<'a> {
     database: &'a Builtin,
     sid: Sid,
     binds: &'a [Value],
+    /// For each bind, the value that the statement has assigned to it, if any.
     outs: Vec<Cell>,
+    /// For each bind, whether the statement has read the value that the client sent.
     inputs: Vec<bool>,
     variables: BTreeMap<String, Value>,
 }
@@ -57,7 +59,7 @@ impl Builtin {
     /// Executes a statement. The binds are in the order of their first occurrence.
     pub(crate) fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
         self.locks.check(sid)?;
-        let mut run = Run {
+        let mut execution = Execution {
             database: self,
             sid,
             binds,
@@ -65,9 +67,9 @@ impl Builtin {
             inputs: vec![false; binds.len()],
             variables: BTreeMap::new(),
         };
-        let result = run.execute(sql);
+        let result = execution.execute(sql);
         if result.as_ref().is_err_and(|error| matches!(error.code, 900 | 942 | 6550)) {
-            self.state().unknown.push(sql.into());
+            self.state().unknown_statements.push(sql.into());
         }
         result
     }
@@ -84,10 +86,10 @@ impl Builtin {
 
     /// Returns the logged statements that the stand-in doesn't know.
     pub(crate) fn unknown_statements(&self) -> Vec<String> {
-        self.state().unknown.clone()
+        self.state().unknown_statements.clone()
     }
 
-    /// The module that a session has set.
+    /// Returns the `MODULE` (the application name) that a session has set.
     pub(crate) fn module(&self, sid: Sid) -> Option<String> {
         self.state().modules.get(&sid).cloned()
     }
@@ -111,7 +113,7 @@ impl From<Ended> for OraError {
     }
 }
 
-impl Run<'_> {
+impl Execution<'_> {
     fn execute(&mut self, sql: &str) -> Result<Outcome, OraError> {
         let words: Vec<String> = sql.split_whitespace().take(6).map(str::to_uppercase).collect();
         match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
@@ -155,9 +157,9 @@ impl Run<'_> {
 
     fn block(&mut self, statements: &[Statement]) -> Result<Outcome, OraError> {
         // If a block needs a missing privilege, none of it runs.
-        let calls = |call: &Call| call.routine.starts_with("DBMS_LOCK.");
+        let is_lock_call = |call: &Call| call.routine.starts_with("DBMS_LOCK.");
         let uses_locks = statements.iter().any(|statement| match statement {
-            Statement::Call(call) | Statement::Assign(_, Expression::Call(call)) => calls(call),
+            Statement::Call(call) | Statement::Assign(_, Expression::Call(call)) => is_lock_call(call),
             _ => false,
         });
         if uses_locks && self.database.is_denied(Privilege::DbmsLock) {
@@ -165,15 +167,15 @@ impl Run<'_> {
         }
         for statement in statements {
             match statement {
-                Statement::Assign(place, expression) => {
+                Statement::Assign(target, expression) => {
                     let value = self.value(expression)?;
-                    self.assign(place, value);
+                    self.assign(target, value);
                 }
                 Statement::Call(call) => self.procedure(call)?,
                 Statement::Immediate(sql, into) => match (self.execute(sql)?, into) {
-                    (Outcome::Rows { rows, .. }, Some(place)) => {
+                    (Outcome::Rows { rows, .. }, Some(target)) => {
                         let value = rows.into_iter().flatten().next();
-                        self.assign(place, value.ok_or_else(|| OraError::new(1403, "no data found"))?);
+                        self.assign(target, value.ok_or_else(|| OraError::new(1403, "no data found"))?);
                     }
                     (_, None) => {}
                     (_, Some(_)) => return Err(OraError::new(1007, "variable not in select list")),
@@ -183,14 +185,14 @@ impl Run<'_> {
         Ok(Outcome::Block { outs: std::mem::take(&mut self.outs), inputs: std::mem::take(&mut self.inputs) })
     }
 
-    fn assign(&mut self, place: &Place, value: Value) {
+    fn assign(&mut self, target: &Assignable, value: Value) {
         let value = if value == Value::Text(String::new()) { Value::Null } else { value };
-        match place {
+        match target {
             // A missing bind is reported separately, when it is read.
-            Place::Bind(number) => {
+            Assignable::Bind(number) => {
                 self.outs.iter_mut().skip(*number).take(1).for_each(|out| *out = Some(value.clone()))
             }
-            Place::Variable(name) => drop(self.variables.insert(name.clone(), value)),
+            Assignable::Variable(name) => drop(self.variables.insert(name.clone(), value)),
         }
     }
 
@@ -199,8 +201,10 @@ impl Run<'_> {
             Expression::Text(text) => Ok(Value::Text(text.clone())),
             Expression::Number(number) => Ok(Value::Number(*number)),
             Expression::Null => Ok(Value::Null),
-            Expression::Place(Place::Variable(name)) => Ok(self.variables.get(name).cloned().unwrap_or(Value::Null)),
-            Expression::Place(Place::Bind(number)) => {
+            Expression::Assignable(Assignable::Variable(name)) => {
+                Ok(self.variables.get(name).cloned().unwrap_or(Value::Null))
+            }
+            Expression::Assignable(Assignable::Bind(number)) => {
                 let sent = self.binds.get(*number).ok_or_else(|| OraError::new(1008, "not all variables bound"))?;
                 if let Some(written) = &self.outs[*number] {
                     return Ok(written.clone());
@@ -217,23 +221,23 @@ impl Run<'_> {
         let sid = self.sid;
         let answer = match call.routine.as_str() {
             "DBMS_LOCK.REQUEST" => {
-                let given = self.arguments(call, &["LOCKHANDLE", "LOCKMODE", "TIMEOUT", "RELEASE_ON_COMMIT"])?;
-                let (mode, timeout) = (given.number("LOCKMODE", 6)?, given.number("TIMEOUT", MAXWAIT)?);
-                let until_commit = given.number("RELEASE_ON_COMMIT", 0)? != 0;
-                locks.request(sid, given.lock()?, mode, timeout, until_commit)?
+                let arguments = self.arguments(call, &["LOCKHANDLE", "LOCKMODE", "TIMEOUT", "RELEASE_ON_COMMIT"])?;
+                let (mode, timeout) = (arguments.number("LOCKMODE", 6)?, arguments.number("TIMEOUT", MAXWAIT)?);
+                let until_commit = arguments.number("RELEASE_ON_COMMIT", 0)? != 0;
+                locks.request(sid, arguments.lock()?, mode, timeout, until_commit)?
             }
             "DBMS_LOCK.CONVERT" => {
-                let given = self.arguments(call, &["LOCKHANDLE", "LOCKMODE", "TIMEOUT"])?;
-                let (mode, timeout) = (given.number("LOCKMODE", -1)?, given.number("TIMEOUT", MAXWAIT)?);
-                locks.convert(sid, given.lock()?, mode, timeout)?
+                let arguments = self.arguments(call, &["LOCKHANDLE", "LOCKMODE", "TIMEOUT"])?;
+                let (mode, timeout) = (arguments.number("LOCKMODE", -1)?, arguments.number("TIMEOUT", MAXWAIT)?);
+                locks.convert(sid, arguments.lock()?, mode, timeout)?
             }
             "DBMS_LOCK.RELEASE" => {
-                let given = self.arguments(call, &["LOCKHANDLE"])?;
-                locks.release(sid, given.lock()?)?
+                let arguments = self.arguments(call, &["LOCKHANDLE"])?;
+                locks.release(sid, arguments.lock()?)?
             }
             "SYS_CONTEXT" => {
-                let given = self.arguments(call, &["NAMESPACE", "PARAMETER"])?;
-                return self.context(given.text("PARAMETER")?);
+                let arguments = self.arguments(call, &["NAMESPACE", "PARAMETER"])?;
+                return self.context(arguments.text("PARAMETER")?);
             }
             sequence => {
                 let next = sequence.strip_suffix(".NEXTVAL").ok_or_else(|| undeclared(sequence))?.to_owned();
@@ -254,9 +258,9 @@ impl Run<'_> {
                     name.as_deref().map_or(*index == 1, |name| name == "LOCKHANDLE")
                 };
                 let handle = call.arguments.iter().enumerate().find(is_handle);
-                let Some((_, (_, Expression::Place(place)))) = handle else { return Err(wrong_arguments(call)) };
-                let given = self.arguments(call, &["LOCKNAME", "LOCKHANDLE", "EXPIRATION_SECS"])?;
-                let name = given.text("LOCKNAME")?;
+                let Some((_, (_, Expression::Assignable(target)))) = handle else { return Err(wrong_arguments(call)) };
+                let arguments = self.arguments(call, &["LOCKNAME", "LOCKHANDLE", "EXPIRATION_SECS"])?;
+                let name = arguments.text("LOCKNAME")?;
                 let handle = self.database.locks.allocate_unique(name).ok_or_else(|| {
                     OraError::new(
                         20000,
@@ -265,11 +269,11 @@ impl Run<'_> {
                 })?;
                 // The call commits, as documented.
                 self.database.locks.end_transaction(self.sid);
-                self.assign(place, Value::Text(handle));
+                self.assign(target, Value::Text(handle));
             }
             "DBMS_APPLICATION_INFO.SET_MODULE" => {
-                let given = self.arguments(call, &["MODULE_NAME", "ACTION_NAME"])?;
-                let module = given.text("MODULE_NAME")?.to_owned();
+                let arguments = self.arguments(call, &["MODULE_NAME", "ACTION_NAME"])?;
+                let module = arguments.text("MODULE_NAME")?.to_owned();
                 self.database.state().modules.insert(self.sid, module);
             }
             other => return Err(undeclared(other)),
@@ -317,7 +321,7 @@ impl Run<'_> {
 
     /// Evaluates a call's arguments and maps them to parameter names.
     fn arguments(&mut self, call: &Call, parameters: &[&'static str]) -> Result<Arguments, OraError> {
-        let mut given = Arguments(BTreeMap::new());
+        let mut arguments = Arguments(BTreeMap::new());
         for (index, (name, expression)) in call.arguments.iter().enumerate() {
             let name = match name {
                 None => *parameters.get(index).ok_or_else(|| wrong_arguments(call))?,
@@ -328,9 +332,9 @@ impl Run<'_> {
             // A parameter that the routine only writes to isn't read.
             let is_out = name == "LOCKHANDLE" && parameters[0] == "LOCKNAME";
             let value = if is_out { Value::Null } else { self.value(expression)? };
-            given.0.insert(name, value);
+            arguments.0.insert(name, value);
         }
-        Ok(given)
+        Ok(arguments)
     }
 }
 

@@ -23,6 +23,7 @@ const INTERRUPTED: u32 = 1013;
 /// A flag in the accept packet: the server requires native encryption.
 const ENCRYPTION_REQUIRED: u8 = 0x10;
 
+// The kinds of marker: a control packet that interrupts a call, or resynchronizes the connection afterwards.
 const MARKER_BREAK: u8 = 1;
 const MARKER_RESET: u8 = 2;
 const MARKER_INTERRUPT: u8 = 3;
@@ -34,12 +35,13 @@ type Step<T = ()> = Result<T, Disconnected>;
 
 struct Connection {
     shared: Arc<Shared>,
-    number: u64,
+    connection_id: u64,
     stream: TcpStream,
     packets: Receiver<Packet>,
     /// The bytes of an incomplete message.
     received: Vec<u8>,
     max_packet_size: usize,
+    /// The key-value pairs of the first login message, plus the user name.
     login: HashMap<String, String>,
     challenge: Option<Challenge>,
     sid: Arc<OnceLock<Sid>>,
@@ -48,9 +50,9 @@ struct Connection {
 }
 
 /// Serves a connection until its end.
-pub(crate) fn serve(shared: &Arc<Shared>, number: u64, stream: TcpStream) {
+pub(crate) fn serve(shared: &Arc<Shared>, connection_id: u64, stream: TcpStream) {
     let sid = Arc::new(OnceLock::new());
-    let Ok((mut connection, reader)) = Connection::accept(shared, number, stream, &sid) else { return };
+    let Ok((mut connection, reader)) = Connection::accept(shared, connection_id, stream, &sid) else { return };
     while connection.step().is_ok() {}
     if let Some(sid) = sid.get() {
         shared.end_session(*sid);
@@ -61,10 +63,16 @@ pub(crate) fn serve(shared: &Arc<Shared>, number: u64, stream: TcpStream) {
 }
 
 /// Forwards the client's packets. An interrupt takes effect immediately.
-fn read_packets(shared: &Shared, number: u64, mut stream: TcpStream, sid: &OnceLock<Sid>, to: &mpsc::Sender<Packet>) {
+fn read_packets(
+    shared: &Shared,
+    connection_id: u64,
+    mut stream: TcpStream,
+    sid: &OnceLock<Sid>,
+    to: &mpsc::Sender<Packet>,
+) {
     loop {
         let packet = packet::read(&mut stream, Length::Long);
-        shared.gate.pass(number);
+        shared.injector.wait_while_blocked(connection_id);
         let Ok(Some(packet)) = packet else { break };
         if let (Some(sid), packet::MARKER, [_, _, MARKER_INTERRUPT | MARKER_BREAK]) =
             (sid.get(), packet.kind, packet.body.as_slice())
@@ -84,18 +92,18 @@ impl Connection {
     /// Reads the connect packet, and accepts it if it names the right service.
     fn accept(
         shared: &Arc<Shared>,
-        number: u64,
+        connection_id: u64,
         mut stream: TcpStream,
         sid: &Arc<OnceLock<Sid>>,
     ) -> Step<(Self, JoinHandle<()>)> {
         let first = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Disconnected)?;
-        shared.gate.pass(number);
+        shared.injector.wait_while_blocked(connection_id);
         let body = first.body;
         let number_at = |at: usize| body.get(at..at + 2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]).into());
         let (packet::CONNECT, Some(sdu), Some(length), Some(offset)) =
             (first.kind, body.get(50..54), number_at(16), number_at(18))
         else {
-            shared.note("not a packet that connects".into());
+            shared.record_protocol_error("not a packet that connects".into());
             return Err(Disconnected);
         };
         let sdu = sdu.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
@@ -108,7 +116,7 @@ impl Connection {
         let (sender, packets) = mpsc::channel();
         let mut connection = Self {
             shared: Arc::clone(shared),
-            number,
+            connection_id,
             stream,
             packets,
             received: Vec::new(),
@@ -136,7 +144,7 @@ impl Connection {
         connection.send(Reply::Accept, &packet::write(packet::ACCEPT, Length::Short, &accept, usize::MAX))?;
         let (shared, sid) = (Arc::clone(shared), Arc::clone(sid));
         let stream = connection.stream.try_clone().map_err(|_| Disconnected)?;
-        let reader = thread::spawn(move || read_packets(&shared, number, stream, &sid, &sender));
+        let reader = thread::spawn(move || read_packets(&shared, connection_id, stream, &sid, &sender));
         Ok((connection, reader))
     }
 
@@ -169,7 +177,7 @@ impl Connection {
     /// Answers a call that requires a logged-in session.
     fn session_call(&mut self, call: Call) -> Step {
         let Some(&sid) = self.sid.get() else {
-            self.shared.note("a call before the login".into());
+            self.shared.record_protocol_error("a call before the login".into());
             return Err(Disconnected);
         };
         let shared = Arc::clone(&self.shared);
@@ -221,7 +229,7 @@ impl Connection {
             ]);
         }
         let answer = message::login(&[
-            ("AUTH_SESSKEY", password::hex(&challenge.sent), 0),
+            ("AUTH_SESSKEY", password::hex(&challenge.encrypted_half), 0),
             ("AUTH_VFR_DATA", password::hex(&verifier.salt), password::VERIFIER_12C),
             ("AUTH_PBKDF2_CSK_SALT", password::hex(&challenge.salt), 0),
             ("AUTH_PBKDF2_VGEN_COUNT", password::ITERATIONS.to_string(), 0),
@@ -238,7 +246,7 @@ impl Connection {
         let binary = |key: &str| pairs.get(key).and_then(|value| password::unhex(value));
         let verifier = self.shared.verifier(self.login.get("user")?);
         let key = verifier.shared_key(&challenge, &binary("AUTH_SESSKEY")?)?;
-        let password = password::open(&key, &binary("AUTH_PASSWORD")?)?;
+        let password = password::decrypt_password(&key, &binary("AUTH_PASSWORD")?)?;
         if password != self.shared.settings.password.as_bytes() {
             return None;
         }
@@ -247,7 +255,7 @@ impl Connection {
         let label = |key: &str| self.login.get(key).cloned().unwrap_or_default();
         let session =
             Session { sid, serial, user: label("user"), program: label("AUTH_PROGRAM_NM"), labels: HashMap::new() };
-        self.shared.begin_session(self.number, session);
+        self.shared.begin_session(self.connection_id, session);
         self.sid.set(sid).ok()?;
         Some(message::login(&[
             ("AUTH_SVR_RESPONSE", password::hex(&password::proof(&key)), 0),
@@ -275,20 +283,20 @@ impl Connection {
             self.cursors.insert(cursor, Cursor { sql, types: Vec::new(), inputs: Vec::new() });
         }
         // The message parser has checked that the cursor exists.
-        let known = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
+        let statement = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
         if !types.is_empty() {
-            known.types = types;
+            statement.types = types;
         }
-        let outcome = self.shared.database.execute(sid, &known.sql, &values).inspect_err(|_| {
+        let outcome = self.shared.database.execute(sid, &statement.sql, &values).inspect_err(|_| {
             if is_new {
                 self.cursors.remove(&cursor);
             }
         })?;
-        let known = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
+        let statement = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
         Ok(match outcome {
             Outcome::Block { outs, inputs } => {
-                known.inputs = inputs;
-                message::block(cursor, &known.types, &outs, &known.inputs)
+                statement.inputs = inputs;
+                message::block(cursor, &statement.types, &outs, &statement.inputs)
             }
             Outcome::Rows { columns, rows } => message::rows(cursor, &columns, &rows),
             Outcome::Done => message::block(cursor, &[], &[], &[]),
@@ -302,15 +310,15 @@ impl Connection {
                 let mut reader = Reader::new(&self.received);
                 match message::read(&mut reader, &self.cursors) {
                     Ok(_) if reader.left() > 0 => {
-                        self.shared.note(format!("{} bytes after a message", reader.left()));
+                        self.shared.record_protocol_error(format!("{} bytes after a message", reader.left()));
                         return Err(Disconnected);
                     }
                     Ok(message) => {
                         self.received.clear();
                         return Ok(message);
                     }
-                    Err(ReadError::Malformed(what)) => {
-                        self.shared.note(what);
+                    Err(ReadError::Malformed(description)) => {
+                        self.shared.record_protocol_error(description);
                         return Err(Disconnected);
                     }
                     Err(ReadError::Short) => {}
@@ -318,7 +326,7 @@ impl Connection {
             }
             let packet = self.packets.recv().map_err(|_| Disconnected)?;
             match packet.kind {
-                packet::DATA if packet.flags & packet::LAST != 0 => return Err(Disconnected),
+                packet::DATA if packet.flags & packet::END_OF_STREAM != 0 => return Err(Disconnected),
                 packet::DATA => self.received.extend_from_slice(&packet.body),
                 packet::MARKER => {
                     self.received.clear();
@@ -331,7 +339,7 @@ impl Connection {
                     }
                 }
                 other => {
-                    self.shared.note(format!("a packet of type {other}"));
+                    self.shared.record_protocol_error(format!("a packet of type {other}"));
                     return Err(Disconnected);
                 }
             }
@@ -363,14 +371,14 @@ impl Connection {
     }
 
     fn send(&mut self, reply: Reply, bytes: &[u8]) -> Step {
-        let gate = &self.shared.gate;
-        gate.pass(self.number);
-        if gate.is_stopped() {
+        let injector = &self.shared.injector;
+        injector.wait_while_blocked(self.connection_id);
+        if injector.is_stopped() {
             // Don't send grants for locks that the server's shutdown has freed.
             return Err(Disconnected);
         }
         let mut write = |bytes: &[u8]| self.stream.write_all(bytes).map_err(|_| Disconnected);
-        match gate.take(reply) {
+        match injector.take(reply) {
             None => write(bytes),
             Some(Fault::Cut(count)) => {
                 write(&bytes[..count.min(bytes.len())])?;
@@ -378,9 +386,9 @@ impl Connection {
             }
             Some(Fault::Stall(count)) => {
                 let (now, later) = bytes.split_at(count.min(bytes.len()));
-                gate.stall(self.number);
+                injector.stall(self.connection_id);
                 write(now)?;
-                gate.pass(self.number);
+                injector.wait_while_blocked(self.connection_id);
                 write(later)
             }
         }

@@ -13,7 +13,7 @@ pub enum Value {
     Text(String),
 }
 
-/// The value of a bind after a block, or `None` if the block didn't assign it.
+/// The value of a bind after a PL/SQL block has run, or `None` if the block didn't assign it.
 pub type Cell = Option<Value>;
 
 /// A column of a query.
@@ -32,7 +32,7 @@ pub enum Outcome {
     Block {
         /// The bind values after the block ran.
         outs: Vec<Cell>,
-        /// Which binds it read.
+        /// For each bind, whether the block read the value that the client sent.
         inputs: Vec<bool>,
     },
     /// All rows of a query.

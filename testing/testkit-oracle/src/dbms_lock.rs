@@ -302,8 +302,8 @@ impl LockTable {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the request that `sid` has put into the queue can be granted. The table stays locked, for
-    /// [`LockTable::finish_wait`].
+    /// Waits until the request that `sid` has put into the queue can be granted. Returns the table still locked, so
+    /// that [`LockTable::finish_wait`] can record the grant atomically.
     fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, sid: Sid, id: i64, timeout: i64) -> WaitResult<'a> {
         let limit = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout.unsigned_abs()));
         let mut is_new = true;
@@ -379,9 +379,9 @@ impl State {
         let is_sid = |(waiter, _): &(Sid, Mode)| *waiter == sid;
         let mode = if let Some((_, mode)) = queue.converting.iter().find(|converting| is_sid(converting)) {
             *mode
-        } else if let Some(place) = queue.waiting.iter().position(is_sid) {
-            blockers.extend(queue.converting.iter().chain(&queue.waiting[..place]).map(|(ahead, _)| *ahead));
-            queue.waiting[place].1
+        } else if let Some(position) = queue.waiting.iter().position(is_sid) {
+            blockers.extend(queue.converting.iter().chain(&queue.waiting[..position]).map(|(ahead, _)| *ahead));
+            queue.waiting[position].1
         } else {
             return blockers;
         };
@@ -392,16 +392,16 @@ impl State {
 
     /// Returns whether a session transitively waits for itself.
     fn is_deadlock(&self, sid: Sid) -> bool {
-        let waits = |sid: Sid| self.locks.keys().flat_map(move |id| self.blockers(sid, *id));
-        let mut seen = Vec::new();
-        let mut next: Vec<Sid> = waits(sid).collect();
+        let blockers_of = |sid: Sid| self.locks.keys().flat_map(move |id| self.blockers(sid, *id));
+        let mut visited = Vec::new();
+        let mut next: Vec<Sid> = blockers_of(sid).collect();
         while let Some(blocker) = next.pop() {
             if blocker == sid {
                 return true;
             }
-            if !seen.contains(&blocker) {
-                seen.push(blocker);
-                next.extend(waits(blocker));
+            if !visited.contains(&blocker) {
+                visited.push(blocker);
+                next.extend(blockers_of(blocker));
             }
         }
         false

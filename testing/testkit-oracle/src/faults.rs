@@ -24,7 +24,8 @@ pub enum Reply {
     Transaction,
     /// The reply to a logoff.
     Logoff,
-    /// The reply to a marker that resets the connection, after which the client expects an error.
+    /// The reply to a reset marker, the packet with which the client resynchronizes the connection. The client then
+    /// expects an error.
     Reset,
 }
 
@@ -38,9 +39,9 @@ pub enum Fault {
     Stall(usize),
 }
 
-/// Blocks stalled connections, or all connections while the server is frozen.
+/// Stores the pending faults. Blocks stalled connections, or all connections while the server is frozen.
 #[derive(Default)]
-pub(crate) struct Gate {
+pub(crate) struct FaultInjector {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -53,7 +54,7 @@ struct State {
     faults: VecDeque<(Reply, Fault)>,
 }
 
-impl Gate {
+impl FaultInjector {
     pub(crate) fn inject(&self, reply: Reply, fault: Fault) {
         self.lock().faults.push_back((reply, fault));
     }
@@ -61,7 +62,7 @@ impl Gate {
     /// Removes and returns the pending fault for a reply that is about to be sent.
     pub(crate) fn take(&self, reply: Reply) -> Option<Fault> {
         let mut state = self.lock();
-        let index = state.faults.iter().position(|(broken, _)| *broken == reply)?;
+        let index = state.faults.iter().position(|(kind, _)| *kind == reply)?;
         state.faults.remove(index).map(|(_, fault)| fault)
     }
 
@@ -100,7 +101,7 @@ impl Gate {
     }
 
     /// Waits while the server is frozen or this connection is stalled.
-    pub(crate) fn pass(&self, connection: u64) {
+    pub(crate) fn wait_while_blocked(&self, connection: u64) {
         let mut state = self.lock();
         while !state.is_stopped && (state.is_frozen || state.stalled.contains(&connection)) {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);

@@ -1,10 +1,14 @@
 //! Parses the messages of a connected client and builds the replies.
+//!
+//! A `ub` is the protocol's variable-length unsigned integer. Reads whose result is unused skip fields that the
+//! stand-in doesn't need.
 
 use std::collections::HashMap;
 
 use crate::database::{Cell, Column, OraError, Value};
 use crate::ttc::{ReadError, Reader, Writer, decode_number, encode_number};
 
+// The message types.
 const PROTOCOL: u8 = 1;
 const DATA_TYPES: u8 = 2;
 const FUNCTION: u8 = 3;
@@ -53,7 +57,7 @@ pub(crate) struct Execute {
     pub(crate) sql: Option<String>,
     pub(crate) cursor: u16,
     pub(crate) executions: u64,
-    /// Empty if a cursor is executed again unchanged.
+    /// The `TYPE_*` code of each bind. Empty if a cursor is executed again unchanged.
     pub(crate) types: Vec<u8>,
     pub(crate) values: Vec<Value>,
 }
@@ -69,7 +73,7 @@ pub(crate) struct Piggybacks {
 pub(crate) struct Cursor {
     pub(crate) sql: String,
     pub(crate) types: Vec<u8>,
-    /// Which binds carry a value to the server when it's executed again.
+    /// Which binds carry a value to the server when the statement is executed again.
     pub(crate) inputs: Vec<bool>,
 }
 
@@ -167,12 +171,12 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
             let cursor = reader.ub()? as u16;
             let executions = if function == 4 { reader.ub()? } else { reader.ub().map(|_| 1)? };
             reader.skip_ubs(2)?;
-            let known = cursors.get(&cursor).ok_or_else(|| ReadError::Malformed(format!("no cursor {cursor}")))?;
-            let mut values = vec![Value::Null; known.types.len()];
-            if known.inputs.contains(&true) {
+            let statement = cursors.get(&cursor).ok_or_else(|| ReadError::Malformed(format!("no cursor {cursor}")))?;
+            let mut values = vec![Value::Null; statement.types.len()];
+            if statement.inputs.contains(&true) {
                 read_row_start(reader)?;
                 for ((value, kind), _) in
-                    values.iter_mut().zip(&known.types).zip(&known.inputs).filter(|(_, is_input)| **is_input)
+                    values.iter_mut().zip(&statement.types).zip(&statement.inputs).filter(|(_, is_input)| **is_input)
                 {
                     *value = read_value(reader, *kind)?;
                 }
@@ -269,14 +273,14 @@ fn read_value(reader: &mut Reader<'_>, kind: u8) -> Result<Value, ReadError> {
 pub(crate) fn protocol() -> Writer {
     let mut capabilities = [0; 42];
     capabilities[7] = FIELDS_19C;
-    let mut run_time = [0; 11];
+    let mut runtime_capabilities = [0; 11];
     // Advertise support for strings of up to 32767 bytes.
-    run_time[6] = 0x04;
+    runtime_capabilities[6] = 0x04;
     let mut writer = Writer::new(PROTOCOL);
     writer.raw(&[6, 0]).raw(b"pilotman-testkit-oracle\0").raw(&(UTF8 as u16).to_le_bytes()).u8(0);
     // An empty character set graph, then an 11-byte field that ends with the national character set.
     writer.raw(&[0, 0]).raw(&[0, 11]).raw(&[0; 9]).raw(&UTF16.to_be_bytes());
-    writer.string(&capabilities).string(&run_time);
+    writer.string(&capabilities).string(&runtime_capabilities);
     writer
 }
 
@@ -307,7 +311,7 @@ pub(crate) fn status() -> Writer {
 /// Builds an error reply. If the statement has a cursor, the reply includes it so that the client can close it.
 pub(crate) fn failed(error: &OraError, cursor: u16) -> Writer {
     let mut writer = Writer::default();
-    end(&mut writer, cursor, 0, Some(error));
+    write_final_status(&mut writer, cursor, 0, Some(error));
     writer
 }
 
@@ -329,7 +333,7 @@ pub(crate) fn block(cursor: u16, types: &[u8], outs: &[Cell], inputs: &[bool]) -
             }
         }
     }
-    end(&mut writer, cursor, 0, None);
+    write_final_status(&mut writer, cursor, 0, None);
     writer
 }
 
@@ -354,7 +358,7 @@ pub(crate) fn rows(cursor: u16, columns: &[Column], rows: &[Vec<Value>]) -> Writ
             write_value(&mut writer, value, if column.is_number { TYPE_NUMBER } else { TYPE_VARCHAR });
         }
     }
-    end(&mut writer, cursor, rows.len() as u64, Some(&OraError::new(1403, "no data found")));
+    write_final_status(&mut writer, cursor, rows.len() as u64, Some(&OraError::new(1403, "no data found")));
     writer
 }
 
@@ -370,7 +374,7 @@ fn write_value(writer: &mut Writer, value: &Value, kind: u8) {
 }
 
 /// Appends the final status of a statement.
-fn end(writer: &mut Writer, cursor: u16, rows: u64, error: Option<&OraError>) {
+fn write_final_status(writer: &mut Writer, cursor: u16, rows: u64, error: Option<&OraError>) {
     let code = error.map_or(0, |error| u64::from(error.code));
     writer.u8(ERROR).ubs(&[0, 0, rows, 0, 0, 0, u64::from(cursor), 0]).raw(&[0; 6]);
     // No row id.

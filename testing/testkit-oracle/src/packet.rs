@@ -9,13 +9,13 @@ pub(crate) const DATA: u8 = 6;
 pub(crate) const MARKER: u8 = 12;
 
 /// In the flags of a data packet: the client sends nothing more.
-pub(crate) const LAST: u16 = 0x0040;
+pub(crate) const END_OF_STREAM: u16 = 0x0040;
 
-const HEADER: usize = 8;
+const HEADER_SIZE: usize = 8;
 /// The maximum packet size. The tested clients stay below it.
 const MAX_SIZE: usize = 1 << 21;
 
-/// How the length of a packet is written: in two bytes until the server has accepted, then in four.
+/// How the length of a packet is written: in two bytes until the server has accepted the connection, then in four.
 #[derive(Clone, Copy)]
 pub(crate) enum Length {
     Short,
@@ -31,7 +31,7 @@ pub(crate) struct Packet {
 
 /// Reads one packet; `None` at the end of the stream.
 pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<Packet>> {
-    let mut header = [0; HEADER];
+    let mut header = [0; HEADER_SIZE];
     if stream.read(&mut header[..1])? == 0 {
         return Ok(None);
     }
@@ -40,10 +40,10 @@ pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<
         Length::Short => u16::from_be_bytes([header[0], header[1]]).into(),
         Length::Long => u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize,
     };
-    if !(HEADER..=MAX_SIZE).contains(&size) {
+    if !(HEADER_SIZE..=MAX_SIZE).contains(&size) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a packet of {size} bytes")));
     }
-    let mut body = vec![0; size - HEADER];
+    let mut body = vec![0; size - HEADER_SIZE];
     stream.read_exact(&mut body)?;
     let mut flags = 0;
     if header[4] == DATA {
@@ -58,16 +58,16 @@ pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<
 
 /// Encodes `body` as packets that are no larger than `max_size`.
 pub(crate) fn write(kind: u8, length: Length, body: &[u8], max_size: usize) -> Vec<u8> {
-    let head = if kind == DATA { HEADER + 2 } else { HEADER };
+    let prefix_size = if kind == DATA { HEADER_SIZE + 2 } else { HEADER_SIZE };
     let mut bytes = Vec::new();
-    for part in body.chunks(max_size - head) {
-        let size = (part.len() + head) as u32;
+    for part in body.chunks(max_size - prefix_size) {
+        let size = (part.len() + prefix_size) as u32;
         match length {
             Length::Short => bytes.extend_from_slice(&[(size >> 8) as u8, size as u8, 0, 0]),
             Length::Long => bytes.extend_from_slice(&size.to_be_bytes()),
         }
         bytes.extend_from_slice(&[kind, 0, 0, 0]);
-        bytes.resize(bytes.len() + head - HEADER, 0);
+        bytes.resize(bytes.len() + prefix_size - HEADER_SIZE, 0);
         bytes.extend_from_slice(part);
     }
     bytes

@@ -5,14 +5,14 @@ use aes::cipher::block_padding::NoPadding;
 use aes::cipher::{BlockModeDecrypt, BlockModeEncrypt, KeyIvInit};
 use sha2::{Digest, Sha512};
 
-/// Identifies a 12c verifier in the reply to the first message.
+/// Identifies a 12c verifier in the reply to the first login message.
 pub(crate) const VERIFIER_12C: u64 = 0x4815;
 /// Identifies an 11g verifier.
 pub(crate) const VERIFIER_11G: u64 = 0x1B25;
 /// A real server uses 4096 iterations. This one uses fewer because tests log in often.
 pub(crate) const ITERATIONS: u32 = 128;
 pub(crate) const SESSION_ITERATIONS: u32 = 3;
-const BLOCK: usize = 16;
+const BLOCK_SIZE: usize = 16;
 
 /// The stored form of a password.
 pub(crate) struct Verifier {
@@ -41,10 +41,11 @@ impl Verifier {
     /// Creates the server's challenge for a login.
     pub(crate) fn challenge(&self) -> Challenge {
         let half = random::<32>();
-        Challenge { half, sent: encrypt(&self.hash, &half), salt: random() }
+        Challenge { half, encrypted_half: encrypt(&self.hash, &half), salt: random() }
     }
 
-    /// Derives the shared key from the client's half. The keys match only if the client used the right password.
+    /// Derives the shared key from two halves: the server's in `challenge`, and the client's encrypted `half`. Both
+    /// sides get the same key only if the client used the right password.
     pub(crate) fn shared_key(&self, challenge: &Challenge, half: &[u8]) -> Option<[u8; 32]> {
         let half = decrypt(&self.hash, half).filter(|half| half.len() == 32)?;
         let material = hex(&[half.as_slice(), challenge.half.as_slice()].concat());
@@ -57,28 +58,28 @@ impl Verifier {
 pub(crate) struct Challenge {
     half: [u8; 32],
     /// The server's half of the shared key, encrypted.
-    pub(crate) sent: Vec<u8>,
+    pub(crate) encrypted_half: Vec<u8>,
     pub(crate) salt: [u8; 16],
 }
 
 /// Decrypts the client's password, which is padded and follows one random block.
-pub(crate) fn open(key: &[u8; 32], sealed: &[u8]) -> Option<Vec<u8>> {
-    let mut plain = decrypt(key, sealed)?;
-    let padding = usize::from(*plain.last()?);
-    if !(1..=BLOCK).contains(&padding) || plain.len() < BLOCK + padding {
+pub(crate) fn decrypt_password(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let mut plaintext = decrypt(key, ciphertext)?;
+    let padding = usize::from(*plaintext.last()?);
+    if !(1..=BLOCK_SIZE).contains(&padding) || plaintext.len() < BLOCK_SIZE + padding {
         return None;
     }
-    plain.truncate(plain.len() - padding);
-    plain.drain(..BLOCK);
-    Some(plain)
+    plaintext.truncate(plaintext.len() - padding);
+    plaintext.drain(..BLOCK_SIZE);
+    Some(plaintext)
 }
 
 /// Builds the server's proof that it knows the password.
 pub(crate) fn proof(key: &[u8; 32]) -> Vec<u8> {
-    let mut plain = random::<BLOCK>().to_vec();
-    plain.extend_from_slice(b"SERVER_TO_CLIENT");
-    plain.extend_from_slice(&[BLOCK as u8; BLOCK]);
-    encrypt(key, &plain)
+    let mut plaintext = random::<BLOCK_SIZE>().to_vec();
+    plaintext.extend_from_slice(b"SERVER_TO_CLIENT");
+    plaintext.extend_from_slice(&[BLOCK_SIZE as u8; BLOCK_SIZE]);
+    encrypt(key, &plaintext)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -98,18 +99,18 @@ fn random<const COUNT: usize>() -> [u8; COUNT] {
     bytes
 }
 
-fn encrypt(key: &[u8; 32], plain: &[u8]) -> Vec<u8> {
-    let mut sealed = vec![0; plain.len()];
-    cbc::Encryptor::<aes::Aes256>::new(key.into(), &[0; BLOCK].into())
-        .encrypt_padded_b2b::<NoPadding>(plain, &mut sealed)
+fn encrypt(key: &[u8; 32], plaintext: &[u8]) -> Vec<u8> {
+    let mut ciphertext = vec![0; plaintext.len()];
+    cbc::Encryptor::<aes::Aes256>::new(key.into(), &[0; BLOCK_SIZE].into())
+        .encrypt_padded_b2b::<NoPadding>(plaintext, &mut ciphertext)
         .expect("whole blocks, as long as each other");
-    sealed
+    ciphertext
 }
 
-fn decrypt(key: &[u8; 32], sealed: &[u8]) -> Option<Vec<u8>> {
-    let mut plain = vec![0; sealed.len()];
-    cbc::Decryptor::<aes::Aes256>::new(key.into(), &[0; BLOCK].into())
-        .decrypt_padded_b2b::<NoPadding>(sealed, &mut plain)
+fn decrypt(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
+    let mut plaintext = vec![0; ciphertext.len()];
+    cbc::Decryptor::<aes::Aes256>::new(key.into(), &[0; BLOCK_SIZE].into())
+        .decrypt_padded_b2b::<NoPadding>(ciphertext, &mut plaintext)
         .ok()?;
-    Some(plain)
+    Some(plaintext)
 }

@@ -10,13 +10,14 @@ pub(crate) enum Sql {
 
 #[derive(Debug)]
 pub(crate) enum Statement {
-    Assign(Place, Expression),
+    Assign(Assignable, Expression),
     Call(Call),
-    Immediate(String, Option<Place>),
+    /// `EXECUTE IMMEDIATE`, with its optional `INTO` target.
+    Immediate(String, Option<Assignable>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Assignable {
     /// A bind variable, numbered in order of first appearance.
     Bind(usize),
     Variable(String),
@@ -24,7 +25,7 @@ pub(crate) enum Place {
 
 #[derive(Debug)]
 pub(crate) enum Expression {
-    Place(Place),
+    Assignable(Assignable),
     Text(String),
     Number(i64),
     Null,
@@ -52,7 +53,7 @@ const SYMBOLS: [&str; 8] = [":=", "=>", "(", ")", ",", ";", ".", "="];
 
 /// Parses an anonymous block or a query on DUAL.
 pub(crate) fn parse(sql: &str) -> Result<Sql, OraError> {
-    let mut parser = Parser { tokens: tokens(sql)?, at: 0, binds: Vec::new(), variables: Vec::new() };
+    let mut parser = Parser { tokens: tokens(sql)?, position: 0, binds: Vec::new(), variables: Vec::new() };
     let sql = if parser.eat_word("SELECT") { parser.select()? } else { parser.block()? };
     parser.end()?;
     Ok(sql)
@@ -99,13 +100,13 @@ fn tokens(sql: &str) -> Result<Vec<Token>, OraError> {
 fn quoted(rest: &str, quote: char) -> Result<(String, usize), OraError> {
     let mut text = String::new();
     let mut chars = rest.char_indices().skip(1).peekable();
-    while let Some((at, char)) = chars.next() {
+    while let Some((position, char)) = chars.next() {
         if char != quote {
             text.push(char);
         } else if chars.next_if(|(_, next)| *next == quote).is_some() {
             text.push(quote);
         } else {
-            return Ok((text, at + 1));
+            return Ok((text, position + 1));
         }
     }
     Err(unexpected("end of file"))
@@ -117,21 +118,21 @@ fn unexpected(found: impl std::fmt::Display) -> OraError {
 
 struct Parser {
     tokens: Vec<Token>,
-    at: usize,
+    position: usize,
     binds: Vec<String>,
     variables: Vec<String>,
 }
 
 impl Parser {
     fn next(&mut self) -> Option<Token> {
-        let token = self.tokens.get(self.at).cloned();
-        self.at += 1;
+        let token = self.tokens.get(self.position).cloned();
+        self.position += 1;
         token
     }
 
     fn eat(&mut self, token: &Token) -> bool {
-        let found = self.tokens.get(self.at) == Some(token);
-        self.at += usize::from(found);
+        let found = self.tokens.get(self.position) == Some(token);
+        self.position += usize::from(found);
         found
     }
 
@@ -159,15 +160,15 @@ impl Parser {
     }
 
     fn end(&self) -> Result<(), OraError> {
-        if self.at == self.tokens.len() { Ok(()) } else { Err(self.unexpected()) }
+        if self.position == self.tokens.len() { Ok(()) } else { Err(self.unexpected()) }
     }
 
     fn unexpected(&self) -> OraError {
-        unexpected(self.tokens.get(self.at).map_or("end of file".into(), |token| format!("{token:?}")))
+        unexpected(self.tokens.get(self.position).map_or("end of file".into(), |token| format!("{token:?}")))
     }
 
     fn previous_unexpected(&mut self) -> OraError {
-        self.at -= 1;
+        self.position -= 1;
         self.unexpected()
     }
 
@@ -220,15 +221,15 @@ impl Parser {
             let into = if self.eat_word("INTO") { Some(self.expression()?) } else { None };
             return match into {
                 None => Ok(Statement::Immediate(text, None)),
-                Some(Expression::Place(place)) => Ok(Statement::Immediate(text, Some(place))),
+                Some(Expression::Assignable(target)) => Ok(Statement::Immediate(text, Some(target))),
                 Some(_) => Err(self.previous_unexpected()),
             };
         }
         match self.expression()? {
             Expression::Call(call) => Ok(Statement::Call(call)),
-            Expression::Place(place) => {
+            Expression::Assignable(target) => {
                 self.symbol(":=")?;
-                Ok(Statement::Assign(place, self.expression()?))
+                Ok(Statement::Assign(target, self.expression()?))
             }
             _ => Err(self.previous_unexpected()),
         }
@@ -243,30 +244,30 @@ impl Parser {
                     self.binds.push(name);
                     self.binds.len() - 1
                 });
-                Expression::Place(Place::Bind(number))
+                Expression::Assignable(Assignable::Bind(number))
             }
             Some(Token::Word(word)) => match word.as_str() {
                 "NULL" => Expression::Null,
                 "TRUE" => Expression::Number(1),
                 "FALSE" => Expression::Number(0),
-                _ => self.named(word)?,
+                _ => self.variable_or_call(word)?,
             },
             _ => return Err(self.previous_unexpected()),
         })
     }
 
-    fn named(&mut self, mut name: String) -> Result<Expression, OraError> {
+    fn variable_or_call(&mut self, mut name: String) -> Result<Expression, OraError> {
         while self.eat_symbol(".") {
             name = format!("{name}.{}", self.word()?);
         }
         if self.variables.contains(&name) {
-            return Ok(Expression::Place(Place::Variable(name)));
+            return Ok(Expression::Assignable(Assignable::Variable(name)));
         }
         let routine = name.strip_prefix("SYS.").unwrap_or(&name).to_owned();
         let mut arguments = Vec::new();
         if self.eat_symbol("(") {
             while !self.eat_symbol(")") {
-                let is_named = self.tokens.get(self.at + 1) == Some(&Token::Symbol("=>"));
+                let is_named = self.tokens.get(self.position + 1) == Some(&Token::Symbol("=>"));
                 let parameter = if is_named { Some(self.word()?) } else { None };
                 if is_named {
                     self.symbol("=>")?;

@@ -10,7 +10,7 @@ use std::{io, mem};
 use crate::builtin::{Builtin, Privilege};
 use crate::connection;
 use crate::dbms_lock::{Entry, Sid};
-use crate::faults::{Fault, Gate, Reply};
+use crate::faults::{Fault, FaultInjector, Reply};
 use crate::password::Verifier;
 
 /// How a stand-in behaves.
@@ -24,12 +24,12 @@ pub struct Settings {
     pub service: String,
     /// The maximum packet size in bytes, at least 512. The client may ask for less. Default: 8192.
     pub largest_packet: usize,
-    /// Whether the server sends a marker before an error, and the error after the client has reset the connection.
-    /// Default: `false`.
+    /// Whether the server announces each error with a break marker (a control packet), and sends the error itself only
+    /// after the client's reset marker. Default: `false`.
     pub marks_errors: bool,
     /// Whether the server demands native encryption. Default: `false`.
     pub demands_encryption: bool,
-    /// Whether the user's password has only an 11g verifier. Default: `false`.
+    /// Whether the user's password is stored only in the format of Oracle 11g. Default: `false`.
     pub has_old_password: bool,
 }
 
@@ -73,8 +73,9 @@ pub struct StandIn {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) database: Builtin,
-    pub(crate) gate: Gate,
+    pub(crate) injector: FaultInjector,
     verifier: Verifier,
+    /// The password verifier for unknown users. It matches no password.
     decoy: Verifier,
     state: Mutex<State>,
 }
@@ -115,7 +116,7 @@ impl StandIn {
             decoy: Verifier::decoy(),
             settings,
             database: Builtin::default(),
-            gate: Gate::default(),
+            injector: FaultInjector::default(),
             state: Mutex::default(),
         });
         let listening = Arc::clone(&shared);
@@ -178,23 +179,23 @@ impl StandIn {
 
     /// Freezes the server. It answers nothing and notices nothing; new connections are neither accepted nor refused.
     pub fn freeze(&self) {
-        self.shared.gate.freeze();
+        self.shared.injector.freeze();
     }
 
     /// Ends [`StandIn::freeze`], and each [`Fault::Stall`]: what was held back is sent.
     pub fn thaw(&self) {
-        self.shared.gate.thaw();
+        self.shared.injector.thaw();
     }
 
     /// Injects a fault into the next reply of this kind on any connection. Faults fire in order, once each.
     pub fn inject(&self, reply: Reply, fault: Fault) {
-        self.shared.gate.inject(reply, fault);
+        self.shared.injector.inject(reply, fault);
     }
 
     /// Returns the number of connections that [`Fault::Stall`] blocks.
     #[must_use]
     pub fn stalled(&self) -> usize {
-        self.shared.gate.stalled()
+        self.shared.injector.stalled()
     }
 
     /// Denies the user a privilege.
@@ -217,7 +218,7 @@ impl StandIn {
 
 impl Drop for StandIn {
     fn drop(&mut self) {
-        self.shared.gate.stop();
+        self.shared.injector.stop();
         // Wakes the listener.
         drop(TcpStream::connect(self.address));
         self.listener.take().map(JoinHandle::join);
@@ -241,8 +242,8 @@ impl Shared {
     fn listen(self: &Arc<Self>, listener: &TcpListener) {
         for stream in listener.incoming() {
             // No connection has number 0, so this blocks only while the whole server is frozen.
-            self.gate.pass(0);
-            if self.gate.is_stopped() {
+            self.injector.wait_while_blocked(0);
+            if self.injector.is_stopped() {
                 break;
             }
             let Ok(stream) = stream else { continue };
@@ -287,12 +288,12 @@ impl Shared {
         if let Some(stream) = self.state().connections.remove(&connection) {
             let _ = stream.shutdown(Shutdown::Both);
         }
-        self.gate.release(connection);
+        self.injector.release(connection);
     }
 
     /// Records a protocol error.
-    pub(crate) fn note(&self, what: String) {
-        self.state().protocol_errors.push(what);
+    pub(crate) fn record_protocol_error(&self, description: String) {
+        self.state().protocol_errors.push(description);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -1,4 +1,4 @@
-//! The TTC wire encoding: length-prefixed integers, byte strings and NUMBERs.
+//! The wire encoding of Oracle's message layer (TTC): length-prefixed integers, byte strings and NUMBERs.
 
 /// Why a message couldn't be read.
 #[derive(Debug)]
@@ -11,9 +11,10 @@ pub(crate) enum ReadError {
 
 /// A byte string longer than this is sent in chunks.
 const MAX_UNCHUNKED: usize = 252;
+// Special values of the length byte of a byte string.
 const IN_CHUNKS: u8 = 254;
 const NULL: u8 = 255;
-const CHUNK: usize = 32_767;
+const CHUNK_SIZE: usize = 32_767;
 
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -123,7 +124,7 @@ impl Writer {
             return self.u8(bytes.len() as u8).raw(bytes);
         }
         self.u8(IN_CHUNKS);
-        for chunk in bytes.chunks(CHUNK) {
+        for chunk in bytes.chunks(CHUNK_SIZE) {
             self.ub(chunk.len() as u64).raw(chunk);
         }
         self.ub(0)
@@ -217,7 +218,7 @@ mod tests {
             };
             assert_eq!(Reader::new(&bytes).ub().unwrap(), value);
         }
-        for length in [0, 1, MAX_UNCHUNKED, MAX_UNCHUNKED + 1, CHUNK + 1] {
+        for length in [0, 1, MAX_UNCHUNKED, MAX_UNCHUNKED + 1, CHUNK_SIZE + 1] {
             let string = vec![7; length];
             let bytes = {
                 let mut writer = Writer::default();

@@ -146,7 +146,7 @@ impl std::error::Error for Failure {}
 
 /// Returns whether this error means that the session has ended, or that its state is unknown.
 fn ends_session(code: u32) -> bool {
-    // These codes cover: a killed session; internal errors, including fatal ones; a cancelled call; not logged
+    // The codes mean: a killed session; internal errors, including fatal ones; a cancelled call; not logged
     // on; the instance is stopping, starting or missing; a profile limit on idle time, connect time or work; a
     // lost connection; a call timeout.
     const FATAL_CODES: [u32; 25] = [

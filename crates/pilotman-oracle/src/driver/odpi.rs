@@ -11,7 +11,7 @@ use super::{Bind, Call, Connection, Driver, Failure, Value};
 use crate::options::Oracle;
 
 /// The maximum length of an output text, in bytes.
-const MAX_TEXT: u32 = 4000;
+const MAX_TEXT_BYTES: u32 = 4000;
 const STATEMENT_CACHE_SIZE: u32 = 40;
 
 /// The driver that uses Oracle's client library.
@@ -59,82 +59,83 @@ impl Driver for Odpi {
 struct Session(oracle::Connection);
 
 impl Session {
-    fn limit(&self, limit: Duration) -> Result<(), Failure> {
+    fn set_timeout(&self, limit: Duration) -> Result<(), Failure> {
         self.0.set_call_timeout(Some(limit.max(Duration::from_millis(1)))).map_err(|error| failure(&error))
     }
 }
 
 /// Converts binds to the driver's types.
 fn binds(call: &Call) -> Vec<Box<dyn ToSql>> {
-    let bind = |bind: &Bind| -> Box<dyn ToSql> {
+    let convert = |bind: &Bind| -> Box<dyn ToSql> {
         match bind {
             Bind::In(Value::Number(number)) => Box::new(*number),
             Bind::In(Value::Text(text)) => Box::new(text.clone()),
             Bind::In(Value::Null) => Box::new(None::<String>),
             Bind::OutNumber => Box::new(OracleType::Int64),
-            Bind::OutText => Box::new(OracleType::Varchar2(MAX_TEXT)),
+            Bind::OutText => Box::new(OracleType::Varchar2(MAX_TEXT_BYTES)),
         }
     };
-    call.binds.iter().map(|(_, of)| bind(of)).collect()
+    call.binds.iter().map(|(_, bind)| convert(bind)).collect()
 }
 
 fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToSql>]) -> Vec<(&'a str, &'a dyn ToSql)> {
     call.binds.iter().zip(binds).map(|((name, _), bind)| (&**name, &**bind)).collect()
 }
 
-/// Runs a block, and returns its output values.
+/// Runs a PL/SQL block, and returns its output values.
 pub(crate) fn run(connection: &oracle::Connection, call: &Call) -> Result<Vec<Value>, Failure> {
-    let failed = |error: oracle::Error| failure(&error);
-    let mut statement = connection.statement(&call.text).build().map_err(failed)?;
+    let to_failure = |error: oracle::Error| failure(&error);
+    let mut statement = connection.statement(&call.text).build().map_err(to_failure)?;
     let binds = binds(call);
-    statement.execute_named(&with_names(call, &binds)).map_err(failed)?;
-    let mut outs = Vec::new();
+    statement.execute_named(&with_names(call, &binds)).map_err(to_failure)?;
+    let mut outputs = Vec::new();
     for (name, bind) in &call.binds {
         match bind {
             Bind::In(_) => {}
             Bind::OutNumber => {
-                let number: Option<i64> = statement.bind_value(&**name).map_err(failed)?;
-                outs.push(number.map_or(Value::Null, Value::Number));
+                let number: Option<i64> = statement.bind_value(&**name).map_err(to_failure)?;
+                outputs.push(number.map_or(Value::Null, Value::Number));
             }
             Bind::OutText => {
-                let text: Option<String> = statement.bind_value(&**name).map_err(failed)?;
-                outs.push(text.map_or(Value::Null, Value::Text));
+                let text: Option<String> = statement.bind_value(&**name).map_err(to_failure)?;
+                outputs.push(text.map_or(Value::Null, Value::Text));
             }
         }
     }
-    Ok(outs)
+    Ok(outputs)
 }
 
 impl Connection for Session {
     fn run(&mut self, call: &Call, limit: Duration) -> Result<Vec<Value>, Failure> {
-        self.limit(limit)?;
+        self.set_timeout(limit)?;
         run(&self.0, call)
     }
 
     fn query(&mut self, call: &Call, limit: Duration) -> Result<Vec<Vec<Value>>, Failure> {
-        self.limit(limit)?;
-        let failed = |error: oracle::Error| failure(&error);
-        let mut statement = self.0.statement(&call.text).build().map_err(failed)?;
+        self.set_timeout(limit)?;
+        let to_failure = |error: oracle::Error| failure(&error);
+        let mut statement = self.0.statement(&call.text).build().map_err(to_failure)?;
         let binds = binds(call);
-        let rows = statement.query_named(&with_names(call, &binds)).map_err(failed)?;
+        let rows = statement.query_named(&with_names(call, &binds)).map_err(to_failure)?;
         let read = |row: oracle::Result<oracle::Row>| {
-            let row = row.map_err(failed)?;
-            let value = |of: &oracle::SqlValue<'_>| {
-                let text: Option<String> = of.get().map_err(failed)?;
-                let is_number = matches!(of.oracle_type().map_err(failed)?, OracleType::Number(..) | OracleType::Int64);
+            let row = row.map_err(to_failure)?;
+            let convert = |value: &oracle::SqlValue<'_>| {
+                let text: Option<String> = value.get().map_err(to_failure)?;
+                let is_number =
+                    matches!(value.oracle_type().map_err(to_failure)?, OracleType::Number(..) | OracleType::Int64);
                 Ok(match text {
                     None => Value::Null,
                     Some(text) if is_number => text.parse().map_or(Value::Null, Value::Number),
                     Some(text) => Value::Text(text),
                 })
             };
-            row.sql_values().iter().map(value).collect()
+            row.sql_values().iter().map(convert).collect()
         };
         rows.map(read).collect()
     }
 
     fn ping(&mut self, limit: Duration) -> Result<(), Failure> {
-        self.limit(limit)?;
+        self.set_timeout(limit)?;
         self.0.ping().map_err(|error| failure(&error))
     }
 
@@ -152,22 +153,22 @@ impl Connection for Session {
     /// Drops the connection, with a short timeout for any calls that the drop makes.
     fn abort(self: Box<Self>) {
         // Setting the timeout fails only without a connection.
-        let _ = self.limit(Duration::from_millis(250));
+        let _ = self.set_timeout(Duration::from_millis(250));
     }
 }
 
 fn failure(error: &oracle::Error) -> Failure {
     // The library is missing, or the server is too old for it.
-    const PERMANENT: [i32; 3] = [1047, 1050, 1072];
+    const PERMANENT_CODES: [i32; 3] = [1047, 1050, 1072];
     // A call that timed out, and a connection that was closed because of it.
-    const LATE: [i32; 2] = [1067, 1080];
+    const TIMEOUT_CODES: [i32; 2] = [1067, 1080];
     if let Some(code) = error.oci_code() {
         let message = error.db_error().map(|error| error.message().to_owned()).unwrap_or_default();
         return Failure::server(u32::try_from(code).unwrap_or(0), message);
     }
     match error.dpi_code() {
-        Some(code) if LATE.contains(&code) => Failure::late(),
-        Some(code) if PERMANENT.contains(&code) => Failure::over(error.to_string()).permanent(),
+        Some(code) if TIMEOUT_CODES.contains(&code) => Failure::late(),
+        Some(code) if PERMANENT_CODES.contains(&code) => Failure::over(error.to_string()).permanent(),
         _ => Failure::over(error.to_string()),
     }
 }

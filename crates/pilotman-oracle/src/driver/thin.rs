@@ -24,9 +24,9 @@ pub(crate) struct Thin {
     config: oracledb::Config,
     password: Option<Source<String>>,
     wallet_password: Option<Source<String>>,
-    /// The number of addresses. The driver tries them in turn, each with the full connect timeout. A single host counts
-    /// as two, because its name may resolve to several addresses.
-    addresses: u32,
+    /// The number of addresses. The driver tries them in turn, and applies its connect timeout to each, so the time
+    /// limit is divided by this number. A single host counts as two, because its name may resolve to several addresses.
+    address_count: u32,
 }
 
 impl std::fmt::Debug for Thin {
@@ -63,12 +63,12 @@ impl Thin {
         if descriptor.contains("(SERVER=POOLED)") {
             return Err(crate::options::pooled_server());
         }
-        let addresses = descriptor.matches("(ADDRESS=").count().clamp(2, 20) as u32;
+        let address_count = descriptor.matches("(ADDRESS=").count().clamp(2, 20) as u32;
         Ok(Self {
             config,
             password: oracle.password.clone(),
             wallet_password: oracle.wallet_password.clone(),
-            addresses,
+            address_count,
         })
     }
 }
@@ -109,7 +109,7 @@ impl Driver for Thin {
     }
 
     fn connect(&self, limit: Duration) -> Result<Box<dyn Connection>, Failure> {
-        let mut config = self.config.clone().set_transport_connect_timeout(Some(limit / self.addresses));
+        let mut config = self.config.clone().set_transport_connect_timeout(Some(limit / self.address_count));
         if let Some(password) = &self.password {
             config = config.set_password(&password.read()?);
         }
@@ -127,7 +127,7 @@ struct Session(oracledb::Connection);
 
 /// Converts binds to the driver's types.
 fn binds(call: &Call) -> Vec<Box<dyn ToDbValue>> {
-    let bind = |bind: &Bind| -> Box<dyn ToDbValue> {
+    let convert = |bind: &Bind| -> Box<dyn ToDbValue> {
         match bind {
             Bind::In(Value::Number(number)) => Box::new(*number),
             Bind::In(Value::Text(text)) => Box::new(text.clone()),
@@ -136,25 +136,25 @@ fn binds(call: &Call) -> Vec<Box<dyn ToDbValue>> {
             Bind::OutText => Box::new(DB_TYPE_VARCHAR),
         }
     };
-    call.binds.iter().map(|(_, of)| bind(of)).collect()
+    call.binds.iter().map(|(_, bind)| convert(bind)).collect()
 }
 
 fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToDbValue>]) -> Vec<(&'a str, &'a dyn ToDbValue)> {
     call.binds.iter().zip(binds).map(|((name, _), bind)| (&**name, &**bind)).collect()
 }
 
-fn value(row: &Row, at: usize, of: &DbType) -> Result<Value, Failure> {
-    if of == DB_TYPE_NUMBER {
-        let number: Option<OracleNumber> = row.get(at).map_err(failure)?;
+fn value(row: &Row, index: usize, db_type: &DbType) -> Result<Value, Failure> {
+    if db_type == DB_TYPE_NUMBER {
+        let number: Option<OracleNumber> = row.get(index).map_err(failure)?;
         // No query of this crate returns fractions.
-        let whole = |number: OracleNumber| number.to_string().parse().ok();
-        return Ok(number.and_then(whole).map_or(Value::Null, Value::Number));
+        let to_integer = |number: OracleNumber| number.to_string().parse().ok();
+        return Ok(number.and_then(to_integer).map_or(Value::Null, Value::Number));
     }
-    let text: Option<String> = row.get(at).map_err(failure)?;
+    let text: Option<String> = row.get(index).map_err(failure)?;
     Ok(text.map_or(Value::Null, Value::Text))
 }
 
-/// Runs a block, and returns its output values.
+/// Runs a PL/SQL block, and returns its output values.
 pub(crate) fn run(connection: &oracledb::Connection, call: &Call) -> Result<Vec<Value>, Failure> {
     let binds = binds(call);
     let statement = connection.statement(&call.text).and_then(|statement| statement.build()).map_err(failure)?;
@@ -170,12 +170,12 @@ pub(crate) fn run(connection: &oracledb::Connection, call: &Call) -> Result<Vec<
     drop(ManuallyDrop::into_inner(statement));
     let mut result = result.map_err(failure)?;
     let row = result.out_bind_data();
-    let outs = call.binds.iter().filter_map(|(_, bind)| match bind {
+    let output_types = call.binds.iter().filter_map(|(_, bind)| match bind {
         Bind::In(_) => None,
         Bind::OutNumber => Some(DB_TYPE_NUMBER),
         Bind::OutText => Some(DB_TYPE_VARCHAR),
     });
-    outs.enumerate().map(|(at, of)| value(&row, at, of)).collect()
+    output_types.enumerate().map(|(index, db_type)| value(&row, index, db_type)).collect()
 }
 
 impl Connection for Session {
@@ -189,7 +189,7 @@ impl Connection for Session {
         let read = |row: Result<Row, oracledb::Error>| {
             let row = row.map_err(failure)?;
             let columns = row.columns();
-            (0..columns.len()).map(|at| value(&row, at, columns[at].db_type())).collect()
+            (0..columns.len()).map(|index| value(&row, index, columns[index].db_type())).collect()
         };
         rows.map(read).collect()
     }

@@ -1,4 +1,4 @@
-//! A driver for the fake database. Like the thin driver's, its calls block and have no timeouts.
+//! A driver for the fake database. Its calls block and have no timeouts, like those of the thin driver.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 /// Connects to a [`Database`](super::Database) on this port.
 #[derive(Debug, Clone)]
 pub(crate) struct FakeDriver {
-    /// The driver that it claims to be.
+    /// The name that it reports. A test can set `thin` or `odpi` to get the backend's behaviour for that driver.
     pub(crate) name: &'static str,
     pub(crate) port: u16,
     pub(crate) user: String,
@@ -39,21 +39,21 @@ impl Driver for FakeDriver {
         stream.set_nodelay(true).map_err(|error| Failure::over(error.to_string()))?;
         let mut session = Session { stream: BufReader::new(stream), serial: 0 };
         // As in the thin driver, the connect has a timeout but the login has none.
-        let hello = session.send(&json!({"do": "login", "user": self.user, "password": self.password}))?;
-        session.serial = hello["serial"].as_u64().unwrap_or(0);
+        let login_reply = session.send(&json!({"do": "login", "user": self.user, "password": self.password}))?;
+        session.serial = login_reply["serial"].as_u64().unwrap_or(0);
         Ok(Box::new(session))
     }
 }
 
 impl Session {
-    fn send(&mut self, question: &Json) -> Result<Json, Failure> {
-        let failed = |error: std::io::Error| Failure::over(error.to_string());
-        self.stream.get_mut().write_all(format!("{question}\n").as_bytes()).map_err(failed)?;
+    fn send(&mut self, request: &Json) -> Result<Json, Failure> {
+        let to_failure = |error: std::io::Error| Failure::over(error.to_string());
+        self.stream.get_mut().write_all(format!("{request}\n").as_bytes()).map_err(to_failure)?;
         let mut line = String::new();
         match self.stream.read_line(&mut line) {
             Ok(0) => return Err(Failure::over("the database closed the connection")),
             Ok(_) => {}
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(to_failure(error)),
         }
         let answer: Json = serde_json::from_str(&line).map_err(|error| Failure::over(error.to_string()))?;
         match answer["error"].as_u64() {
@@ -63,7 +63,7 @@ impl Session {
     }
 }
 
-fn encode_call(what: &str, call: &Call) -> Json {
+fn encode_call(operation: &str, call: &Call) -> Json {
     let bind = |(name, bind): &(std::borrow::Cow<'static, str>, Bind)| match bind {
         Bind::In(Value::Number(number)) => json!({"name": name, "in": number}),
         Bind::In(Value::Text(text)) => json!({"name": name, "in": text}),
@@ -71,7 +71,7 @@ fn encode_call(what: &str, call: &Call) -> Json {
         Bind::OutNumber => json!({"name": name, "out": "NUMBER"}),
         Bind::OutText => json!({"name": name, "out": "VARCHAR2"}),
     };
-    json!({"do": what, "text": call.text, "binds": call.binds.iter().map(bind).collect::<Vec<_>>()})
+    json!({"do": operation, "text": call.text, "binds": call.binds.iter().map(bind).collect::<Vec<_>>()})
 }
 
 fn values(array: &Json) -> Vec<Value> {

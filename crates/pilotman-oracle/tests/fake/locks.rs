@@ -7,38 +7,39 @@ use std::time::{Duration, Instant};
 /// `MAXWAIT`: waits forever.
 pub(crate) const MAXWAIT: i64 = 32_767;
 /// The first id that `ALLOCATE_UNIQUE` assigns. Programs can choose lower ids themselves.
-const FIRST_ALLOCATED: i64 = 1_073_741_824;
+const FIRST_ALLOCATED_ID: i64 = 1_073_741_824;
 
+// The return codes of `DBMS_LOCK`.
 pub(crate) const SUCCESS: i64 = 0;
 pub(crate) const TIMEOUT: i64 = 1;
 pub(crate) const DEADLOCK: i64 = 2;
-pub(crate) const PARAMETER: i64 = 3;
+pub(crate) const PARAMETER_ERROR: i64 = 3;
 /// For `REQUEST`, the session already holds the lock. For `CONVERT` and `RELEASE`, it doesn't hold it.
-pub(crate) const OWNED: i64 = 4;
+pub(crate) const OWNERSHIP_ERROR: i64 = 4;
 pub(crate) const ILLEGAL_HANDLE: i64 = 5;
 
 /// A mode of a lock: 1 `NL`, 2 `SS`, 3 `SX`, 4 `S`, 5 `SSX`, 6 `X`.
 pub(crate) type Mode = i64;
 
-/// The modes that are compatible with each mode, as bits.
+/// Bit `n` of `COMPATIBLE[m]` is set if the modes `m` and `n` are compatible.
 const COMPATIBLE: [u8; 7] = [0, 0b111_1110, 0b011_1110, 0b000_1110, 0b001_0110, 0b000_0110, 0b000_0010];
 
-pub(crate) fn compatible(held: Mode, asked: Mode) -> bool {
-    COMPATIBLE[held as usize] >> asked & 1 == 1
+pub(crate) fn compatible(held_mode: Mode, requested_mode: Mode) -> bool {
+    COMPATIBLE[held_mode as usize] >> requested_mode & 1 == 1
 }
 
 /// The session was ended while it waited.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ended;
+pub(crate) struct SessionEnded;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LockEntry {
     pub(crate) name: String,
     pub(crate) session: u64,
     /// The held mode, or `None` if the session is only waiting.
-    pub(crate) held: Option<Mode>,
-    pub(crate) asked: Option<Mode>,
-    pub(crate) since: Duration,
+    pub(crate) held_mode: Option<Mode>,
+    pub(crate) requested_mode: Option<Mode>,
+    pub(crate) held_for: Duration,
 }
 
 #[derive(Debug)]
@@ -50,6 +51,7 @@ struct Hold {
 
 #[derive(Debug)]
 struct Wait {
+    /// A unique id of this wait.
     ticket: u64,
     session: u64,
     mode: Mode,
@@ -58,6 +60,7 @@ struct Wait {
 #[derive(Debug, Default)]
 struct Lock {
     holds: Vec<Hold>,
+    /// The holders that wait in `CONVERT` for another mode.
     converters: VecDeque<Wait>,
     waiters: VecDeque<Wait>,
 }
@@ -68,8 +71,8 @@ struct State {
     names: HashMap<i64, String>,
     allocated: i64,
     locks: HashMap<i64, Lock>,
-    tickets: u64,
-    ended: Vec<u64>,
+    last_ticket: u64,
+    ended_sessions: Vec<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -97,7 +100,7 @@ impl Lock {
         self.advance();
     }
 
-    /// Grants the lock to the next waiters. Conversions go first, and otherwise the order of arrival holds.
+    /// Grants the lock to the next waiters. Conversions go first, and each queue is served in order of arrival.
     fn advance(&mut self) {
         while let Some(first) = self.converters.front() {
             if !self.can_grant(first.session, first.mode) {
@@ -134,14 +137,14 @@ impl Lock {
 
 impl State {
     fn is_deadlocked(&self, session: u64) -> bool {
-        let (mut seen, mut todo) = (Vec::new(), vec![session]);
+        let (mut visited, mut todo) = (Vec::new(), vec![session]);
         while let Some(next) = todo.pop() {
             for blocker in self.locks.values().filter_map(|lock| lock.blockers(next)).flatten() {
                 if blocker == session {
                     return true;
                 }
-                if !seen.contains(&blocker) {
-                    seen.push(blocker);
+                if !visited.contains(&blocker) {
+                    visited.push(blocker);
                     todo.push(blocker);
                 }
             }
@@ -161,7 +164,7 @@ impl Locks {
         if let Some(id) = state.ids.get(name) {
             return *id;
         }
-        let id = FIRST_ALLOCATED + state.allocated;
+        let id = FIRST_ALLOCATED_ID + state.allocated;
         state.allocated += 1;
         state.ids.insert(name.to_owned(), id);
         state.names.insert(id, name.to_owned());
@@ -173,14 +176,14 @@ impl Locks {
         self.state().ids.remove(name);
     }
 
-    pub(crate) fn request(&self, session: u64, id: i64, mode: Mode, timeout: i64) -> Result<i64, Ended> {
+    pub(crate) fn request(&self, session: u64, id: i64, mode: Mode, timeout: i64) -> Result<i64, SessionEnded> {
         if !(1..=6).contains(&mode) || timeout < 0 {
-            return Ok(PARAMETER);
+            return Ok(PARAMETER_ERROR);
         }
         let mut state = self.state();
         let lock = state.locks.entry(id).or_default();
         if lock.mode_of(session).is_some() {
-            return Ok(OWNED);
+            return Ok(OWNERSHIP_ERROR);
         }
         if lock.converters.is_empty() && lock.waiters.is_empty() && lock.can_grant(session, mode) {
             lock.holds.push(Hold { session, mode, since: Instant::now() });
@@ -189,13 +192,13 @@ impl Locks {
         self.wait(state, id, Wait { ticket: 0, session, mode }, timeout, false)
     }
 
-    pub(crate) fn convert(&self, session: u64, id: i64, mode: Mode, timeout: i64) -> Result<i64, Ended> {
+    pub(crate) fn convert(&self, session: u64, id: i64, mode: Mode, timeout: i64) -> Result<i64, SessionEnded> {
         if !(1..=6).contains(&mode) || timeout < 0 {
-            return Ok(PARAMETER);
+            return Ok(PARAMETER_ERROR);
         }
         let mut state = self.state();
         let lock = state.locks.entry(id).or_default();
-        let Some(held_mode) = lock.mode_of(session) else { return Ok(OWNED) };
+        let Some(held_mode) = lock.mode_of(session) else { return Ok(OWNERSHIP_ERROR) };
         // The holder of a stronger mode can always convert to a weaker one.
         let is_weaker = COMPATIBLE[held_mode as usize] & COMPATIBLE[mode as usize] == COMPATIBLE[held_mode as usize];
         if is_weaker || (lock.converters.is_empty() && lock.can_grant(session, mode)) {
@@ -215,29 +218,29 @@ impl Locks {
         id: i64,
         mut wait: Wait,
         timeout: i64,
-        converts: bool,
-    ) -> Result<i64, Ended> {
+        is_conversion: bool,
+    ) -> Result<i64, SessionEnded> {
         if timeout == 0 {
             return Ok(TIMEOUT);
         }
-        state.tickets += 1;
-        let (ticket, session) = (state.tickets, wait.session);
+        state.last_ticket += 1;
+        let (ticket, session) = (state.last_ticket, wait.session);
         wait.ticket = ticket;
         let lock = state.locks.entry(id).or_default();
-        if converts { &mut lock.converters } else { &mut lock.waiters }.push_back(wait);
-        let until = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout as u64));
+        if is_conversion { &mut lock.converters } else { &mut lock.waiters }.push_back(wait);
+        let deadline = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout as u64));
         let answer = if state.is_deadlocked(session) {
             Ok(DEADLOCK)
         } else {
             loop {
-                if state.ended.contains(&session) {
-                    break Err(Ended);
+                if state.ended_sessions.contains(&session) {
+                    break Err(SessionEnded);
                 }
                 if !state.locks.get(&id).is_some_and(|lock| lock.is_queued(ticket)) {
                     return Ok(SUCCESS);
                 }
-                let left =
-                    until.map_or(Duration::from_secs(60), |until| until.saturating_duration_since(Instant::now()));
+                let left = deadline
+                    .map_or(Duration::from_secs(60), |deadline| deadline.saturating_duration_since(Instant::now()));
                 if left.is_zero() {
                     break Ok(TIMEOUT);
                 }
@@ -253,7 +256,9 @@ impl Locks {
 
     pub(crate) fn release(&self, session: u64, id: i64) -> i64 {
         let mut state = self.state();
-        let Some(lock) = state.locks.get_mut(&id).filter(|lock| lock.mode_of(session).is_some()) else { return OWNED };
+        let Some(lock) = state.locks.get_mut(&id).filter(|lock| lock.mode_of(session).is_some()) else {
+            return OWNERSHIP_ERROR;
+        };
         lock.holds.retain(|hold| hold.session != session);
         lock.advance();
         if lock.holds.is_empty() && lock.waiters.is_empty() {
@@ -266,7 +271,7 @@ impl Locks {
     /// Ends a session and its holds.
     pub(crate) fn end(&self, session: u64) {
         let mut state = self.state();
-        state.ended.push(session);
+        state.ended_sessions.push(session);
         for lock in state.locks.values_mut() {
             lock.holds.retain(|hold| hold.session != session);
             lock.converters.retain(|wait| wait.session != session);
@@ -278,16 +283,16 @@ impl Locks {
     }
 
     /// Returns all holds and waits.
-    pub(crate) fn seen(&self) -> Vec<LockEntry> {
+    pub(crate) fn entries(&self) -> Vec<LockEntry> {
         let state = self.state();
-        state.locks.iter().flat_map(|(id, lock)| state.seen_of(*id, lock)).collect()
+        state.locks.iter().flat_map(|(id, lock)| state.entries_of(*id, lock)).collect()
     }
 
     /// Returns the holds and waits of this name.
-    pub(crate) fn seen_of(&self, name: &str) -> Vec<LockEntry> {
+    pub(crate) fn entries_of(&self, name: &str) -> Vec<LockEntry> {
         let state = self.state();
         let lock = state.ids.get(name).and_then(|id| Some((*id, state.locks.get(id)?)));
-        lock.map(|(id, lock)| state.seen_of(id, lock)).unwrap_or_default()
+        lock.map(|(id, lock)| state.entries_of(id, lock)).unwrap_or_default()
     }
 
     /// Returns the number of locks with a hold or wait.
@@ -297,19 +302,25 @@ impl Locks {
 }
 
 impl State {
-    fn seen_of(&self, id: i64, lock: &Lock) -> Vec<LockEntry> {
+    fn entries_of(&self, id: i64, lock: &Lock) -> Vec<LockEntry> {
         let name_of = |id: &i64| self.names.get(id).cloned().unwrap_or_else(|| id.to_string());
-        let (mut seen, name) = (Vec::new(), name_of(&id));
+        let (mut entries, name) = (Vec::new(), name_of(&id));
         let find_wait = |session| lock.converters.iter().chain(&lock.waiters).find(|wait| wait.session == session);
         for hold in &lock.holds {
-            let asked = find_wait(hold.session).map(|wait| wait.mode);
-            let (held, since) = (Some(hold.mode), hold.since.elapsed());
-            seen.push(LockEntry { name: name.clone(), session: hold.session, held, asked, since });
+            let requested_mode = find_wait(hold.session).map(|wait| wait.mode);
+            let (held_mode, held_for) = (Some(hold.mode), hold.since.elapsed());
+            entries.push(LockEntry { name: name.clone(), session: hold.session, held_mode, requested_mode, held_for });
         }
         for wait in &lock.waiters {
-            let (asked, since) = (Some(wait.mode), Duration::ZERO);
-            seen.push(LockEntry { name: name.clone(), session: wait.session, held: None, asked, since });
+            let (requested_mode, held_for) = (Some(wait.mode), Duration::ZERO);
+            entries.push(LockEntry {
+                name: name.clone(),
+                session: wait.session,
+                held_mode: None,
+                requested_mode,
+                held_for,
+            });
         }
-        seen
+        entries
     }
 }

@@ -1,4 +1,4 @@
-//! A fake database behind the driver interface. It runs the same blocks as a real one, and its locks behave as
+//! A fake database behind the driver interface. It runs the same PL/SQL blocks as a real one, and its locks behave as
 //! documented for `DBMS_LOCK`. It listens on loopback, so that several processes can share it.
 
 #![allow(dead_code, reason = "each test target uses a part of it")]
@@ -13,7 +13,8 @@ mod server;
 pub(crate) use client::FakeDriver;
 #[allow(unused_imports, reason = "each test target uses a part of it")]
 pub(crate) use locks::{
-    DEADLOCK, Ended, ILLEGAL_HANDLE, LockEntry, Locks, MAXWAIT, OWNED, PARAMETER, SUCCESS, TIMEOUT, compatible,
+    DEADLOCK, ILLEGAL_HANDLE, LockEntry, Locks, MAXWAIT, OWNERSHIP_ERROR, PARAMETER_ERROR, SUCCESS, SessionEnded,
+    TIMEOUT, compatible,
 };
 #[allow(unused_imports, reason = "each test target uses a part of it")]
 pub(crate) use rights::Rights;

@@ -50,54 +50,54 @@ enum Token {
 
 fn tokenize(text: &str) -> Result<Vec<Token>, OraError> {
     let characters: Vec<char> = text.chars().collect();
-    let (mut at, mut found) = (0, Vec::new());
+    let (mut position, mut found) = (0, Vec::new());
     let is_word = |c: char| c.is_alphanumeric() || "_$#".contains(c);
     let word = |from: usize| characters[from..].iter().take_while(|c| is_word(**c)).collect::<String>();
-    while at < characters.len() {
-        let c = characters[at];
-        let next = characters.get(at + 1).copied().unwrap_or(' ');
+    while position < characters.len() {
+        let c = characters[position];
+        let next = characters.get(position + 1).copied().unwrap_or(' ');
         if c.is_whitespace() {
-            at += 1;
+            position += 1;
         } else if c == '\'' {
             let mut literal = String::new();
-            at += 1;
+            position += 1;
             loop {
-                match (characters.get(at), characters.get(at + 1)) {
+                match (characters.get(position), characters.get(position + 1)) {
                     (Some('\''), Some('\'')) => {
                         literal.push('\'');
-                        at += 2;
+                        position += 2;
                     }
                     (Some('\''), _) => break,
                     (Some(c), _) => {
                         literal.push(*c);
-                        at += 1;
+                        position += 1;
                     }
                     (None, _) => return Err(OraError::syntax("a text without an end")),
                 }
             }
-            at += 1;
+            position += 1;
             found.push(Token::Text(literal));
         } else if c == ':' && next == '=' {
-            at += 2;
+            position += 2;
             found.push(Token::Symbol(":="));
         } else if c == '=' && next == '>' {
-            at += 2;
+            position += 2;
             found.push(Token::Symbol("=>"));
         } else if c == ':' && is_word(next) {
-            let name = word(at + 1);
-            at += 1 + name.chars().count();
+            let name = word(position + 1);
+            position += 1 + name.chars().count();
             found.push(Token::Bind(name.to_uppercase()));
         } else if c.is_ascii_digit() {
-            let digits = word(at);
-            at += digits.len();
+            let digits = word(position);
+            position += digits.len();
             found.push(Token::Number(digits.parse().map_err(|_| OraError::syntax(digits))?));
         } else if is_word(c) {
-            let name = word(at);
-            at += name.chars().count();
+            let name = word(position);
+            position += name.chars().count();
             found.push(Token::Word(name.to_uppercase()));
-        } else if let Some(sign) = ["(", ")", ",", ";", ".", "="].into_iter().find(|sign| sign.starts_with(c)) {
-            at += 1;
-            found.push(Token::Symbol(sign));
+        } else if let Some(symbol) = ["(", ")", ",", ";", ".", "="].into_iter().find(|symbol| symbol.starts_with(c)) {
+            position += 1;
+            found.push(Token::Symbol(symbol));
         } else {
             return Err(OraError::syntax(format!("encountered the symbol {c:?}")));
         }
@@ -146,26 +146,26 @@ impl Arguments {
 
 /// A variable or a bind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-enum Place {
+enum Assignable {
     Variable(String),
     Bind(String),
 }
 
 struct Block<'a, P> {
     tokens: Vec<Token>,
-    at: usize,
-    values: HashMap<Place, Val>,
+    position: usize,
+    values: HashMap<Assignable, Val>,
     packages: &'a mut P,
 }
 
-/// Runs a block. `ins` are the values of the IN binds. Returns the values of the others.
+/// Runs a block. `inputs` are the values of the IN binds. Returns the values of the OUT binds.
 pub(crate) fn run<P: Packages>(
     text: &str,
-    ins: &HashMap<String, Val>,
+    inputs: &HashMap<String, Val>,
     packages: &mut P,
 ) -> Result<HashMap<String, Val>, OraError> {
-    let values = ins.iter().map(|(name, value)| (Place::Bind(name.clone()), value.clone())).collect();
-    let mut block = Block { tokens: tokenize(text)?, at: 0, values, packages };
+    let values = inputs.iter().map(|(name, value)| (Assignable::Bind(name.clone()), value.clone())).collect();
+    let mut block = Block { tokens: tokenize(text)?, position: 0, values, packages };
     if block.eat_word("DECLARE") {
         while !block.peek_word("BEGIN") {
             block.declaration()?;
@@ -173,29 +173,29 @@ pub(crate) fn run<P: Packages>(
     }
     block.expect_word("BEGIN")?;
     while !block.peek_word("END") {
-        block.statement(ins)?;
+        block.statement(inputs)?;
     }
     block.expect_word("END")?;
     block.expect_symbol(";")?;
-    if block.at != block.tokens.len() {
+    if block.position != block.tokens.len() {
         return Err(OraError::syntax("something follows the end"));
     }
-    let is_out = |name: &String| !ins.contains_key(name);
-    let outs = block.values.into_iter().filter_map(|(place, value)| match place {
-        Place::Bind(name) if is_out(&name) => Some((name, value)),
+    let is_out = |name: &String| !inputs.contains_key(name);
+    let outputs = block.values.into_iter().filter_map(|(target, value)| match target {
+        Assignable::Bind(name) if is_out(&name) => Some((name, value)),
         _ => None,
     });
-    Ok(outs.collect())
+    Ok(outputs.collect())
 }
 
 impl<P: Packages> Block<'_, P> {
     fn peek(&self) -> Option<&Token> {
-        self.tokens.get(self.at)
+        self.tokens.get(self.position)
     }
 
     fn next(&mut self) -> Result<Token, OraError> {
         let token = self.peek().cloned().ok_or_else(|| OraError::syntax("encountered the end of the text"))?;
-        self.at += 1;
+        self.position += 1;
         Ok(token)
     }
 
@@ -205,7 +205,7 @@ impl<P: Packages> Block<'_, P> {
 
     fn eat_word(&mut self, word: &str) -> bool {
         let matched = self.peek_word(word);
-        self.at += usize::from(matched);
+        self.position += usize::from(matched);
         matched
     }
 
@@ -216,16 +216,16 @@ impl<P: Packages> Block<'_, P> {
         }
     }
 
-    fn eat_symbol(&mut self, sign: &str) -> bool {
-        let matched = matches!(self.peek(), Some(Token::Symbol(found)) if *found == sign);
-        self.at += usize::from(matched);
+    fn eat_symbol(&mut self, symbol: &str) -> bool {
+        let matched = matches!(self.peek(), Some(Token::Symbol(found)) if *found == symbol);
+        self.position += usize::from(matched);
         matched
     }
 
-    fn expect_symbol(&mut self, sign: &str) -> Result<(), OraError> {
-        match self.eat_symbol(sign) {
+    fn expect_symbol(&mut self, symbol: &str) -> Result<(), OraError> {
+        match self.eat_symbol(symbol) {
             true => Ok(()),
-            false => Err(OraError::syntax(format!("{sign} is expected at {:?}", self.peek()))),
+            false => Err(OraError::syntax(format!("{symbol} is expected at {:?}", self.peek()))),
         }
     }
 
@@ -240,74 +240,74 @@ impl<P: Packages> Block<'_, P> {
             }
             other => return Err(OraError::syntax(format!("{other:?} is no type"))),
         }
-        self.values.insert(Place::Variable(name), Val::Null);
+        self.values.insert(Assignable::Variable(name), Val::Null);
         self.expect_symbol(";")
     }
 
-    fn assign(&mut self, place: Place, value: Val, ins: &HashMap<String, Val>) -> Result<(), OraError> {
-        match &place {
-            Place::Bind(name) if ins.contains_key(name) => {
+    fn assign(&mut self, target: Assignable, value: Val, inputs: &HashMap<String, Val>) -> Result<(), OraError> {
+        match &target {
+            Assignable::Bind(name) if inputs.contains_key(name) => {
                 Err(OraError::syntax(format!("{name} is bound IN, and assigned to")))
             }
-            Place::Variable(name) if !self.values.contains_key(&place) => Err(OraError(
+            Assignable::Variable(name) if !self.values.contains_key(&target) => Err(OraError(
                 6550,
                 format!("ORA-06550: line 1, column 1:\nPLS-00201: identifier '{name}' must be declared"),
             )),
             _ => {
-                self.values.insert(place, value);
+                self.values.insert(target, value);
                 Ok(())
             }
         }
     }
 
-    fn statement(&mut self, ins: &HashMap<String, Val>) -> Result<(), OraError> {
+    fn statement(&mut self, inputs: &HashMap<String, Val>) -> Result<(), OraError> {
         if self.eat_word("EXECUTE") {
             self.expect_word("IMMEDIATE")?;
             let Token::Text(sql) = self.next()? else { return Err(OraError::syntax("a text is expected")) };
             let value = self.packages.execute(&sql)?;
             if self.eat_word("INTO") {
                 let Token::Word(name) = self.next()? else { return Err(OraError::syntax("a variable is expected")) };
-                self.assign(Place::Variable(name), value, ins)?;
+                self.assign(Assignable::Variable(name), value, inputs)?;
             }
             return self.expect_symbol(";");
         }
-        let place = match self.next()? {
-            Token::Bind(name) => Place::Bind(name),
-            Token::Word(name) => Place::Variable(name),
+        let target = match self.next()? {
+            Token::Bind(name) => Assignable::Bind(name),
+            Token::Word(name) => Assignable::Variable(name),
             other => return Err(OraError::syntax(format!("{other:?} begins no statement"))),
         };
         if self.eat_symbol(":=") {
             let value = self.expression()?.1;
-            self.assign(place, value, ins)?;
+            self.assign(target, value, inputs)?;
         } else {
-            let Place::Variable(first) = place else { return Err(OraError::syntax("a bind is no procedure")) };
-            let (_, outs) = self.call(first)?;
-            for (place, value) in outs {
-                self.assign(place, value, ins)?;
+            let Assignable::Variable(first) = target else { return Err(OraError::syntax("a bind is no procedure")) };
+            let (_, outputs) = self.call(first)?;
+            for (target, value) in outputs {
+                self.assign(target, value, inputs)?;
             }
         }
         self.expect_symbol(";")
     }
 
-    /// Parses an expression. Returns its value, and the variable or bind if it is one.
-    fn expression(&mut self) -> Result<(Option<Place>, Val), OraError> {
+    /// Parses an expression. Returns its value, and also the variable or bind if the expression is just that.
+    fn expression(&mut self) -> Result<(Option<Assignable>, Val), OraError> {
         let unset = |name: &str| OraError(1008, format!("ORA-01008: not all variables bound, {name}"));
         match self.next()? {
             Token::Number(number) => Ok((None, Val::Number(number))),
             Token::Text(text) => Ok((None, Val::Text(text))),
             Token::Bind(name) => {
-                let place = Place::Bind(name.clone());
-                let value = self.values.get(&place).cloned().ok_or_else(|| unset(&name))?;
-                Ok((Some(place), value))
+                let target = Assignable::Bind(name.clone());
+                let value = self.values.get(&target).cloned().ok_or_else(|| unset(&name))?;
+                Ok((Some(target), value))
             }
             Token::Word(word) => match word.as_str() {
                 "TRUE" => Ok((None, Val::Boolean(true))),
                 "FALSE" => Ok((None, Val::Boolean(false))),
                 "NULL" => Ok((None, Val::Null)),
                 _ => {
-                    let place = Place::Variable(word.clone());
-                    match self.values.get(&place).cloned() {
-                        Some(value) => Ok((Some(place), value)),
+                    let target = Assignable::Variable(word.clone());
+                    match self.values.get(&target).cloned() {
+                        Some(value) => Ok((Some(target), value)),
                         None => self.call(word).map(|(value, _)| (None, value)),
                     }
                 }
@@ -316,23 +316,23 @@ impl<P: Packages> Block<'_, P> {
         }
     }
 
-    fn call(&mut self, first: String) -> Result<(Val, Vec<(Place, Val)>), OraError> {
+    fn call(&mut self, first: String) -> Result<(Val, Vec<(Assignable, Val)>), OraError> {
         let mut name = first;
         while self.eat_symbol(".") {
             let Token::Word(part) = self.next()? else { return Err(OraError::syntax("a name is expected")) };
             name = format!("{name}.{part}");
         }
-        let (mut arguments, mut places) = (Arguments::default(), HashMap::new());
+        let (mut arguments, mut targets) = (Arguments::default(), HashMap::new());
         self.expect_symbol("(")?;
         while !self.eat_symbol(")") {
-            let named = matches!(self.tokens.get(self.at + 1), Some(Token::Symbol("=>")));
+            let named = matches!(self.tokens.get(self.position + 1), Some(Token::Symbol("=>")));
             if named {
                 let Token::Word(parameter) = self.next()? else {
                     return Err(OraError::syntax("a parameter is expected"));
                 };
                 self.expect_symbol("=>")?;
-                let (place, value) = self.expression()?;
-                places.extend(place.map(|place| (parameter.clone(), place)));
+                let (target, value) = self.expression()?;
+                targets.extend(target.map(|target| (parameter.clone(), target)));
                 arguments.named.insert(parameter, value);
             } else {
                 arguments.positional.push(self.expression()?.1);
@@ -342,13 +342,13 @@ impl<P: Packages> Block<'_, P> {
                 break;
             }
         }
-        let (value, outs) = self.packages.call(&name, &arguments)?;
-        let outs = outs.into_iter().map(|(parameter, value)| {
-            let place = places.get(&parameter).cloned();
-            place
-                .map(|place| (place, value))
+        let (value, outputs) = self.packages.call(&name, &arguments)?;
+        let outputs = outputs.into_iter().map(|(parameter, value)| {
+            let target = targets.get(&parameter).cloned();
+            target
+                .map(|target| (target, value))
                 .ok_or_else(|| OraError(6550, format!("PLS-00363: the argument of {parameter} can't be assigned to")))
         });
-        Ok((value, outs.collect::<Result<_, _>>()?))
+        Ok((value, outputs.collect::<Result<_, _>>()?))
     }
 }

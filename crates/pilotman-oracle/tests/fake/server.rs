@@ -17,9 +17,9 @@ use super::rights::Rights;
 use packages::SessionPackages;
 
 /// The values of IN binds, by name.
-type Ins = HashMap<String, Val>;
+type InBinds = HashMap<String, Val>;
 /// The OUT binds with their types.
-type Outs = Vec<(String, String)>;
+type OutBinds = Vec<(String, String)>;
 
 /// A statement that was run, and its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,11 +47,12 @@ struct State {
     /// The last number of each sequence, and its increment.
     sequences: HashMap<String, (i64, i64)>,
     log: Vec<Statement>,
-    /// The error that the next block returns.
-    failing: Option<OraError>,
-    failing_late: Option<OraError>,
+    /// The error that the next PL/SQL block returns instead of running.
+    error_before_block: Option<OraError>,
+    /// The error that the next block returns after it has run.
+    error_after_block: Option<OraError>,
     /// The next session that runs a block with this text is muted afterwards.
-    muting: Option<&'static str>,
+    mute_trigger: Option<&'static str>,
     /// How many future logins will hang, and how many are hanging now.
     hanging: (usize, usize),
 }
@@ -70,9 +71,9 @@ pub(crate) struct Database {
 
 /// Ends the database when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Running(Arc<Database>);
+pub(crate) struct DatabaseGuard(Arc<Database>);
 
-impl std::ops::Deref for Running {
+impl std::ops::Deref for DatabaseGuard {
     type Target = Arc<Database>;
 
     fn deref(&self) -> &Arc<Database> {
@@ -80,7 +81,7 @@ impl std::ops::Deref for Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for DatabaseGuard {
     fn drop(&mut self) {
         self.0.is_down.store(true, Ordering::SeqCst);
         self.0.thaw();
@@ -92,7 +93,7 @@ impl Drop for Running {
 }
 
 impl Database {
-    pub(crate) fn start() -> Running {
+    pub(crate) fn start() -> DatabaseGuard {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let database = Arc::new(Self {
@@ -114,30 +115,30 @@ impl Database {
                 std::thread::spawn(move || database.serve(stream));
             }
         });
-        Running(database)
+        DatabaseGuard(database)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn rights(&self, change: impl FnOnce(&mut Rights)) {
+    pub(crate) fn configure(&self, change: impl FnOnce(&mut Rights)) {
         change(&mut self.state().rights);
     }
 
     /// Makes the next block fail with this error.
     pub(crate) fn fail_next(&self, code: u32, message: &str) {
-        self.state().failing = Some(OraError(code, message.to_owned()));
+        self.state().error_before_block = Some(OraError(code, message.to_owned()));
     }
 
     /// Makes the next block fail with this error after all its calls have run.
     pub(crate) fn fail_after_next(&self, code: u32, message: &str) {
-        self.state().failing_late = Some(OraError(code, message.to_owned()));
+        self.state().error_after_block = Some(OraError(code, message.to_owned()));
     }
 
     /// Mutes the next session that runs a block containing `text`, so that the block gets no response.
     pub(crate) fn mute_at(&self, text: &'static str) {
-        self.state().muting = Some(text);
+        self.state().mute_trigger = Some(text);
     }
 
     /// Drops all sequences.
@@ -155,7 +156,7 @@ impl Database {
         self.state().hanging.1
     }
 
-    /// Returns whether a login must hang, and if so waits until the database ends.
+    /// Blocks until the database stops, if [`Self::hang_logins`] applies to this login. Returns whether it blocked.
     fn hang_if_requested(&self) -> bool {
         {
             let mut state = self.state();
@@ -170,7 +171,7 @@ impl Database {
         true
     }
 
-    /// Returns all sessions of this module.
+    /// Returns all sessions whose `MODULE` (the application name) is `module`.
     pub(crate) fn sessions_of(&self, module: &str) -> Vec<u64> {
         let state = self.state();
         state.sessions.iter().filter(|(_, session)| session.module == module).map(|(sid, _)| *sid).collect()
@@ -197,13 +198,13 @@ impl Database {
 
     /// Returns the sessions that hold a lock of this name.
     pub(crate) fn holders(&self, name: &str) -> Vec<u64> {
-        let seen = self.locks.seen_of(name).into_iter().filter(|seen| seen.held.is_some());
-        seen.map(|seen| seen.session).collect()
+        let entries = self.locks.entries_of(name).into_iter().filter(|entry| entry.held_mode.is_some());
+        entries.map(|entry| entry.session).collect()
     }
 
     /// Returns the holds and waits of names with this prefix.
-    pub(crate) fn seen(&self, start: &str) -> Vec<LockEntry> {
-        self.locks.seen().into_iter().filter(|seen| seen.name.starts_with(start)).collect()
+    pub(crate) fn lock_entries(&self, prefix: &str) -> Vec<LockEntry> {
+        self.locks.entries().into_iter().filter(|entry| entry.name.starts_with(prefix)).collect()
     }
 
     /// Ends a session, as an administrator would. Its next call fails.
@@ -218,7 +219,7 @@ impl Database {
     /// Replaces a session by one without locks, on the same connection, like a transparent failover.
     pub(crate) fn fail_over(&self, session: u64) {
         self.state().sessions.get_mut(&session).expect("a session").serial += 1;
-        for entry in self.locks.seen() {
+        for entry in self.locks.entries() {
             self.locks.release(session, self.locks.allocate(&entry.name));
         }
     }
@@ -284,21 +285,21 @@ impl Database {
             if !self.wait_until_unblocked(sid) {
                 break;
             }
-            let question: Json = serde_json::from_str(&line).expect("the driver speaks JSON");
-            if question["do"] == "login" && self.hang_if_requested() {
+            let request: Json = serde_json::from_str(&line).expect("the driver speaks JSON");
+            if request["do"] == "login" && self.hang_if_requested() {
                 break;
             }
-            let answer = match question["do"].as_str() {
-                Some("login") => self.log_in(sid, serial, &question, &writing),
+            let answer = match request["do"].as_str() {
+                Some("login") => self.log_in(sid, serial, &request, &writing),
                 _ if self.is_killed(sid) => Err(OraError(28, "ORA-00028: your session has been killed".into())),
                 Some("ping") => Ok(json!({})),
                 Some("logoff") => {
                     self.end(sid);
                     Ok(json!({}))
                 }
-                Some("run") => self.run(sid, &question),
-                Some("query") => self.query(sid, &question).map(|rows| json!({"rows": rows})),
-                _ => panic!("the driver asks for nothing: {question}"),
+                Some("run") => self.run(sid, &request),
+                Some("query") => self.query(sid, &request).map(|rows| json!({"rows": rows})),
+                _ => panic!("the driver asks for nothing: {request}"),
             };
             if !self.wait_until_unblocked(sid) {
                 break;
@@ -320,16 +321,16 @@ impl Database {
         self.state().sessions.get(&sid).is_none_or(|session| session.is_killed)
     }
 
-    fn log_in(&self, sid: u64, serial: u64, question: &Json, stream: &TcpStream) -> Result<Json, OraError> {
+    fn log_in(&self, sid: u64, serial: u64, request: &Json, stream: &TcpStream) -> Result<Json, OraError> {
         let mut state = self.state();
-        if question["password"] != "app" {
+        if request["password"] != "app" {
             return Err(OraError(1017, "ORA-01017: invalid username/password; logon denied".into()));
         }
         if !state.rights.create_session {
             return Err(OraError(1045, "ORA-01045: user APP lacks CREATE SESSION privilege; logon denied".into()));
         }
         let stream = stream.try_clone().map_err(|error| OraError(3113, error.to_string()))?;
-        let user = question["user"].as_str().unwrap_or_default().to_owned();
+        let user = request["user"].as_str().unwrap_or_default().to_owned();
         let session =
             Session { serial, user, module: String::new(), stream, is_muted: false, is_killed: false, commits: 0 };
         state.sessions.insert(sid, session);
@@ -337,15 +338,15 @@ impl Database {
     }
 
     /// Checks and returns the binds of a text: all must be given, in the order of their first occurrence.
-    fn parse_binds(question: &Json) -> Result<(Ins, Outs), OraError> {
-        let text = question["text"].as_str().unwrap_or_default();
-        let given = question["binds"].as_array().cloned().unwrap_or_default();
+    fn parse_binds(request: &Json) -> Result<(InBinds, OutBinds), OraError> {
+        let text = request["text"].as_str().unwrap_or_default();
+        let given = request["binds"].as_array().cloned().unwrap_or_default();
         let name = |bind: &Json| bind["name"].as_str().unwrap_or_default().to_uppercase();
         let (wanted, names) = (plsql::binds(text)?, given.iter().map(name).collect::<Vec<_>>());
         if wanted != names {
             return Err(OraError(1008, format!("ORA-01008: the text has the binds {wanted:?}, {names:?} were given")));
         }
-        let (mut ins, mut outs) = (HashMap::new(), Vec::new());
+        let (mut inputs, mut outs) = (HashMap::new(), Vec::new());
         for bind in &given {
             match bind["out"].as_str() {
                 Some(sql_type) => outs.push((name(bind), sql_type.to_owned())),
@@ -356,21 +357,21 @@ impl Database {
                         Json::String(text) if !text.is_empty() => Val::Text(text.clone()),
                         _ => Val::Null,
                     };
-                    ins.insert(name(bind), value);
+                    inputs.insert(name(bind), value);
                 }
             }
         }
-        Ok((ins, outs))
+        Ok((inputs, outs))
     }
 
-    fn run(&self, sid: u64, question: &Json) -> Result<Json, OraError> {
-        let text = question["text"].as_str().unwrap_or_default();
-        let failing = {
+    fn run(&self, sid: u64, request: &Json) -> Result<Json, OraError> {
+        let text = request["text"].as_str().unwrap_or_default();
+        let error_before_block = {
             let mut state = self.state();
             state.log.push(Statement { session: sid, text: text.to_owned() });
-            state.failing.take()
+            state.error_before_block.take()
         };
-        if let Some(error) = failing {
+        if let Some(error) = error_before_block {
             return Err(error);
         }
         // A missing permission for a package fails before anything runs.
@@ -379,9 +380,9 @@ impl Database {
                            ORA-06550: line 1, column 7:\nPL/SQL: Statement ignored";
             return Err(OraError(6550, message.into()));
         }
-        let (ins, outs) = Self::parse_binds(question)?;
-        let mut values = plsql::run(text, &ins, &mut SessionPackages { database: self, sid })?;
-        if let Some(error) = self.state().failing_late.take() {
+        let (inputs, outs) = Self::parse_binds(request)?;
+        let mut values = plsql::run(text, &inputs, &mut SessionPackages { database: self, sid })?;
+        if let Some(error) = self.state().error_after_block.take() {
             return Err(error);
         }
         let out = |(name, sql_type): &(String, String)| {
@@ -392,32 +393,33 @@ impl Database {
             })
         };
         let outs: Vec<Json> = outs.iter().map(out).collect::<Result<_, OraError>>()?;
-        let is_muted = self.state().muting.take_if(|muting| text.contains(*muting)).is_some();
+        let is_muted = self.state().mute_trigger.take_if(|mute_trigger| text.contains(*mute_trigger)).is_some();
         if is_muted {
             self.mute(sid);
         }
         Ok(json!({"outs": outs}))
     }
 
-    fn query(&self, sid: u64, question: &Json) -> Result<Vec<Json>, OraError> {
-        let (ins, _) = Self::parse_binds(question)?;
-        let text = question["text"].as_str().unwrap_or_default();
+    fn query(&self, sid: u64, request: &Json) -> Result<Vec<Json>, OraError> {
+        let (inputs, _) = Self::parse_binds(request)?;
+        let text = request["text"].as_str().unwrap_or_default();
         let state = self.state();
         let missing = || OraError(942, "ORA-00942: table or view does not exist".into());
-        let name = ins.get("NAME").and_then(|name| name.text().ok());
+        let name = inputs.get("NAME").and_then(|name| name.text().ok());
         if text.contains("FROM sys.dbms_lock_allocated a JOIN gv$lock l") {
             if !state.rights.views {
                 return Err(missing());
             }
-            let seen = name.as_ref().map_or_else(|| self.locks.seen(), |name| self.locks.seen_of(name)).into_iter();
-            let row = |seen: LockEntry| {
-                let session = state.sessions.get(&seen.session)?;
+            let entries =
+                name.as_ref().map_or_else(|| self.locks.entries(), |name| self.locks.entries_of(name)).into_iter();
+            let row = |entry: LockEntry| {
+                let session = state.sessions.get(&entry.session)?;
                 Some(json!([
-                    seen.name,
-                    seen.held.unwrap_or(0),
-                    seen.asked.unwrap_or(0),
-                    seen.since.as_secs(),
-                    seen.session,
+                    entry.name,
+                    entry.held_mode.unwrap_or(0),
+                    entry.requested_mode.unwrap_or(0),
+                    entry.held_for.as_secs(),
+                    entry.session,
                     session.serial,
                     1,
                     session.user,
@@ -426,7 +428,7 @@ impl Database {
                     session.module,
                 ]))
             };
-            return Ok(seen.filter_map(row).collect());
+            return Ok(entries.filter_map(row).collect());
         }
         if text.contains("FROM user_resource_limits") {
             let names = [
@@ -463,7 +465,7 @@ impl Database {
     pub(crate) fn until(&self, what: &str, condition: impl Fn(&Self) -> bool) {
         let start = Instant::now();
         while !condition(self) {
-            assert!(start.elapsed() < Duration::from_secs(30), "never: {what}: {:?}", self.locks.seen());
+            assert!(start.elapsed() < Duration::from_secs(30), "never: {what}: {:?}", self.locks.entries());
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -26,17 +26,17 @@ async fn wrong_password_error_does_not_show_it() {
 }
 
 #[tokio::test]
-async fn missing_login_permission_error_has_the_grant() {
+async fn missing_login_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.rights(|rights| rights.create_session = false);
+    database.configure(|rights| rights.create_session = false);
     let error = locks(&database).mutex("m").acquire().await.unwrap_err();
     assert!(error.to_string().contains("GRANT CREATE SESSION TO APP"), "{error}");
 }
 
 #[tokio::test]
-async fn missing_package_permission_error_has_the_grant() {
+async fn missing_package_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.rights(|rights| rights.dbms_lock = false);
+    database.configure(|rights| rights.dbms_lock = false);
     let locks = locks(&database);
     for error in [
         locks.mutex("m").try_acquire().await.unwrap_err(),
@@ -48,16 +48,16 @@ async fn missing_package_permission_error_has_the_grant() {
         assert!(error.to_string().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{error}");
         assert!(error.has_no_effect());
     }
-    assert!(database.locks.seen().is_empty());
+    assert!(database.locks.entries().is_empty());
     // The session is still usable.
-    database.rights(|rights| rights.dbms_lock = true);
+    database.configure(|rights| rights.dbms_lock = true);
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn standby_is_rejected() {
     let database = Database::start();
-    database.rights(|rights| rights.role = "PHYSICAL STANDBY");
+    database.configure(|rights| rights.role = "PHYSICAL STANDBY");
     let error = locks(&database).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("standby") && error.to_string().contains("primary"), "{error}");
@@ -77,15 +77,15 @@ async fn unsupported_semaphore_is_explained() {
 #[test]
 fn invalid_options_are_rejected() {
     let database = Database::start();
-    let with = |change: fn(&mut SessionOptions)| {
+    let error_with = |change: fn(&mut SessionOptions)| {
         let mut sessions = SessionOptions::default();
         change(&mut sessions);
         OracleBackend::with_driver(options().sessions(sessions), Arc::new(FakeDriver::new(database.port))).unwrap_err()
     };
     for error in [
-        with(|sessions| sessions.heartbeat = Duration::from_millis(1999)),
-        with(|sessions| sessions.max_sessions = 0),
-        with(|sessions| sessions.max_waiting = 0),
+        error_with(|sessions| sessions.heartbeat = Duration::from_millis(1999)),
+        error_with(|sessions| sessions.max_sessions = 0),
+        error_with(|sessions| sessions.max_waiting = 0),
     ] {
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     }
@@ -114,7 +114,7 @@ async fn failed_attempt_leaves_no_lock() {
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     database.fail_next(60, "ORA-00060: deadlock detected while waiting for resource");
     assert_eq!(locks.mutex("m").try_acquire().await.unwrap_err().kind(), ErrorKind::Deadlock);
-    database.until("nothing is held", |database| database.locks.seen().is_empty());
+    database.until("nothing is held", |database| database.locks.entries().is_empty());
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn failed_release_ends_the_session() {
     // The result doesn't matter: the hold ends with its session.
     let released = guard.release().await;
     println!("{released:?}");
-    database.until("nothing is held", |database| database.locks.seen().is_empty());
+    database.until("nothing is held", |database| database.locks.entries().is_empty());
     with_timeout("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -194,9 +194,9 @@ async fn garbage_is_an_error_with_thin_driver() {
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
-            let mut asked = [0; 1024];
+            let mut request = [0; 1024];
             // Ignore the request. The connection may be closed already.
-            let _ = stream.read(&mut asked);
+            let _ = stream.read(&mut request);
             let _ = stream.write_all(answer);
         });
         let oracle = Oracle::new(format!("127.0.0.1:{port}/S")).unwrap().user("APP").password("hunter2");

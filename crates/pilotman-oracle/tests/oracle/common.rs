@@ -12,7 +12,7 @@ use crate::fake::{Database, FakeDriver};
 /// Longer than any successful step takes.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns options as an application would set them. The test driver knows the real address.
+/// Returns options as an application would set them. `FakeDriver` ignores the connect string.
 pub(crate) fn options() -> Oracle {
     Oracle::new("localhost/TESTS").unwrap().user("APP").password("app")
 }
@@ -32,7 +32,7 @@ pub(crate) fn locks_with(database: &Database, oracle: Oracle) -> Locks {
     Locks::new(backend_with(database, oracle))
 }
 
-/// Returns locks on this database.
+/// Returns a new `Locks` client for this database.
 pub(crate) fn locks(database: &Database) -> Locks {
     locks_with(database, options())
 }
@@ -41,7 +41,7 @@ pub(crate) fn locks(database: &Database) -> Locks {
 #[track_caller]
 pub(crate) fn holder(database: &Database, name: &str) -> u64 {
     let holders = database.holders(name);
-    assert_eq!(holders.len(), 1, "{name}: {:?}", database.locks.seen());
+    assert_eq!(holders.len(), 1, "{name}: {:?}", database.locks.entries());
     holders[0]
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -
     tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
 }
 
-/// Returns locks whose driver claims to be `thin` or `odpi`.
+/// Returns a `Locks` client whose driver claims to be `thin` or `odpi`.
 pub(crate) fn locks_as(database: &Database, name: &'static str) -> Locks {
     let driver = FakeDriver { name, ..FakeDriver::new(database.port) };
     Locks::new(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())

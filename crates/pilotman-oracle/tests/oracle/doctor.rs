@@ -9,12 +9,12 @@ use crate::fake::{Database, Rights};
 
 async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
     let database = Database::start();
-    database.rights(change);
+    database.configure(change);
     locks(&database).diagnose().await.unwrap()
 }
 
-fn find_finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
-    findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
+fn find_finding<'a>(findings: &'a [Finding], code: &str) -> &'a Finding {
+    findings.iter().find(|finding| finding.about == code).unwrap_or_else(|| panic!("{code}: {findings:?}"))
 }
 
 #[tokio::test]
@@ -43,8 +43,8 @@ async fn problems_are_reported() {
     assert!(find_finding(&tokens, "tokens").what.contains("no tokens"), "{tokens:?}");
 
     let limits = findings(|rights| rights.limits = ["60", "1", "10", "6000", "UNLIMITED", "UNLIMITED"]).await;
-    for about in ["connect time", "sessions", "work"] {
-        assert_eq!(find_finding(&limits, about).severity, Severity::Warning, "{about}");
+    for code in ["connect time", "sessions", "work"] {
+        assert_eq!(find_finding(&limits, code).severity, Severity::Warning, "{code}");
     }
     // Idle sessions hold nothing and are replaced.
     assert_eq!(find_finding(&limits, "idle time").severity, Severity::Fine);
@@ -57,9 +57,9 @@ async fn problems_are_reported() {
 }
 
 #[tokio::test]
-async fn missing_view_permission_error_has_the_grant() {
+async fn missing_view_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.rights(|rights| rights.views = false);
+    database.configure(|rights| rights.views = false);
     let locks = locks(&database);
     for error in [
         locks.inspect("m", Primitive::Mutex).await.unwrap_err(),
@@ -71,9 +71,9 @@ async fn missing_view_permission_error_has_the_grant() {
 }
 
 #[tokio::test]
-async fn missing_kill_permission_error_has_the_grant() {
+async fn missing_kill_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.rights(|rights| rights.alter_system = false);
+    database.configure(|rights| rights.alter_system = false);
     let locks: Locks = locks_with(&database, options());
     let guard = locks.mutex("m").acquire().await.unwrap();
     let error = locks.force_release("m", Primitive::Mutex).await.unwrap_err();
@@ -137,10 +137,11 @@ async fn force_release_ends_and_returns_exactly_the_shown_holders() {
     let broken = admin.force_release_of("r", Primitive::Read, &shown).await.unwrap();
     assert!(broken.len() == 1 && broken[0].is_among(&shown), "{broken:?}");
     with_timeout("the loss is reported", first.lost()).await;
-    assert_eq!(database.locks.seen().len(), 1);
+    assert_eq!(database.locks.entries().len(), 1);
 }
 
-/// The command hides holders of other primitives, but this reader does block the mutex.
+/// The `pilotman` command hides holders of other primitives. This reader blocks the mutex, so inspecting the mutex must
+/// not label it as a reader.
 #[tokio::test]
 async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
     let database = Database::start();
@@ -154,7 +155,7 @@ async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
 async fn doctor_and_tokens_check_the_sequence() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    for (settings, severity, words, is_usable) in [
+    for (settings, severity, expected_text, is_usable) in [
         ("1 9999999999999999999 Y Y", Severity::Warning, "can't be used", false),
         ("-1 9999999999999999999 N Y", Severity::Warning, "can't be used", false),
         ("1 9999 N Y", Severity::Warning, "maximum", true),
@@ -162,29 +163,29 @@ async fn doctor_and_tokens_check_the_sequence() {
         ("1 9999999999999999999 N N", Severity::Warning, "RAC", true),
         ("1 9999999999999999999 N Y", Severity::Fine, "ORDER", true),
     ] {
-        database.rights(|rights| rights.sequence = settings);
+        database.configure(|rights| rights.sequence = settings);
         let locks = locks(&database);
         let error = token(&locks).await.err().map(|error| error.kind());
         assert_eq!(error, (!is_usable).then_some(ErrorKind::Misconfigured), "{settings}");
         let findings = locks.diagnose().await.unwrap();
         let finding = find_finding(&findings, "tokens");
-        assert!(finding.severity == severity && finding.what.contains(words), "{settings}: {finding:?}");
+        assert!(finding.severity == severity && finding.what.contains(expected_text), "{settings}: {finding:?}");
     }
 }
 
 #[tokio::test]
 async fn user_may_create_the_sequence_only_in_its_own_schema() {
     let database = Database::start();
-    for (sequence, words) in [("APP.T", "is created"), ("OTHER.T", "no tokens")] {
+    for (sequence, expected_text) in [("APP.T", "is created"), ("OTHER.T", "no tokens")] {
         let findings = locks_with(&database, options().token_sequence(sequence).unwrap()).diagnose().await.unwrap();
-        assert!(find_finding(&findings, "tokens").what.contains(words), "{findings:?}");
+        assert!(find_finding(&findings, "tokens").what.contains(expected_text), "{findings:?}");
     }
 }
 
 #[tokio::test]
 async fn missing_optional_permissions_are_noted() {
     let database = Database::start();
-    database.rights(|rights| rights.views = false);
+    database.configure(|rights| rights.views = false);
     let unchecked = locks_as(&database, "thin").diagnose().await.unwrap();
     assert_eq!(find_finding(&unchecked, "server").severity, Severity::Note);
     let kill = findings(|rights| rights.alter_system = false).await;

@@ -20,7 +20,7 @@ async fn test_connection_does_not_leak() {
     until("no session is left", || database.sessions_of("leak").is_empty()).await;
 }
 
-/// Sessions with holds are never idle for long, because they are checked.
+/// Sessions with holds are never idle for long, because the backend pings them.
 #[tokio::test]
 async fn test_keepalive_protects_from_idle_session_killer() {
     let database = Database::start();
@@ -121,13 +121,13 @@ async fn test_broken_connection_does_not_corrupt_pool() {
 #[tokio::test]
 async fn oracle_name_compatibility() {
     let database = Database::start();
-    let (plain, rw) = (locks(&database), locks_with(&database, options().dotnet_rw(true)));
+    let (default_locks, dotnet_rw_locks) = (locks(&database), locks_with(&database, options().dotnet_rw(true)));
     let physical = |locks: &Locks, name: &str, primitive| locks.physical_name(name, primitive).unwrap();
     for name in ["abc", "ABC", "\\", " ", &"a".repeat(128)] {
-        assert_eq!(physical(&plain, name, Primitive::Mutex), name);
-        assert_eq!(physical(&rw, name, Primitive::Write), name);
+        assert_eq!(physical(&default_locks, name, Primitive::Mutex), name);
+        assert_eq!(physical(&dotnet_rw_locks, name, Primitive::Write), name);
     }
-    let long = physical(&plain, &"a".repeat(129), Primitive::Mutex);
+    let long = physical(&default_locks, &"a".repeat(129), Primitive::Mutex);
     assert!(long.starts_with(&"a".repeat(40)) && long.len() == 128 && long.ends_with("=="), "{long}");
 }
 

@@ -16,7 +16,7 @@ async fn dropped_acquires_leave_no_lock() {
     let (one, other) = (locks_with(&database, options().application_name("dropped")), locks(&database));
     let mut holders = JoinSet::new();
     for nth in 0..NAMES {
-        holders.spawn(take_turns(other.clone(), nth));
+        holders.spawn(hold_repeatedly(other.clone(), nth));
     }
     let (mut granted, mut abandoned) = (0, 0);
     for round in 0..10 {
@@ -28,7 +28,7 @@ async fn dropped_acquires_leave_no_lock() {
     holders.shutdown().await;
     println!("{granted} were granted, {abandoned} were dropped");
     assert!(abandoned > 0, "all {granted} were granted");
-    until("nothing is held or waited for", || database.locks.seen().is_empty()).await;
+    until("nothing is held or waited for", || database.locks.entries().is_empty()).await;
     for nth in 0..NAMES {
         let guard = with_timeout("the lock is free", other.mutex(name(nth)).acquire()).await.unwrap();
         guard.release().await.unwrap();
@@ -44,7 +44,7 @@ async fn dropped_reads_writes_and_upgrades_leave_no_lock() {
     let locks = locks(&database);
     for nth in 0..120u64 {
         let lock = locks.rw_lock("shared");
-        let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 20);
+        let drop_after = Duration::from_micros(nth * 618_034 % 1_000_000 / 20);
         let work = async {
             match nth % 3 {
                 0 => drop(lock.read().await.unwrap()),
@@ -56,9 +56,9 @@ async fn dropped_reads_writes_and_upgrades_leave_no_lock() {
             }
         };
         // The result doesn't matter.
-        let _ = tokio::time::timeout(moment, work).await;
+        let _ = tokio::time::timeout(drop_after, work).await;
     }
-    until("nothing is held or waited for", || database.locks.seen().is_empty()).await;
+    until("nothing is held or waited for", || database.locks.entries().is_empty()).await;
     with_timeout("the backend closes", locks.close()).await;
 }
 
@@ -66,17 +66,18 @@ fn name(nth: u64) -> String {
     format!("dropped-{}", nth % NAMES)
 }
 
-/// Drops an acquire after a varying time, or its guard at once. Returns whether the lock was acquired.
+/// Drops an acquire after a varying time. If it succeeds before then, drops its guard at once. Returns whether the lock
+/// was acquired.
 async fn acquire_and_drop(locks: Locks, nth: u64) -> bool {
     let mutex = locks.mutex(name(nth));
     // Multiples of the golden ratio are evenly distributed.
-    let moment = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
+    let drop_after = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async { mutex.acquire().await.map(drop).unwrap() };
-    tokio::time::timeout(moment, attempt).await.is_ok()
+    tokio::time::timeout(drop_after, attempt).await.is_ok()
 }
 
-/// Holds the locks in turn, so that others must wait.
-async fn take_turns(locks: Locks, nth: u64) {
+/// Acquires and releases one lock in a loop, so that others must wait.
+async fn hold_repeatedly(locks: Locks, nth: u64) {
     loop {
         let guard = locks.mutex(name(nth)).acquire().await.unwrap();
         tokio::time::sleep(Duration::from_millis(2)).await;

@@ -28,9 +28,10 @@ async fn all_holds_of_a_session_end_together() {
     with_timeout("the lock is free", locks.mutex("m-0").acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// A granted lock is held in the database, or its loss is reported. Holds that were released normally don't overlap.
+/// Either a granted lock is really held in the database, or its loss is reported. Holds that were released normally
+/// don't overlap.
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_sessions_break_no_exclusion_under_load() {
+async fn exclusion_survives_killed_sessions_under_load() {
     const KILLS: usize = 15;
     const NAMES: usize = 2;
     let database = Database::start();
@@ -54,8 +55,8 @@ async fn killed_sessions_break_no_exclusion_under_load() {
                 let Ok(guard) = locks.mutex(format!("m-{name}")).acquire().await else { continue };
                 let from = Instant::now();
                 let holders = database.holders(&format!("m-{name}"));
-                let own = database.sessions_of(&module);
-                if !holders.iter().any(|holder| own.contains(holder)) {
+                let own_sessions = database.sessions_of(&module);
+                if !holders.iter().any(|holder| own_sessions.contains(holder)) {
                     // The session was killed after the grant.
                     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
                 }
@@ -70,9 +71,9 @@ async fn killed_sessions_break_no_exclusion_under_load() {
     }
     for _ in 0..KILLS {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        until("a lock is held", || !database.locks.seen().is_empty()).await;
-        if let Some(seen) = database.locks.seen().first() {
-            database.kill(seen.session);
+        until("a lock is held", || !database.locks.entries().is_empty()).await;
+        if let Some(entry) = database.locks.entries().first() {
+            database.kill(entry.session);
         }
     }
     is_done.store(true, Ordering::SeqCst);
@@ -85,7 +86,7 @@ async fn killed_sessions_break_no_exclusion_under_load() {
         assert!(!times.is_empty(), "m-{name} was never released normally");
         assert!(times.windows(2).all(|pair| pair[0].1 <= pair[1].0), "two holds of m-{name} overlap: {times:?}");
     }
-    until("nothing is held", || database.locks.seen().is_empty()).await;
+    until("nothing is held", || database.locks.entries().is_empty()).await;
     for client in clients {
         with_timeout("the backend closes", client.close()).await;
     }
@@ -98,13 +99,13 @@ async fn release_and_close_end_while_database_is_frozen() {
     let (held, dropped) = (locks.mutex("a").acquire().await.unwrap(), locks.mutex("b").acquire().await.unwrap());
     database.freeze();
     let start = Instant::now();
-    // The result is unknown.
+    // The release may succeed or fail. It only has to return.
     let _ = with_timeout("the release returns", held.release()).await;
     drop(dropped);
     with_timeout("the backend closes", locks.close()).await;
     println!("released and closed in {:?}", start.elapsed());
     database.thaw();
-    until("nothing is held", || database.locks.seen().is_empty()).await;
+    until("nothing is held", || database.locks.entries().is_empty()).await;
 }
 
 /// Shows why names are refreshed: once the database forgets a held name, that name maps to a different lock.
@@ -133,7 +134,9 @@ async fn held_name_is_refreshed_and_loss_is_reported_if_forgotten() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     let refresh_count = || {
         let log = database.log();
-        log.iter().filter(|run| run.text.contains("ALLOCATE_UNIQUE") && !run.text.contains("REQUEST")).count()
+        log.iter()
+            .filter(|statement| statement.text.contains("ALLOCATE_UNIQUE") && !statement.text.contains("REQUEST"))
+            .count()
     };
     clock.advance(Duration::from_secs(3600));
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -167,7 +170,9 @@ async fn rejected_refresh_is_retried() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     let refresh_attempts = || {
         let log = database.log();
-        log.iter().filter(|run| run.text.contains("ALLOCATE_UNIQUE") && !run.text.contains("REQUEST")).count()
+        log.iter()
+            .filter(|statement| statement.text.contains("ALLOCATE_UNIQUE") && !statement.text.contains("REQUEST"))
+            .count()
     };
     database.fail_next(1653, "ORA-01653: unable to extend table");
     clock.advance(Duration::from_secs(13 * 3600));
@@ -201,7 +206,7 @@ async fn session_can_be_ended_while_logins_hang() {
     }
     database.mute(session);
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-    until("the session is ended over another one", || database.holders("m").is_empty()).await;
+    until("the client kills the silent session from another session", || database.holders("m").is_empty()).await;
     let error = with_timeout("the acquire fails", locks.mutex("m").acquire()).await.unwrap_err();
     assert!(error.to_string().contains("earlier logins"), "the error names the hanging logins: {error}");
 }

@@ -74,8 +74,8 @@ async fn silent_network_is_reported_within_two_heartbeats() {
         let start = Instant::now();
         database.mute(session);
         times.push(time_to_loss(&guard, start).await);
-        // The database doesn't notice. Another session ends this one.
-        until("the session is ended over another one", || database.holders(&name).is_empty()).await;
+        // The database doesn't notice. So the lock stays held until the client kills the session.
+        until("the client kills the silent session from another session", || database.holders(&name).is_empty()).await;
     }
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
@@ -88,8 +88,9 @@ async fn upgrade_reports_lost_session() {
     let mut upgradeable = locks.rw_lock("x").upgradeable_read().await.unwrap();
     let physical = locks.physical_name("x", pilotman_core::Primitive::Write).unwrap();
     let upgrade = tokio::spawn(async move { upgradeable.upgrade().await });
-    until("the upgrade waits", || database.seen(&physical).iter().any(|seen| seen.asked.is_some())).await;
-    let session = database.seen(&physical).iter().find(|seen| seen.asked.is_some()).unwrap().session;
+    until("the upgrade waits", || database.lock_entries(&physical).iter().any(|entry| entry.requested_mode.is_some()))
+        .await;
+    let session = database.lock_entries(&physical).iter().find(|entry| entry.requested_mode.is_some()).unwrap().session;
     database.kill(session);
     let error = with_timeout("the loss is reported", upgrade).await.unwrap().unwrap_err();
     println!("{error}");
@@ -103,7 +104,7 @@ async fn transparent_failover_is_a_loss() {
     let database = Database::start();
     let locks = crate::common::locks_as(&database, "odpi");
     let guard = locks.mutex("m").acquire().await.unwrap();
-    let checks = || database.log().iter().filter(|run| run.text.contains("SESSIONID")).count();
+    let checks = || database.log().iter().filter(|statement| statement.text.contains("SESSIONID")).count();
     until("the session passes a check", || checks() >= 3).await;
     guard.ensure_held().unwrap();
     database.fail_over(holder(&database, "m"));

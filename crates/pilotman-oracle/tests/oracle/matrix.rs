@@ -1,6 +1,6 @@
 //! Checks the fake database against the documented `DBMS_LOCK` mode compatibility table.
 
-use crate::fake::{Locks, OWNED, SUCCESS, TIMEOUT, compatible};
+use crate::fake::{Locks, OWNERSHIP_ERROR, SUCCESS, TIMEOUT, compatible};
 
 /// Rows are held modes and columns are requested modes, as in Oracle's documentation.
 const TABLE: &str = "
@@ -30,7 +30,7 @@ fn table() -> Vec<(i64, i64, bool)> {
         head[1..]
             .iter()
             .zip(&row[1..])
-            .map(|(asked, is_compatible)| (held, mode(asked), *is_compatible == "Success"))
+            .map(|(requested, is_compatible)| (held, mode(requested), *is_compatible == "Success"))
             .collect::<Vec<_>>()
     };
     lines.flat_map(row).collect()
@@ -43,45 +43,45 @@ fn the_table_has_each_pair_once() {
 
 #[test]
 fn modes_are_compatible_as_documented() {
-    for (held, asked, is_compatible) in table() {
-        assert_eq!(compatible(held, asked), is_compatible, "{held} is held, {asked} is requested");
+    for (held, requested, is_compatible) in table() {
+        assert_eq!(compatible(held, requested), is_compatible, "{held} is held, {requested} is requested");
     }
 }
 
 #[test]
 fn requests_are_granted_and_rejected_as_documented() {
-    for (held, asked, is_compatible) in table() {
+    for (held, requested, is_compatible) in table() {
         let locks = Locks::default();
         assert_eq!(locks.request(1, 7, held, 0), Ok(SUCCESS));
         let expected = if is_compatible { SUCCESS } else { TIMEOUT };
-        assert_eq!(locks.request(2, 7, asked, 0), Ok(expected), "{held} is held, {asked} is requested");
+        assert_eq!(locks.request(2, 7, requested, 0), Ok(expected), "{held} is held, {requested} is requested");
         // Another lock is independent.
-        assert_eq!(locks.request(2, 8, asked, 0), Ok(SUCCESS));
+        assert_eq!(locks.request(2, 8, requested, 0), Ok(SUCCESS));
         // After the release, any mode is granted.
         assert_eq!(locks.release(1, 7), SUCCESS);
-        assert_eq!(locks.release(2, 7), if is_compatible { SUCCESS } else { OWNED });
-        assert_eq!(locks.request(3, 7, asked, 0), Ok(SUCCESS));
+        assert_eq!(locks.release(2, 7), if is_compatible { SUCCESS } else { OWNERSHIP_ERROR });
+        assert_eq!(locks.request(3, 7, requested, 0), Ok(SUCCESS));
     }
 }
 
 #[test]
 fn conversions_are_granted_and_rejected_as_documented() {
-    for (held, asked, is_compatible) in table() {
+    for (held, requested, is_compatible) in table() {
         let locks = Locks::default();
         assert_eq!(locks.request(1, 7, held, 0), Ok(SUCCESS));
         // The null mode is compatible with all, and can be converted as the table allows.
         assert_eq!(locks.request(2, 7, 1, 0), Ok(SUCCESS));
         let expected = if is_compatible { SUCCESS } else { TIMEOUT };
-        assert_eq!(locks.convert(2, 7, asked, 0), Ok(expected), "{held} is held, {asked} is requested");
+        assert_eq!(locks.convert(2, 7, requested, 0), Ok(expected), "{held} is held, {requested} is requested");
     }
 }
 
 #[test]
-fn ownership_errors_return_owned() {
+fn wrong_ownership_is_an_ownership_error() {
     let locks = Locks::default();
-    assert_eq!(locks.release(1, 7), OWNED, "the session doesn't have it");
-    assert_eq!(locks.convert(1, 7, 6, 0), Ok(OWNED), "the session doesn't have it");
+    assert_eq!(locks.release(1, 7), OWNERSHIP_ERROR, "the session doesn't have it");
+    assert_eq!(locks.convert(1, 7, 6, 0), Ok(OWNERSHIP_ERROR), "the session doesn't have it");
     assert_eq!(locks.request(1, 7, 6, 0), Ok(SUCCESS));
-    assert_eq!(locks.request(1, 7, 6, 0), Ok(OWNED), "the session already has it");
-    assert_eq!(locks.request(1, 7, 1, 0), Ok(OWNED), "in any mode");
+    assert_eq!(locks.request(1, 7, 6, 0), Ok(OWNERSHIP_ERROR), "the session already has it");
+    assert_eq!(locks.request(1, 7, 1, 0), Ok(OWNERSHIP_ERROR), "in any mode");
 }

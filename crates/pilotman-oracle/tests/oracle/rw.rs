@@ -6,7 +6,7 @@ use crate::common::{locks, until, with_timeout};
 use crate::fake::Database;
 
 /// Like `TestWriterTrumpsReader` of the .NET library: a writer in the queue keeps new readers out. Between two slices
-/// it briefly doesn't, so a reader may get in.
+/// the writer briefly leaves the queue, so a reader may get in.
 #[tokio::test]
 async fn waiting_writer_blocks_most_new_readers() {
     let database = Database::start();
@@ -15,7 +15,7 @@ async fn waiting_writer_blocks_most_new_readers() {
     let reader = one.rw_lock("x").read().await.unwrap();
     let lock = one.rw_lock("x");
     let writer = tokio::spawn(async move { lock.write().await });
-    until("the writer waits", || database.seen(&physical).len() == 2).await;
+    until("the writer waits", || database.lock_entries(&physical).len() == 2).await;
     let mut refused = 0;
     for _ in 0..20 {
         refused += usize::from(other.rw_lock("x").try_read().await.unwrap().is_none());
@@ -68,11 +68,11 @@ async fn readers_and_upgradeable_reads_have_their_own_sessions() {
     sessions.dedup();
     assert_eq!(sessions.len(), 3);
     // A mutex can share the session of a reader, but not that of an upgradeable read.
-    let modes = database.seen(&physical);
-    let alone = modes.iter().find(|seen| seen.held == Some(5)).unwrap().session;
-    assert!(!database.holders("m").contains(&alone));
+    let entries = database.lock_entries(&physical);
+    let upgradeable_session = entries.iter().find(|entry| entry.held_mode == Some(5)).unwrap().session;
+    assert!(!database.holders("m").contains(&upgradeable_session));
     drop((readers, upgradeable, mutex));
-    until("all locks are released", || database.locks.seen().is_empty()).await;
+    until("all locks are released", || database.locks.entries().is_empty()).await;
 }
 
 #[tokio::test]
@@ -83,14 +83,17 @@ async fn dropped_upgrade_keeps_the_read() {
     let reader = other.rw_lock("x").read().await.unwrap();
     let mut upgradeable = one.rw_lock("x").upgradeable_read().await.unwrap();
     // Drop the upgrade in the middle of a slice. The hold remains.
-    let limited = tokio::time::timeout(Duration::from_millis(200), upgradeable.upgrade()).await;
-    assert!(limited.is_err(), "a reader blocks the upgrade");
-    until("the upgrade has left the queue", || database.seen(&physical).iter().all(|seen| seen.asked.is_none())).await;
+    let result = tokio::time::timeout(Duration::from_millis(200), upgradeable.upgrade()).await;
+    assert!(result.is_err(), "a reader blocks the upgrade");
+    until("the upgrade has left the queue", || {
+        database.lock_entries(&physical).iter().all(|entry| entry.requested_mode.is_none())
+    })
+    .await;
     let third = with_timeout("a reader gets the lock", other.rw_lock("x").read()).await.unwrap();
     third.release().await.unwrap();
     reader.release().await.unwrap();
     with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
-    assert!(database.seen(&physical).iter().any(|seen| seen.held == Some(6)));
+    assert!(database.lock_entries(&physical).iter().any(|entry| entry.held_mode == Some(6)));
     drop(upgradeable);
-    until("the lock is released", || database.locks.seen().is_empty()).await;
+    until("the lock is released", || database.locks.entries().is_empty()).await;
 }

@@ -38,7 +38,7 @@ async fn wrong_password_and_missing_grant_are_reported() {
 
 /// Tokens have sixteen digits, which the driver must return without losing precision.
 #[tokio::test]
-async fn tokens_start_at_the_time_and_increase_by_one() {
+async fn tokens_start_at_the_current_time_and_increase_by_one() {
     let stand_in = StandIn::start().unwrap();
     let locks = locks(&stand_in);
     let mut tokens = Vec::new();
@@ -48,8 +48,8 @@ async fn tokens_start_at_the_time_and_increase_by_one() {
         guard.release().await.unwrap();
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let apart = now.abs_diff(Duration::from_micros(tokens[0]));
-    assert!(apart < Duration::from_secs(3600), "{tokens:?} began {apart:?} from {now:?}");
+    let offset = now.abs_diff(Duration::from_micros(tokens[0]));
+    assert!(offset < Duration::from_secs(3600), "{tokens:?} began {offset:?} from {now:?}");
     assert!(tokens.windows(2).all(|pair| pair[0] + 1 == pair[1]), "{tokens:?}");
 }
 
@@ -152,7 +152,7 @@ async fn lost_response_leaves_no_lock() {
         let guard = tokio::time::timeout(Duration::from_secs(1), locks.mutex("m").acquire()).await;
         drop(guard);
         until("the response stalls", || stand_in.stalled() > 0).await;
-        // The session is abandoned after a heartbeat, and ends when the database continues.
+        // The session is abandoned after a heartbeat, and ends when the stand-in resumes.
         tokio::time::sleep(Duration::from_secs(3)).await;
         stand_in.thaw();
         until("nothing is held", || stand_in.locks().is_empty()).await;
@@ -166,7 +166,7 @@ async fn lost_response_leaves_no_lock() {
 struct Relay {
     port: u16,
     armed: Arc<AtomicBool>,
-    /// The number of connections with such a response that the client has closed.
+    /// How many connections the client has closed after getting a replaced response.
     closed: Arc<AtomicUsize>,
 }
 
@@ -178,16 +178,16 @@ fn relay(to: SocketAddr) -> Relay {
     // The thread ends with the test process.
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // The stand-in has ended.
+            // The connect fails once the stand-in has stopped.
             let Ok(server) = TcpStream::connect(to) else { return };
             let (armed, closed) = (armed.clone(), closed.clone());
             let was_replaced = Arc::new(AtomicBool::new(false));
-            let had_replacement = was_replaced.clone();
+            let was_replaced_clone = was_replaced.clone();
             let (mut from_client, mut to_server) = (client.try_clone().unwrap(), server.try_clone().unwrap());
             std::thread::spawn(move || {
-                // The client has closed the connection.
+                // The copy returns when the client closes the connection.
                 let _ = std::io::copy(&mut from_client, &mut to_server);
-                closed.fetch_add(had_replacement.load(Ordering::SeqCst).into(), Ordering::SeqCst);
+                closed.fetch_add(was_replaced_clone.load(Ordering::SeqCst).into(), Ordering::SeqCst);
                 let _ = to_server.shutdown(Shutdown::Both);
             });
             let (mut from_server, mut to_client) = (server, client);

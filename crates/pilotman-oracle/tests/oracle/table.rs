@@ -8,7 +8,8 @@ use pilotman_oracle::driver::{Call, Connection, Driver, Value};
 
 use crate::common::TEST_TIMEOUT;
 use crate::fake::{
-    DEADLOCK, Database, Ended, FakeDriver, ILLEGAL_HANDLE, Locks, MAXWAIT, OWNED, PARAMETER, SUCCESS, TIMEOUT,
+    DEADLOCK, Database, FakeDriver, ILLEGAL_HANDLE, Locks, MAXWAIT, OWNERSHIP_ERROR, PARAMETER_ERROR, SUCCESS,
+    SessionEnded, TIMEOUT,
 };
 
 const LOCK: i64 = 7;
@@ -16,11 +17,11 @@ const SS: i64 = 2;
 const SSX: i64 = 5;
 const X: i64 = 6;
 
-fn spawn_waiter(locks: &Arc<Locks>, session: u64, mode: i64, timeout: i64) -> JoinHandle<Result<i64, Ended>> {
+fn spawn_waiter(locks: &Arc<Locks>, session: u64, mode: i64, timeout: i64) -> JoinHandle<Result<i64, SessionEnded>> {
     let shared = locks.clone();
     let waiting = std::thread::spawn(move || shared.request(session, LOCK, mode, timeout));
     let start = Instant::now();
-    while !locks.seen().iter().any(|seen| seen.session == session && seen.asked.is_some()) {
+    while !locks.entries().iter().any(|entry| entry.session == session && entry.requested_mode.is_some()) {
         assert!(start.elapsed() < TEST_TIMEOUT && !waiting.is_finished(), "the session never waits");
         sleep(Duration::from_millis(1));
     }
@@ -68,13 +69,13 @@ fn conversions_precede_requests() {
     let writer = spawn_waiter(&locks, 3, X, MAXWAIT);
     let shared = locks.clone();
     let upgrade = std::thread::spawn(move || shared.convert(1, LOCK, X, MAXWAIT));
-    while !locks.seen().iter().any(|seen| seen.session == 1 && seen.asked.is_some()) {
+    while !locks.entries().iter().any(|entry| entry.session == 1 && entry.requested_mode.is_some()) {
         sleep(Duration::from_millis(1));
     }
     assert_eq!(locks.release(2, LOCK), SUCCESS);
     assert_eq!(upgrade.join().unwrap(), Ok(SUCCESS));
     assert!(!writer.is_finished());
-    // After the conversion back, readers get in but writers don't.
+    // After the conversion down to `SS`, the writer must still wait.
     assert_eq!(locks.convert(1, LOCK, SS, 0), Ok(SUCCESS));
     assert!(!writer.is_finished());
     assert_eq!(locks.release(1, LOCK), SUCCESS);
@@ -99,7 +100,7 @@ fn concurrent_upgrades_are_a_deadlock() {
     assert_eq!(locks.request(2, LOCK, SS, 0), Ok(SUCCESS));
     let shared = locks.clone();
     let first = std::thread::spawn(move || shared.convert(1, LOCK, X, MAXWAIT));
-    while !locks.seen().iter().any(|seen| seen.session == 1 && seen.asked.is_some()) {
+    while !locks.entries().iter().any(|entry| entry.session == 1 && entry.requested_mode.is_some()) {
         sleep(Duration::from_millis(1));
     }
     assert_eq!(locks.convert(2, LOCK, X, MAXWAIT), Ok(DEADLOCK));
@@ -111,24 +112,24 @@ fn concurrent_upgrades_are_a_deadlock() {
 fn end_of_session_releases_locks_and_ends_waits() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, X, 0), Ok(SUCCESS));
-    let waits = spawn_waiter(&locks, 2, X, MAXWAIT);
+    let waiter = spawn_waiter(&locks, 2, X, MAXWAIT);
     let next = spawn_waiter(&locks, 3, X, MAXWAIT);
     locks.end(2);
-    assert_eq!(waits.join().unwrap(), Err(Ended));
+    assert_eq!(waiter.join().unwrap(), Err(SessionEnded));
     locks.end(1);
     assert_eq!(next.join().unwrap(), Ok(SUCCESS));
     locks.end(3);
-    assert_eq!(locks.seen(), []);
+    assert_eq!(locks.entries(), []);
 }
 
 #[test]
 fn bad_parameters_are_rejected() {
     let locks = Locks::default();
     for mode in [0, 7, -1] {
-        assert_eq!(locks.request(1, LOCK, mode, 0), Ok(PARAMETER));
-        assert_eq!(locks.convert(1, LOCK, mode, 0), Ok(PARAMETER));
+        assert_eq!(locks.request(1, LOCK, mode, 0), Ok(PARAMETER_ERROR));
+        assert_eq!(locks.convert(1, LOCK, mode, 0), Ok(PARAMETER_ERROR));
     }
-    assert_eq!(locks.request(1, LOCK, X, -1), Ok(PARAMETER));
+    assert_eq!(locks.request(1, LOCK, X, -1), Ok(PARAMETER_ERROR));
 }
 
 fn session(database: &Database) -> Box<dyn Connection> {
@@ -154,10 +155,10 @@ fn each_session_has_its_own_handles() {
     let (first, second) = (allocate(&mut *one, "a"), allocate(&mut *other, "a"));
     assert_eq!(first[..10], second[..10], "both sessions have the same lock");
     assert_ne!(first[..10], allocate(&mut *one, "A")[..10], "case matters");
-    assert_eq!(release(&mut *one, &first), Value::Number(OWNED));
-    for strange in [second.as_str(), "", "x", "107374182"] {
-        let answer = release_or_error(&mut *one, strange);
-        assert!(answer == Some(Value::Number(ILLEGAL_HANDLE)) || strange.is_empty(), "{strange}: {answer:?}");
+    assert_eq!(release(&mut *one, &first), Value::Number(OWNERSHIP_ERROR));
+    for bad_handle in [second.as_str(), "", "x", "107374182"] {
+        let answer = release_or_error(&mut *one, bad_handle);
+        assert!(answer == Some(Value::Number(ILLEGAL_HANDLE)) || bad_handle.is_empty(), "{bad_handle}: {answer:?}");
     }
 }
 
@@ -167,10 +168,10 @@ fn release_or_error(session: &mut dyn Connection, handle: &str) -> Option<Value>
 }
 
 #[test]
-fn naming_a_lock_commits() {
+fn allocate_unique_commits() {
     let database = Database::start();
     let mut session = session(&database);
-    // Finds the number of the only session.
+    // Finds the id of the only session, once it has committed.
     let sid = || (0..100).find(|sid| database.commits(*sid) > 0);
     assert_eq!(sid(), None);
     allocate(&mut *session, "a");

@@ -17,8 +17,8 @@ async fn sequence_is_created_once_and_tokens_increase() {
         guard.release().await.unwrap();
     }
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "{tokens:?}");
-    let made = database.log().iter().filter(|run| run.text.contains("CREATE SEQUENCE")).count();
-    assert_eq!(made, 1);
+    let creations = database.log().iter().filter(|statement| statement.text.contains("CREATE SEQUENCE")).count();
+    assert_eq!(creations, 1);
 }
 
 #[tokio::test]
@@ -53,18 +53,23 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
 async fn sequence_is_not_created_without_need() {
     let database = Database::start();
     locks(&database).mutex("m").acquire().await.unwrap().release().await.unwrap();
-    assert!(!database.log().iter().any(|run| run.text.contains("SEQUENCE") || run.text.contains("NEXTVAL")));
+    assert!(
+        !database
+            .log()
+            .iter()
+            .any(|statement| statement.text.contains("SEQUENCE") || statement.text.contains("NEXTVAL"))
+    );
 }
 
 #[tokio::test]
 async fn missing_sequence_error_has_the_statement_and_holds_nothing() {
     let database = Database::start();
-    database.rights(|rights| rights.create_sequence = false);
+    database.configure(|rights| rights.create_sequence = false);
     let locks = locks_with(&database, options().token_sequence("LOCKS.TOKEN").unwrap());
     let error = locks.mutex("m").fenced().unwrap().acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("CREATE SEQUENCE \"LOCKS\".\"TOKEN\""), "{error}");
-    database.until("nothing is held", |database| database.locks.seen().is_empty());
+    database.until("nothing is held", |database| database.locks.entries().is_empty());
     // Without a token, the lock can be acquired.
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
@@ -86,7 +91,7 @@ async fn late_write_after_the_end_of_a_session_is_refused() {
 async fn small_sequence_is_not_raised_beyond_its_maximum() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    database.rights(|rights| rights.sequence = "1 9999 N Y");
+    database.configure(|rights| rights.sequence = "1 9999 N Y");
     let locks = locks(&database);
     database.set_sequences_back(50);
     assert_eq!(token(&locks).await.unwrap(), 51);
@@ -97,6 +102,6 @@ async fn small_sequence_is_not_raised_beyond_its_maximum() {
 #[tokio::test]
 async fn sequence_name_of_another_object_is_a_misconfiguration() {
     let database = Database::start();
-    database.rights(|rights| rights.is_sequence_name_taken = true);
+    database.configure(|rights| rights.is_sequence_name_taken = true);
     assert_eq!(token(&locks(&database)).await.unwrap_err().kind(), ErrorKind::Misconfigured);
 }

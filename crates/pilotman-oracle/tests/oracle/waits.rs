@@ -15,7 +15,7 @@ async fn wait_lasts_over_many_slices() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let waiter = tokio::spawn(async move { other.mutex("m").acquire().await });
     let start = Instant::now();
-    let requests = || database.log().iter().filter(|run| run.text.contains("DBMS_LOCK.REQUEST")).count();
+    let requests = || database.log().iter().filter(|statement| statement.text.contains("DBMS_LOCK.REQUEST")).count();
     // The holder's request and up to two initial attempts return at once. Each later request takes a second.
     until("the wait has lasted three slices", || requests() >= 7).await;
     assert!(start.elapsed() > Duration::from_millis(2900), "the requests don't wait: {:?}", start.elapsed());
@@ -50,11 +50,11 @@ async fn abandoned_wait_leaves_queue_after_its_slice() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
-    until("the second session waits", || database.seen("m").len() == 2).await;
+    until("the second session waits", || database.lock_entries("m").len() == 2).await;
     waiter.abort();
-    until("the wait has left the queue", || database.seen("m").len() == 1).await;
+    until("the wait has left the queue", || database.lock_entries("m").len() == 1).await;
     guard.release().await.unwrap();
-    until("nothing is left", || database.seen("m").is_empty()).await;
+    until("nothing is left", || database.lock_entries("m").is_empty()).await;
 }
 
 #[tokio::test]
@@ -65,13 +65,13 @@ async fn grant_to_abandoned_wait_is_released() {
         let guard = one.mutex("m").acquire().await.unwrap();
         let mutex = other.mutex("m");
         let waiter = tokio::spawn(async move { mutex.acquire().await });
-        until("the second session waits", || database.seen("m").len() == 2).await;
+        until("the second session waits", || database.lock_entries("m").len() == 2).await;
         waiter.abort();
         guard.release().await.unwrap();
         // The abandoned wait is still in the queue, and gets the lock first.
         with_timeout("the lock is free", third.mutex("m").acquire()).await.unwrap().release().await.unwrap();
     }
-    until("nothing is left", || database.seen("m").is_empty()).await;
+    until("nothing is left", || database.lock_entries("m").is_empty()).await;
 }
 
 #[tokio::test]
@@ -83,11 +83,11 @@ async fn wait_continues_after_its_session_ends() {
     let mutex = other.mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
     for _ in 0..2 {
-        until("the second session waits", || database.seen("m").len() == 2).await;
-        let waiting = database.seen("m").into_iter().find(|seen| seen.session != session).unwrap().session;
+        until("the second session waits", || database.lock_entries("m").len() == 2).await;
+        let waiting = database.lock_entries("m").into_iter().find(|entry| entry.session != session).unwrap().session;
         database.kill(waiting);
     }
-    until("the wait continues", || database.seen("m").len() == 2).await;
+    until("the wait continues", || database.lock_entries("m").len() == 2).await;
     guard.release().await.unwrap();
     with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
@@ -100,18 +100,18 @@ async fn wait_continues_after_its_session_hangs() {
     let session = holder(&database, "m");
     let mutex = other.mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
-    until("the second session waits", || database.seen("m").len() == 2).await;
-    let waiting = database.seen("m").into_iter().find(|seen| seen.session != session).unwrap().session;
+    until("the second session waits", || database.lock_entries("m").len() == 2).await;
+    let waiting = database.lock_entries("m").into_iter().find(|entry| entry.session != session).unwrap().session;
     database.mute(waiting);
     until("another session waits", || {
-        database.seen("m").iter().any(|seen| seen.session != session && seen.session != waiting)
+        database.lock_entries("m").iter().any(|entry| entry.session != session && entry.session != waiting)
     })
     .await;
     guard.release().await.unwrap();
     with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// The lock is granted, but the database freezes before it returns the token.
+/// The lock is granted, but the session's traffic is dropped (muted) before the token arrives.
 #[tokio::test]
 async fn wait_continues_if_token_is_lost() {
     let database = Database::start();
@@ -121,7 +121,8 @@ async fn wait_continues_if_token_is_lost() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m").fenced().unwrap();
     let waiter = tokio::spawn(async move { mutex.acquire().await });
-    until("the second session waits", || database.seen("m").iter().any(|seen| seen.asked.is_some())).await;
+    until("the second session waits", || database.lock_entries("m").iter().any(|entry| entry.requested_mode.is_some()))
+        .await;
     database.mute_at(".NEXTVAL");
     guard.release().await.unwrap();
     // The muted session has the lock until another session ends it.
@@ -129,7 +130,7 @@ async fn wait_continues_if_token_is_lost() {
     assert!(guard.token() > 0);
     assert_eq!(database.holders("m").len(), 1);
     guard.release().await.unwrap();
-    until("nothing is held", || database.locks.seen().is_empty()).await;
+    until("nothing is held", || database.locks.entries().is_empty()).await;
 }
 
 #[tokio::test]
@@ -139,9 +140,9 @@ async fn name_is_allocated_once_for_each_session() {
     for _ in 0..10 {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     }
-    let named = database.log().iter().filter(|run| run.text.contains("ALLOCATE_UNIQUE")).count();
-    assert!((1..=2).contains(&named), "{named} times");
-    let requested = database.log().iter().filter(|run| run.text.contains("DBMS_LOCK.REQUEST")).count();
+    let allocations = database.log().iter().filter(|statement| statement.text.contains("ALLOCATE_UNIQUE")).count();
+    assert!((1..=2).contains(&allocations), "{allocations} times");
+    let requested = database.log().iter().filter(|statement| statement.text.contains("DBMS_LOCK.REQUEST")).count();
     assert!(requested >= 10, "{requested}");
 }
 
@@ -155,7 +156,7 @@ async fn thousand_locks_share_one_session() {
     }
     assert!(database.sessions() <= 2, "{}", database.sessions());
     guards.into_iter().for_each(drop);
-    until("all locks are released", || database.locks.seen().is_empty()).await;
-    let releases = database.log().iter().filter(|run| run.text.contains("DBMS_LOCK.RELEASE")).count();
+    until("all locks are released", || database.locks.entries().is_empty()).await;
+    let releases = database.log().iter().filter(|statement| statement.text.contains("DBMS_LOCK.RELEASE")).count();
     println!("{releases} blocks released 1000 locks");
 }

@@ -4,20 +4,20 @@
 use pilotman_conformance::UnderTest;
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 
-const VARIABLE: &str = "PILOTMAN_TEST_ORACLE_URL";
+const URL_VARIABLE: &str = "PILOTMAN_TEST_ORACLE_URL";
 
 pub(crate) fn url() -> Option<String> {
-    std::env::var(VARIABLE).ok().filter(|url| !url.is_empty())
+    std::env::var(URL_VARIABLE).ok().filter(|url| !url.is_empty())
 }
 
-/// Runs the suite on the real database. Lock names are prefixed with `place`, which is unique to each run.
+/// Runs the suite on the real database. Lock names are prefixed with `namespace`, which is unique to each run.
 pub(crate) fn under_test() -> UnderTest {
-    UnderTest::new("oracle", |place| {
-        let oracle = parse_url(&url().expect("the variable is set")).expect(VARIABLE);
+    UnderTest::new("oracle", |namespace| {
+        let oracle = parse_url(&url().expect("the variable is set")).expect(URL_VARIABLE);
         // Each upgradeable read needs its own session, and one case holds many.
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = 256;
-        OracleBackend::new(oracle.prefix(format!("{place}.")).sessions(sessions)).expect(VARIABLE)
+        OracleBackend::new(oracle.prefix(format!("{namespace}.")).sessions(sessions)).expect(URL_VARIABLE)
     })
     .names(500)
     .waiters(200)

@@ -1,5 +1,5 @@
-//! Tests with the thin driver over a socket, on a stand-in that speaks Oracle's protocol. It has no views, so the cases
-//! that inspect locks run only on the fake database.
+//! Runs the conformance suite with the thin driver over a socket, on a stand-in that speaks Oracle's protocol. The
+//! stand-in has no system views, so the cases that inspect locks run only on the fake database.
 
 mod narrow;
 
@@ -13,7 +13,8 @@ use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::StandIn;
 
-/// The stand-in of each running case, keyed by its `place` string. Empty in the suite's child processes.
+/// The stand-in of each running case, keyed by the case's `place`: `p` and the server's port. Empty in the suite's
+/// child processes.
 static STAND_INS: Mutex<BTreeMap<String, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn under_test() -> UnderTest {

@@ -36,8 +36,8 @@ async fn file_url_opens_file_locks() {
     let guard = locks.mutex("invoice:42").acquire().await.unwrap();
     assert!(directory.path().join("my locks").is_dir());
     let other = pilotman::blocking::Locks::connect(&url).unwrap();
-    let shut_out = tokio::task::spawn_blocking(move || other.mutex("invoice:42").try_acquire().unwrap().is_none());
-    assert!(shut_out.await.unwrap());
+    let is_excluded = tokio::task::spawn_blocking(move || other.mutex("invoice:42").try_acquire().unwrap().is_none());
+    assert!(is_excluded.await.unwrap());
     guard.release().await.unwrap();
 }
 
@@ -102,12 +102,12 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         #[cfg(all(feature = "os", target_os = "linux"))]
         ("os://?security=s3cret", "is only supported on Windows"),
     ];
-    for (url, part) in bad {
+    for (url, expected) in bad {
         let error = Locks::open(url).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unsupported), "{url}: {error}");
         assert!(error.has_no_effect() && !error.is_retryable());
         let text = format!("{error} {error:?}");
-        assert!(text.contains(part), "{url}: {text}");
+        assert!(text.contains(expected), "{url}: {text}");
         assert!(!text.to_lowercase().contains("s3cret"), "{text}");
     }
 }
@@ -124,7 +124,7 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
     let (empty, binary) = (file("empty", b"\n"), file("binary", b"s3cret\xFF"));
     let long = file("long", &[b'x'; 100_000]);
     let (absent, existing) = (directory.path().join("s3cret").display().to_string(), file("there", b"s3cret\r\n"));
-    let in_file = |name: &str, path: &str| format!("rediss://h?{name}={path}");
+    let url_with_file = |name: &str, path: &str| format!("rediss://h?{name}={path}");
     let bad = [
         ("redis://".to_owned(), "names no host"),
         ("redis://:0".into(), "can't be read"),
@@ -146,15 +146,15 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
             "'password-env' names an environment variable that is not set",
         ),
         ("redis://h?password-env=s3cret%3Dx%00".into(), "'password-env' names"),
-        (in_file("password-file", &absent), "'password-file' names a file that can't be read"),
-        (in_file("password-file", &directory.path().display().to_string()), "can't be read"),
-        (in_file("password-file", &empty), "'password-file' names a file that is empty"),
-        (in_file("password-file", &binary), "is not UTF-8"),
-        (in_file("password-file", &long), "is too long"),
-        (in_file("password=s3cret&password-file", &existing), "the password is given 2 times"),
-        (in_file("ca-file", &absent), "'ca-file' names a file that can't be read"),
-        (in_file("cert-file", &existing), "must be set together"),
-        (in_file("key-file", &existing), "must be set together"),
+        (url_with_file("password-file", &absent), "'password-file' names a file that can't be read"),
+        (url_with_file("password-file", &directory.path().display().to_string()), "can't be read"),
+        (url_with_file("password-file", &empty), "'password-file' names a file that is empty"),
+        (url_with_file("password-file", &binary), "is not UTF-8"),
+        (url_with_file("password-file", &long), "is too long"),
+        (url_with_file("password=s3cret&password-file", &existing), "the password is given 2 times"),
+        (url_with_file("ca-file", &absent), "'ca-file' names a file that can't be read"),
+        (url_with_file("cert-file", &existing), "must be set together"),
+        (url_with_file("key-file", &existing), "must be set together"),
         ("redis://h?server-name=s3cret".into(), "turn it on with rediss://"),
         ("redis://h/s3cret".into(), "the database is not a number"),
         ("redis://h/1/s3cret".into(), "too many path segments"),
@@ -188,12 +188,12 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
         ("h:65536".into(), "not a URL"),
         ("[::g]:1".into(), "not a URL"),
     ];
-    for (address, part) in bad {
+    for (address, expected) in bad {
         let error = Locks::open(&address).map(|_| address.clone()).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unsupported), "{address}: {error}");
         assert!(error.has_no_effect() && !error.is_retryable(), "{address}");
         let text = format!("{error} {error:?}");
-        assert!(text.contains(part), "{address}: {text}");
+        assert!(text.contains(expected), "{address}: {text}");
         assert!(!text.to_lowercase().contains("s3cret"), "{address}: {text}");
     }
 }
@@ -247,12 +247,12 @@ fn bad_quorum_addresses_are_clear_errors_without_secrets() {
         ("redlock://?node=c:1&node=redis://c:1/2", "the nodes c:1 and c:1 are the same"),
         ("redlock://?node=c:1&node=redis-cluster://d/1", "database 0 only"),
     ];
-    for (address, part) in bad {
+    for (address, expected) in bad {
         let error = Locks::open(address).map(|_| address).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unsupported), "{address}: {error}");
         assert!(error.has_no_effect() && !error.is_retryable(), "{address}");
         let text = format!("{error} {error:?}");
-        assert!(text.contains(part), "{address}: {text}");
+        assert!(text.contains(expected), "{address}: {text}");
         assert!(!text.to_lowercase().contains("s3cret"), "{address}: {text}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that `leave-free` lets a polling program acquire a lock that six waiters keep busy.
+//! Tests that the URL option `leave-free` lets a polling program acquire a lock that six waiters keep busy.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,17 +14,17 @@ const TEST_DURATION: Duration = Duration::from_secs(24);
 
 /// Whether the lock is held. Each holder records its acquire and its release here.
 #[derive(Clone, Default)]
-struct Held(Arc<AtomicBool>);
+struct HeldFlag(Arc<AtomicBool>);
 
-impl Held {
-    fn change(&self, to: bool) {
+impl HeldFlag {
+    fn set(&self, to: bool) {
         assert_ne!(self.0.swap(to, Ordering::SeqCst), to, "the lock had two holders");
     }
 }
 
 /// Runs the contenders, each with its own backend to simulate a process. Returns how often they acquired the
 /// lock.
-async fn contend(url: &str, time: Duration, held: &Held) -> usize {
+async fn contend(url: &str, time: Duration, held: &HeldFlag) -> usize {
     let mut contenders = Vec::new();
     for _ in 0..CONTENDERS {
         let (locks, held) = (Locks::connect(url).await.unwrap(), held.clone());
@@ -32,9 +32,9 @@ async fn contend(url: &str, time: Duration, held: &Held) -> usize {
             let (start, mut holds) = (Instant::now(), 0);
             while start.elapsed() < time {
                 let guard = locks.mutex("m").acquire().await.unwrap();
-                held.change(true);
+                held.set(true);
                 tokio::time::sleep(HOLD_TIME).await;
-                held.change(false);
+                held.set(false);
                 guard.release().await.unwrap();
                 holds += 1;
             }
@@ -48,27 +48,28 @@ async fn contend(url: &str, time: Duration, held: &Held) -> usize {
     holds
 }
 
-/// `url` must already have a query.
+/// Checks that with `leave-free=20%` the polling `lock` is acquired repeatedly, while the contenders keep 60 % of their
+/// throughput. `url` must already have a query string.
 async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
-    let held = Held::default();
+    let held = HeldFlag::default();
     // The nodes of a new quorum take a moment to agree.
     contend(url, TEST_DURATION / 24, &held).await;
-    let without = contend(url, TEST_DURATION / 4, &held).await * 4;
-    let polled = held.clone();
+    let baseline = contend(url, TEST_DURATION / 4, &held).await * 4;
+    let poller_flag = held.clone();
     let polling = tokio::task::spawn_blocking(move || {
         let mut is_held = false;
         lock.poll(TEST_DURATION, || {
             is_held = !is_held;
-            polled.change(is_held);
+            poller_flag.set(is_held);
         })
     });
-    let with = contend(&format!("{url}&leave-free=20%"), TEST_DURATION, &held).await;
+    let holds = contend(&format!("{url}&leave-free=20%"), TEST_DURATION, &held).await;
     let poller_holds = polling.await.unwrap().unwrap();
     println!(
-        "{url}: the poller acquired the lock {poller_holds} times, the contenders {with} times instead of {without}"
+        "{url}: the poller acquired the lock {poller_holds} times, the contenders {holds} times instead of {baseline}"
     );
     assert!(poller_holds >= 5, "the poller acquired the lock {poller_holds} times");
-    assert!(with * 10 >= without * 6, "{with} instead of {without}");
+    assert!(holds * 10 >= baseline * 6, "{holds} instead of {baseline}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,5 @@
-//! Tests of the facade: addresses, options, and the backends that they open.
+//! Tests of the `pilotman` crate, the facade over the backend crates: addresses, options, and the backends that they
+//! open.
 
 mod addresses;
 mod aliases;

@@ -29,7 +29,7 @@ fn file_url_without_a_path_is_refused() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn options_are_read_in_any_case() {
+fn schemes_and_option_values_are_case_insensitive() {
     for address in ["REDIS://h", "\"RediSS://h\"", "redis://h?names=DotNet&wait-on-disk=True", " h:1,password=x "] {
         assert_eq!(Locks::open(address).map(|locks| locks.backend_kind()).unwrap(), "redis", "{address:?}");
     }

@@ -28,7 +28,7 @@ proptest! {
         option in prop_oneof![Just(""), Just("password="), Just("?password="), Just("?db="), Just("?password-file=/")],
         after in "[a-z0-9:@/?&=%.,#+\\[\\]-]{0,20}",
     ) {
-        // No message contains these letters, so they can only come from the URL.
+        // No message contains the letters QZXJ, so they can only come from the URL.
         let url = format!("{scheme}://{before}{option}QZXJ{after}");
         if let Err(error) = Locks::open(&url) {
             prop_assert!(!format!("{error} {error:?}").contains("QZXJ"), "{error}");
@@ -78,11 +78,11 @@ proptest! {
     fn connection_string_errors_have_no_secrets(
         host in "[a-z0-9:.\\[\\]]{0,8}",
         options in prop::collection::vec(("(password|user|ssl|sslHost|name|defaultDatabase|connectTimeout|serviceName|[a-z]{0,3})?", "[ -~]{0,8}"), 0..4),
-        at in 0..4_usize,
+        secret_index in 0..4_usize,
     ) {
         let mut text = host;
         for (nth, (key, value)) in options.iter().enumerate() {
-            let secret = if nth == at { "QZXJ" } else { "" };
+            let secret = if nth == secret_index { "QZXJ" } else { "" };
             text.push_str(&format!(",{key}={value}{secret}"));
         }
         if let Err(error) = Locks::open(&text) {
@@ -93,10 +93,10 @@ proptest! {
     #[test]
     fn durations_round_trip(nanos in 0..1_000_000_000_000_000_u64) {
         let duration = Duration::from_nanos(nanos);
-        let read = parse_duration(&show_duration(duration)).unwrap();
+        let parsed = parse_duration(&show_duration(duration)).unwrap();
         // Parsing uses floating point, so allow for rounding.
-        let off = read.abs_diff(duration);
-        prop_assert!(off <= Duration::from_nanos(nanos / 1_000_000_000_000), "{duration:?} became {read:?}");
+        let difference = parsed.abs_diff(duration);
+        prop_assert!(difference <= Duration::from_nanos(nanos / 1_000_000_000_000), "{duration:?} became {parsed:?}");
     }
 
     #[test]

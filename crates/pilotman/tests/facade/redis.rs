@@ -93,7 +93,7 @@ fn encoded(url: &str) -> String {
     percent_encoding::utf8_percent_encode(url, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-/// One of the three nodes has its own password and key format.
+/// Opens the same quorum with two URLs: one with shared options, and one with options for each node, such as a login.
 #[tokio::test]
 async fn redlock_url_opens_a_quorum() {
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -105,16 +105,16 @@ async fn redlock_url_opens_a_quorum() {
     let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
     let shared_options_url =
         format!("redlock://{hosts}?lease=5s&key-format=jobs:{{}}&longest-lease=20s&quorum-name=facade");
-    let by_node = [
+    let per_node = [
         format!("redis://127.0.0.1:{}?key-format=jobs:{{}}", ports[0]),
         format!("redis://127.0.0.1:{}?prefix=jobs:", ports[1]),
         format!("redis://job:p+w%2Fd%20%40%25@127.0.0.1:{}?prefix=jobs:", ports[2]),
     ];
-    let by_node = by_node.map(|url| format!("node={}", encoded(&url))).join("&");
-    let by_node = format!("redlock://?{by_node}&longest-lease=20s&quorum-name=facade");
+    let per_node = per_node.map(|url| format!("node={}", encoded(&url))).join("&");
+    let per_node = format!("redlock://?{per_node}&longest-lease=20s&quorum-name=facade");
     let locks = Locks::connect(&shared_options_url).await.unwrap();
     locks.check().await.unwrap();
-    let other = Locks::connect(&by_node).await.unwrap();
+    let other = Locks::connect(&per_node).await.unwrap();
     other.check().await.unwrap();
     let clients = nodes[2].cli(&["CLIENT", "LIST"]).unwrap().to_string();
     assert!(clients.contains("user=job"), "{clients}");

@@ -45,7 +45,7 @@ fn from_url_refuses_other_schemes_and_unused_options() {
     use pilotman::os::OsOptions;
 
     assert!(OsOptions::from_url(" 'OS://?shared' ").unwrap().shared);
-    for (url, part) in [
+    for (url, expected) in [
         ("s3cret://", "start it with os://"),
         ("s3cret", "not a URL"),
         ("os://?hold-at-most=1h", "set it on the builder"),
@@ -53,12 +53,12 @@ fn from_url_refuses_other_schemes_and_unused_options() {
         ("os://?shared=1&shared=0", "given twice"),
     ] {
         let error = OsOptions::from_url(url).unwrap_err().to_string();
-        assert!(error.contains(part) && !error.contains("s3cret"), "{url}: {error}");
+        assert!(error.contains(expected) && !error.contains("s3cret"), "{url}: {error}");
     }
 }
 
 #[test]
-fn plain_url_removes_quotes_and_lowers_a_known_scheme() {
+fn plain_url_removes_quotes_and_lowercases_a_known_scheme() {
     for text in ["redis://h/A", " redis://h/A\n", "\"redis://h/A\"", " ' redis://h/A '", "REDIS://h/A", "“redis://h/A”"]
     {
         assert_eq!(plain_url(text), "redis://h/A", "{text:?}");

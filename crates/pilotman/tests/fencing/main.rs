@@ -1,4 +1,5 @@
-//! Fenced writes on real resources: the late write of a stopped holder, and the rules that all resources share.
+//! Fenced writes on real resources: the late write of a holder whose process was paused, and the rules that all
+//! resources share.
 #![cfg(target_os = "linux")]
 
 #[cfg(feature = "postgres")]

@@ -14,7 +14,7 @@ pub(crate) trait Resource: Sized {
     }
     /// Creates the resource with an empty value.
     async fn create() -> Self;
-    /// Opens an existing resource, also from another process.
+    /// Opens an existing resource, which another process may have created.
     async fn open(location: &str) -> Self;
     /// Returns the argument for [`Self::open`].
     fn location(&self) -> String;
@@ -277,7 +277,7 @@ impl Resource for MsSql {
         use tokio_util::compat::TokioAsyncWriteCompatExt;
         let (url, table) = location.split_once(' ').unwrap();
         let parsed = url::Url::parse(url).unwrap();
-        let plain = |text: &str| {
+        let decode = |text: &str| {
             let pair = format!("x={}", text.replace('+', "%2B"));
             url::form_urlencoded::parse(pair.as_bytes()).next().unwrap().1.into_owned()
         };
@@ -285,7 +285,7 @@ impl Resource for MsSql {
         config.host(parsed.host_str().unwrap());
         config.port(parsed.port().unwrap_or(1433));
         config.database(parsed.path().trim_matches('/'));
-        config.authentication(AuthMethod::sql_server(plain(parsed.username()), plain(parsed.password().unwrap())));
+        config.authentication(AuthMethod::sql_server(decode(parsed.username()), decode(parsed.password().unwrap())));
         config.trust_cert();
         let stream = tokio::net::TcpStream::connect(config.get_addr()).await.unwrap();
         let client = Client::connect(config, stream.compat_write()).await.unwrap();

@@ -10,7 +10,7 @@ pub(crate) fn assert_older_fences_rejected<R: Resource>() {
         let mut resource = R::create().await;
         let name = format!("Größe {{{}}}", unique());
         let fence = |token| Fence::new(&*name, "redis/mutex", token).unwrap();
-        // An equal token comes from the same holder.
+        // A repeated token is accepted, because it comes from the same holder.
         for token in [7, 7, 9] {
             resource.write(Some(&fence(token)), &token.to_string()).await.unwrap();
         }
@@ -26,7 +26,7 @@ pub(crate) fn assert_older_fences_rejected<R: Resource>() {
         }
         assert_eq!(resource.read().await, "other");
 
-        // The lock service has lost its tokens, and starts again.
+        // The lock service has lost its data, and its tokens restart at 1. They are stale until the epoch is raised.
         assert_eq!(resource.write(Some(&fence(1)), "1").await.unwrap_err().kind(), ErrorKind::Stale);
         resource.write(Some(&fence(1).with_epoch(1)), "epoch 1").await.unwrap();
         let error = resource.write(Some(&fence(10)), "10").await.unwrap_err();
@@ -35,7 +35,8 @@ pub(crate) fn assert_older_fences_rejected<R: Resource>() {
     });
 }
 
-/// On first use, the resource has no stored fence to compare or lock.
+/// Races several writers on a new resource, which has no stored fence yet to compare or lock. The highest token must
+/// win.
 pub(crate) fn assert_newest_first_write_wins<R: Resource>() {
     const WRITERS: u64 = 6;
     for _ in 0..5 {

@@ -12,6 +12,7 @@ use pilotman_testkit::{Process, unique};
 use crate::resource::{Resource, block_on};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+// The environment variables that pass the scenario to the child process.
 const LOCATION: &str = "PILOTMAN_TEST_LOCATION";
 const LOCK: &str = "PILOTMAN_TEST_LOCK";
 const FENCED: &str = "PILOTMAN_TEST_FENCED";
@@ -38,11 +39,11 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
         let (directory, lock) = (tempfile::tempdir().unwrap(), unique());
         let resume_file = directory.path().join("go on");
         block_on(async {
-            let mut value = R::create().await;
+            let mut resource = R::create().await;
             let mut command = Command::new(std::env::current_exe().unwrap());
             command
                 .args([test, "--exact", "--nocapture"])
-                .env(LOCATION, value.location())
+                .env(LOCATION, resource.location())
                 .env(LOCK, &lock)
                 .env(RESUME_FILE, &resume_file);
             command.env("PILOTMAN_BACKEND", &url).env(FENCED, is_fenced.to_string());
@@ -57,14 +58,14 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
                 locks.force_release(&lock, Primitive::Mutex).await.unwrap();
             }
             let guard = locks.mutex(&lock).fenced().unwrap().acquire_timeout(TIMEOUT).await.unwrap();
-            value.write(is_fenced.then(|| guard.fence()).as_ref(), "new").await.unwrap();
+            resource.write(is_fenced.then(|| guard.fence()).as_ref(), "new").await.unwrap();
 
             std::fs::write(&resume_file, "").unwrap();
             process.thaw().unwrap();
             assert!(process.wait_exit(TIMEOUT).unwrap().success(), "{}", read_log());
-            let (outcome, left) = if is_fenced { ("refused: Stale", "new") } else { ("written", "late") };
+            let (outcome, final_value) = if is_fenced { ("refused: Stale", "new") } else { ("written", "late") };
             assert!(read_log().contains(outcome), "{}", read_log());
-            assert_eq!(value.read().await, left);
+            assert_eq!(resource.read().await, final_value);
             guard.release().await.unwrap();
         });
     }
@@ -73,7 +74,7 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
 /// The child process: it acquires the lock, and doesn't notice the loss.
 async fn run_stopped_holder<R: Resource>() {
     let variable = |name| std::env::var(name).unwrap();
-    let mut value = R::open(&variable(LOCATION)).await;
+    let mut resource = R::open(&variable(LOCATION)).await;
     let locks = Locks::from_env().unwrap();
     let guard = locks.mutex(variable(LOCK)).fenced().unwrap().acquire().await.unwrap();
     println!("lock acquired");
@@ -81,7 +82,7 @@ async fn run_stopped_holder<R: Resource>() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let fence = (variable(FENCED) == "true").then(|| guard.fence());
-    match value.write(fence.as_ref(), "late").await {
+    match resource.write(fence.as_ref(), "late").await {
         Ok(()) => println!("written"),
         Err(error) => println!("refused: {:?}: {error}", error.kind()),
     }

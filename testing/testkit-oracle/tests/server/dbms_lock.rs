@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use pilotman_testkit_oracle::dbms_lock::answer::{DEADLOCK, HANDLE, OWNERSHIP, PARAMETER, SUCCESS, TIMEOUT};
 use pilotman_testkit_oracle::dbms_lock::{Ended, Entry, Lock, LockTable, MAXWAIT, Mode, Sid};
 
-const ID: Lock<'static> = Lock::Id(1);
-const OTHER: Lock<'static> = Lock::Id(2);
+const LOCK: Lock<'static> = Lock::Id(1);
+const OTHER_LOCK: Lock<'static> = Lock::Id(2);
 const S: i64 = 4;
 const X: i64 = 6;
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let start = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+        assert!(start.elapsed() < Duration::from_secs(60), "{what}");
         thread::sleep(Duration::from_millis(2));
     }
 }
@@ -28,7 +28,8 @@ fn held(table: &LockTable, sid: Sid) -> Vec<Option<Mode>> {
     table.locks().iter().filter(|entry| entry.sid == sid).map(|entry| entry.held).collect()
 }
 
-/// The table "Lock Compatibility Rules": a row for what is held, a column for what is wanted.
+/// The table "Lock Compatibility Rules": rows are held modes, and columns are requested modes. In the cells, `S` is
+/// success and `F` is failure.
 #[test]
 fn modes_are_compatible_as_documented() {
     let documented = [
@@ -45,14 +46,14 @@ fn modes_are_compatible_as_documented() {
             let expected = if expected == 'S' { SUCCESS } else { TIMEOUT };
             let table = LockTable::default();
             let (holder, other) = (table.open(), table.open());
-            assert_eq!(table.request(holder, ID, held, 0, false), Ok(SUCCESS));
-            assert_eq!(table.request(other, ID, wanted, 0, false), Ok(expected), "{wanted} under {name}");
+            assert_eq!(table.request(holder, LOCK, held, 0, false), Ok(SUCCESS));
+            assert_eq!(table.request(other, LOCK, wanted, 0, false), Ok(expected), "{wanted} under {name}");
             // The same rules apply to conversions.
             let table = LockTable::default();
             let (holder, other) = (table.open(), table.open());
-            assert_eq!(table.request(other, ID, 1, 0, false), Ok(SUCCESS));
-            assert_eq!(table.request(holder, ID, held, 0, false), Ok(SUCCESS));
-            assert_eq!(table.convert(other, ID, wanted, 0), Ok(expected), "{wanted} under {name}, converted");
+            assert_eq!(table.request(other, LOCK, 1, 0, false), Ok(SUCCESS));
+            assert_eq!(table.request(holder, LOCK, held, 0, false), Ok(SUCCESS));
+            assert_eq!(table.convert(other, LOCK, wanted, 0), Ok(expected), "{wanted} under {name}, converted");
         }
     }
 }
@@ -69,17 +70,17 @@ fn answers_are_as_documented() {
         assert_eq!(table.release(one, Lock::Id(id)), Ok(answer), "{id}");
     }
     for (mode, timeout) in [(0, 0), (7, 0), (X, -1)] {
-        assert_eq!(table.request(one, ID, mode, timeout, false), Ok(PARAMETER));
-        assert_eq!(table.convert(one, ID, mode, timeout), Ok(PARAMETER));
+        assert_eq!(table.request(one, LOCK, mode, timeout, false), Ok(PARAMETER));
+        assert_eq!(table.convert(one, LOCK, mode, timeout), Ok(PARAMETER));
     }
-    assert_eq!(table.request(one, ID, X, 0, false), Ok(SUCCESS));
-    assert_eq!(table.request(one, ID, X, 0, false), Ok(OWNERSHIP), "own it already");
-    assert_eq!(table.request(two, ID, X, 0, false), Ok(TIMEOUT));
+    assert_eq!(table.request(one, LOCK, X, 0, false), Ok(SUCCESS));
+    assert_eq!(table.request(one, LOCK, X, 0, false), Ok(OWNERSHIP), "own it already");
+    assert_eq!(table.request(two, LOCK, X, 0, false), Ok(TIMEOUT));
     let unknown_handle = Lock::Handle("10737418241073741824824");
     assert_eq!(table.request(one, unknown_handle, X, 0, false), Ok(HANDLE));
     assert_eq!(table.convert(one, unknown_handle, X, 0), Ok(HANDLE));
     assert_eq!(table.release(one, unknown_handle), Ok(HANDLE));
-    assert_eq!(table.request(99, ID, X, 0, false), Err(Ended::Closed));
+    assert_eq!(table.request(99, LOCK, X, 0, false), Err(Ended::Closed));
 }
 
 #[test]
@@ -104,11 +105,11 @@ fn names_have_handles() {
 fn time_outs_are_whole_seconds() {
     let table = LockTable::default();
     let (holder, waiter) = (table.open(), table.open());
-    table.request(holder, ID, X, 0, false).unwrap();
-    let begun = Instant::now();
-    assert_eq!(table.request(waiter, ID, X, 0, false), Ok(TIMEOUT));
-    assert_eq!(table.request(waiter, ID, X, 1, false), Ok(TIMEOUT));
-    assert!(begun.elapsed() >= Duration::from_secs(1));
+    table.request(holder, LOCK, X, 0, false).unwrap();
+    let start = Instant::now();
+    assert_eq!(table.request(waiter, LOCK, X, 0, false), Ok(TIMEOUT));
+    assert_eq!(table.request(waiter, LOCK, X, 1, false), Ok(TIMEOUT));
+    assert!(start.elapsed() >= Duration::from_secs(1));
     assert_eq!(table.locks().len(), 1, "nothing is left of the wait");
 }
 
@@ -116,16 +117,16 @@ fn time_outs_are_whole_seconds() {
 fn waiters_are_served_in_order_and_converters_before_them() {
     let table = Arc::new(LockTable::default());
     let (writer, reader) = (table.open(), table.open());
-    table.request(writer, ID, S, 0, false).unwrap();
-    table.request(reader, ID, S, 0, false).unwrap();
+    table.request(writer, LOCK, S, 0, false).unwrap();
+    table.request(reader, LOCK, S, 0, false).unwrap();
     let wait = |sid, mode, converts| {
         let waiting_table = Arc::clone(&table);
         let before = waiting(&table).len();
         let thread = thread::spawn(move || {
             if converts {
-                waiting_table.convert(sid, ID, mode, MAXWAIT)
+                waiting_table.convert(sid, LOCK, mode, MAXWAIT)
             } else {
-                waiting_table.request(sid, ID, mode, MAXWAIT, false)
+                waiting_table.request(sid, LOCK, mode, MAXWAIT, false)
             }
         });
         wait_until("it waits", || waiting(&table).len() == before + 1);
@@ -134,17 +135,17 @@ fn waiters_are_served_in_order_and_converters_before_them() {
     let (first, second) = (table.open(), table.open());
     let first_waits = wait(first, X, false);
     let second_waits = wait(second, S, false);
-    assert_eq!(table.request(table.open(), ID, S, 0, false), Ok(TIMEOUT), "nobody overtakes");
+    assert_eq!(table.request(table.open(), LOCK, S, 0, false), Ok(TIMEOUT), "nobody overtakes");
     let writer_waits = wait(writer, X, true);
     assert_eq!(held(&table, writer), [Some(Mode::S)], "it keeps what it has");
-    assert_eq!(table.release(reader, ID), Ok(SUCCESS));
+    assert_eq!(table.release(reader, LOCK), Ok(SUCCESS));
     assert_eq!(writer_waits.join().unwrap(), Ok(SUCCESS));
     assert_eq!(held(&table, writer), [Some(Mode::X)]);
     assert_eq!(waiting(&table), [first, second]);
-    assert_eq!(table.release(writer, ID), Ok(SUCCESS));
+    assert_eq!(table.release(writer, LOCK), Ok(SUCCESS));
     assert_eq!(first_waits.join().unwrap(), Ok(SUCCESS));
     assert_eq!(waiting(&table), [second]);
-    assert_eq!(table.convert(first, ID, S, 0), Ok(SUCCESS), "a weaker mode lets others in");
+    assert_eq!(table.convert(first, LOCK, S, 0), Ok(SUCCESS), "a weaker mode lets others in");
     assert_eq!(second_waits.join().unwrap(), Ok(SUCCESS));
 }
 
@@ -152,9 +153,9 @@ fn waiters_are_served_in_order_and_converters_before_them() {
 fn a_conversion_that_fails_keeps_the_mode() {
     let table = LockTable::default();
     let (one, two) = (table.open(), table.open());
-    table.request(one, ID, 2, 0, false).unwrap();
-    table.request(two, ID, 2, 0, false).unwrap();
-    assert_eq!(table.convert(one, ID, X, 1), Ok(TIMEOUT));
+    table.request(one, LOCK, 2, 0, false).unwrap();
+    table.request(two, LOCK, 2, 0, false).unwrap();
+    assert_eq!(table.convert(one, LOCK, X, 1), Ok(TIMEOUT));
     let entry = |sid| Entry { sid, id: 1, name: None, held: Some(Mode::Ss), wanted: None };
     assert_eq!(table.locks(), [entry(one), entry(two)]);
 }
@@ -163,13 +164,13 @@ fn a_conversion_that_fails_keeps_the_mode() {
 fn request_that_closes_a_cycle_gets_the_deadlock() {
     let table = Arc::new(LockTable::default());
     let (one, two) = (table.open(), table.open());
-    table.request(one, ID, X, 0, false).unwrap();
-    table.request(two, OTHER, X, 0, false).unwrap();
-    let blocked = Arc::clone(&table);
-    let first = thread::spawn(move || blocked.request(one, OTHER, X, MAXWAIT, false));
+    table.request(one, LOCK, X, 0, false).unwrap();
+    table.request(two, OTHER_LOCK, X, 0, false).unwrap();
+    let shared_table = Arc::clone(&table);
+    let first = thread::spawn(move || shared_table.request(one, OTHER_LOCK, X, MAXWAIT, false));
     wait_until("it waits", || waiting(&table) == [one]);
-    assert_eq!(table.request(two, ID, X, MAXWAIT, false), Ok(DEADLOCK));
-    assert_eq!(table.release(two, OTHER), Ok(SUCCESS));
+    assert_eq!(table.request(two, LOCK, X, MAXWAIT, false), Ok(DEADLOCK));
+    assert_eq!(table.release(two, OTHER_LOCK), Ok(SUCCESS));
     assert_eq!(first.join().unwrap(), Ok(SUCCESS));
 
     // Two readers who both want to write.
@@ -177,32 +178,32 @@ fn request_that_closes_a_cycle_gets_the_deadlock() {
     let lock = Lock::Id(3);
     table.request(one, lock, S, 0, false).unwrap();
     table.request(two, lock, S, 0, false).unwrap();
-    let blocked = Arc::clone(&table);
-    let first = thread::spawn(move || blocked.convert(one, lock, X, MAXWAIT));
+    let shared_table = Arc::clone(&table);
+    let first = thread::spawn(move || shared_table.convert(one, lock, X, MAXWAIT));
     wait_until("it waits", || waiting(&table) == [one]);
     assert_eq!(table.convert(two, lock, X, MAXWAIT), Ok(DEADLOCK));
     assert_eq!(table.release(two, lock), Ok(SUCCESS));
     assert_eq!(first.join().unwrap(), Ok(SUCCESS));
 }
 
-type End = fn(&LockTable, Sid);
+type EndSession = fn(&LockTable, Sid);
 
 #[test]
 fn the_end_of_a_session_frees_its_locks_and_ends_its_wait() {
-    let endings: [(End, Ended); 2] =
+    let endings: [(EndSession, Ended); 2] =
         [(|table, sid| table.close(sid), Ended::Closed), (|table, sid| assert!(table.kill(sid)), Ended::Killed)];
     for (end, ended) in endings {
         let table = Arc::new(LockTable::default());
         let (holder, waiter) = (table.open(), table.open());
-        table.request(holder, ID, X, 0, false).unwrap();
-        table.request(waiter, OTHER, X, 0, false).unwrap();
-        let blocked = Arc::clone(&table);
-        let wait = thread::spawn(move || blocked.request(waiter, ID, X, MAXWAIT, false));
+        table.request(holder, LOCK, X, 0, false).unwrap();
+        table.request(waiter, OTHER_LOCK, X, 0, false).unwrap();
+        let shared_table = Arc::clone(&table);
+        let wait = thread::spawn(move || shared_table.request(waiter, LOCK, X, MAXWAIT, false));
         wait_until("it waits", || waiting(&table) == [waiter]);
         end(&table, waiter);
         assert_eq!(wait.join().unwrap(), Err(ended));
         assert_eq!(table.check(waiter), Err(ended));
-        assert_eq!(table.request(holder, OTHER, X, 0, false), Ok(SUCCESS), "it's free");
+        assert_eq!(table.request(holder, OTHER_LOCK, X, 0, false), Ok(SUCCESS), "it's free");
         end(&table, holder);
         assert!(table.locks().is_empty());
     }
@@ -212,17 +213,17 @@ fn the_end_of_a_session_frees_its_locks_and_ends_its_wait() {
 fn an_interrupt_ends_the_wait_and_nothing_else() {
     let table = Arc::new(LockTable::default());
     let (holder, waiter) = (table.open(), table.open());
-    table.request(holder, ID, X, 0, false).unwrap();
-    table.request(waiter, OTHER, X, 0, false).unwrap();
-    let blocked = Arc::clone(&table);
-    let wait = thread::spawn(move || blocked.request(waiter, ID, X, MAXWAIT, false));
+    table.request(holder, LOCK, X, 0, false).unwrap();
+    table.request(waiter, OTHER_LOCK, X, 0, false).unwrap();
+    let shared_table = Arc::clone(&table);
+    let wait = thread::spawn(move || shared_table.request(waiter, LOCK, X, MAXWAIT, false));
     wait_until("it waits", || waiting(&table) == [waiter]);
     table.interrupt(waiter);
     assert_eq!(wait.join().unwrap(), Err(Ended::Interrupted));
-    assert_eq!(table.release(waiter, OTHER), Err(Ended::Interrupted), "until it resumes");
+    assert_eq!(table.release(waiter, OTHER_LOCK), Err(Ended::Interrupted), "until it resumes");
     table.resume(waiter);
     assert_eq!(held(&table, waiter), [Some(Mode::X)]);
-    assert_eq!(table.release(waiter, OTHER), Ok(SUCCESS));
+    assert_eq!(table.release(waiter, OTHER_LOCK), Ok(SUCCESS));
     table.interrupt(99);
     assert!(!table.kill(99));
 }
@@ -231,8 +232,8 @@ fn an_interrupt_ends_the_wait_and_nothing_else() {
 fn commit_frees_only_release_on_commit_locks() {
     let table = LockTable::default();
     let sid = table.open();
-    table.request(sid, ID, X, 0, false).unwrap();
-    table.request(sid, OTHER, X, 0, true).unwrap();
+    table.request(sid, LOCK, X, 0, false).unwrap();
+    table.request(sid, OTHER_LOCK, X, 0, true).unwrap();
     table.end_transaction(sid);
     assert_eq!(table.locks().iter().map(|entry| entry.id).collect::<Vec<_>>(), [1]);
 }

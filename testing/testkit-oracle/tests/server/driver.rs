@@ -8,6 +8,7 @@ use oracledb::{DB_TYPE_NUMBER, DB_TYPE_VARCHAR, ErrorKind};
 use pilotman_testkit_oracle::dbms_lock::Mode;
 use pilotman_testkit_oracle::{Privilege, Settings, StandIn};
 
+/// The exclusive mode of `DBMS_LOCK`.
 const X: i64 = 6;
 
 fn assert_all_understood(stand_in: &StandIn) {
@@ -69,7 +70,7 @@ fn runs_the_backends_blocks() {
     let connection = connect(&stand_in);
     let mut result = connection
         .execute_named(
-            SESSION,
+            SET_UP_SESSION,
             &[
                 ("module", &"pilotman test"),
                 ("sid", &DB_TYPE_VARCHAR),
@@ -120,8 +121,8 @@ fn runs_the_backends_blocks() {
 
     let token = || connection.execute_named(TOKEN, &[("token", &DB_TYPE_NUMBER)]);
     assert_eq!(code(&token().map(drop).unwrap_err()), 2289);
-    connection.execute(MAKE_SEQUENCE, &[]).unwrap();
-    assert_eq!(code(&connection.execute(MAKE_SEQUENCE, &[]).map(drop).unwrap_err()), 955);
+    connection.execute(CREATE_SEQUENCE, &[]).unwrap();
+    assert_eq!(code(&connection.execute(CREATE_SEQUENCE, &[]).map(drop).unwrap_err()), 955);
     let tokens: Vec<i64> = (0..3).map(|_| token().unwrap().out_bind_data().get(0).unwrap()).collect();
     assert_eq!(tokens, [1, 2, 3]);
     assert_all_understood(&stand_in);
@@ -166,7 +167,7 @@ fn unknown_statement_fails_and_is_recorded() {
 }
 
 #[test]
-fn errors_after_a_marker() {
+fn driver_handles_errors_announced_by_a_break_marker() {
     let stand_in = StandIn::start_with(Settings { marks_errors: true, ..Settings::default() }).unwrap();
     let connection = connect(&stand_in);
     for _ in 0..3 {
@@ -202,7 +203,7 @@ fn waits_are_granted_in_their_order() {
     assert_eq!(answer, 0);
     thread::scope(|scope| {
         let mut waiters = Vec::new();
-        for place in 1..=3 {
+        for waiter_count in 1..=3 {
             let (stand_in, handle) = (&stand_in, &handle);
             waiters.push(scope.spawn(move || {
                 let waiter = connect(stand_in);
@@ -211,7 +212,7 @@ fn waits_are_granted_in_their_order() {
                 assert_eq!(release(&waiter, handle).unwrap(), 0);
                 granted
             }));
-            wait_until("it waits", || stand_in.locks().len() == 1 + place);
+            wait_until("it waits", || stand_in.locks().len() == 1 + waiter_count);
         }
         assert_eq!(release(&holder, &handle).unwrap(), 0);
         let granted: Vec<Instant> = waiters.into_iter().map(|waiter| waiter.join().unwrap()).collect();
@@ -219,9 +220,9 @@ fn waits_are_granted_in_their_order() {
     });
     assert_eq!(request(&holder, &handle, X, 1).unwrap(), 0);
     let other = connect(&stand_in);
-    let begun = Instant::now();
+    let start = Instant::now();
     assert_eq!(request(&other, &handle, X, 1).unwrap(), 1);
-    assert!(begun.elapsed() >= Duration::from_secs(1));
+    assert!(start.elapsed() >= Duration::from_secs(1));
     assert_all_understood(&stand_in);
 }
 

@@ -12,9 +12,10 @@ use oracledb::{Connection, Error, ErrorKind};
 use pilotman_testkit_oracle::dbms_lock::Mode;
 use pilotman_testkit_oracle::{Fault, Reply, StandIn};
 
+/// The exclusive mode of `DBMS_LOCK`.
 const X: i64 = 6;
 /// The timeout for calls whose reply never comes.
-const SHORT: Duration = Duration::from_millis(200);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Some tests run this many clients at once.
 const CLIENTS: usize = 8;
 /// Longer than any reply that these tests break.
@@ -59,8 +60,8 @@ fn for_each<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>, case: f
 #[test]
 fn a_login_that_is_cut_is_an_error() {
     let stand_in = StandIn::start().unwrap();
-    // Each range extends past its reply. A cut after a complete reply also fails the login, except after the last
-    // reply.
+    // Each range of byte counts extends past the end of its reply. A cut after a complete reply also fails the login,
+    // except after the last reply.
     for (reply, counts) in [
         (Reply::Accept, 0..50),
         (Reply::Protocol, 0..120),
@@ -118,9 +119,9 @@ fn stall_reply(reply: Reply, count: usize) -> bool {
     let stand_in = StandIn::start().unwrap();
     let mut connection = connect(&stand_in);
     let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
-    connection.set_call_timeout(Some(SHORT)).unwrap();
+    connection.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
     stand_in.inject(reply, Fault::Stall(count));
-    let (result, connection) = within(LONG, move || (call(&mut connection, reply, &handle), connection))
+    let (result, connection) = within(LONG_TIMEOUT, move || (call(&mut connection, reply, &handle), connection))
         .unwrap_or_else(|| panic!("{reply:?} {count}: hangs"))
         .unwrap_or_else(|_| panic!("{reply:?} {count}: panics"));
     match result {
@@ -130,13 +131,13 @@ fn stall_reply(reply: Reply, count: usize) -> bool {
             stand_in.disconnect(connection.session_id().unwrap() as u32);
             return true;
         }
-        // The interrupt wasn't answered either.
+        // After the timeout the driver sent an interrupt, which wasn't answered either.
         Err(error) => assert!(matches!(error.kind(), ErrorKind::UnableToRecover), "{reply:?} {count}: {error}"),
     }
     assert!(matches!(connection.ping().unwrap_err().kind(), ErrorKind::NotConnected));
-    assert_eq!(stand_in.locks().len(), 1, "the server doesn't know yet");
+    assert_eq!(stand_in.locks().len(), 1, "the server hasn't noticed the closed connection yet");
     stand_in.thaw();
-    wait_until("it knows", || stand_in.locks().is_empty());
+    wait_until("the server frees the lock", || stand_in.locks().is_empty());
     false
 }
 
@@ -160,15 +161,15 @@ fn late_reply_is_never_mistaken_for_another() {
         let stand_in = Arc::new(StandIn::start().unwrap());
         let mut connection = connect(&stand_in);
         let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
-        connection.set_call_timeout(Some(SHORT)).unwrap();
+        connection.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
         stand_in.inject(Reply::Execute, Fault::Stall(count));
         let thawing = Arc::clone(&stand_in);
         // Thaw while the driver waits for the answer to its interrupt, if the machine isn't too busy.
         let thaw = thread::spawn(move || {
-            thread::sleep(SHORT + SHORT / 2);
+            thread::sleep(SHORT_TIMEOUT + SHORT_TIMEOUT / 2);
             thawing.thaw();
         });
-        let result = within(LONG, move || {
+        let result = within(LONG_TIMEOUT, move || {
             let first = call(&mut connection, Reply::Execute, &handle);
             assert!(first.as_ref().map_or(true, |is_right| *is_right), "{count}");
             for number in 0..3 {
@@ -206,7 +207,7 @@ fn a_call_that_takes_too_long_is_interrupted() {
         let error = request(&waiter, &handle, X, 32_767).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::CallTimeoutExceeded), "{error}");
         assert_eq!(stand_in.locks().len(), 1, "it waits no longer");
-        waiter.set_call_timeout(Some(LONG)).unwrap();
+        waiter.set_call_timeout(Some(LONG_TIMEOUT)).unwrap();
         assert_eq!(echo(&waiter, round).unwrap(), round);
         assert_eq!(request(&waiter, &handle, X, 0).unwrap(), 1);
     }
@@ -221,14 +222,14 @@ fn a_call_whose_reply_came_too_late_was_carried_out() {
     let connection = connect(&stand_in);
     let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
     release(&connection, &handle).unwrap();
-    let time_out = Duration::from_secs(3);
-    connection.set_call_timeout(Some(time_out)).unwrap();
+    let timeout = Duration::from_secs(3);
+    connection.set_call_timeout(Some(timeout)).unwrap();
     stand_in.inject(Reply::Execute, Fault::Stall(0));
     let error = thread::scope(|scope| {
         scope.spawn(|| {
             wait_until("the lock is held", || stand_in.locks().iter().any(|entry| entry.held == Some(Mode::X)));
             // Thaw while the driver waits for the answer to its interrupt.
-            thread::sleep(time_out + time_out / 2);
+            thread::sleep(timeout + timeout / 2);
             stand_in.thaw();
         });
         request(&connection, &handle, X, 0).unwrap_err()
@@ -237,7 +238,7 @@ fn a_call_whose_reply_came_too_late_was_carried_out() {
         // The call failed, but the lock was granted.
         ErrorKind::CallTimeoutExceeded => {
             assert_eq!(stand_in.locks().len(), 1);
-            connection.set_call_timeout(Some(LONG)).unwrap();
+            connection.set_call_timeout(Some(LONG_TIMEOUT)).unwrap();
             assert_eq!(release(&connection, &handle).unwrap(), 0);
         }
         // The machine is so busy that the answer to the interrupt came too late as well.
@@ -251,9 +252,9 @@ fn check_faulty_interrupt_reply(fault: Fault) {
     let holder = connect(&stand_in);
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
-    waiter.set_call_timeout(Some(SHORT)).unwrap();
+    waiter.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
     stand_in.inject(Reply::Reset, fault);
-    let result = within(LONG, move || (request(&waiter, &handle, X, 32_767), waiter));
+    let result = within(LONG_TIMEOUT, move || (request(&waiter, &handle, X, 32_767), waiter));
     let (result, waiter) = result.expect("it hangs").unwrap_or_else(|_| panic!("{fault:?}: panics"));
     let error = result.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::UnableToRecover | ErrorKind::CallTimeoutExceeded), "{fault:?}: {error}");
@@ -291,13 +292,13 @@ fn a_login_that_stalls_hangs_for_ever() {
 }
 
 #[test]
-fn calls_to_a_frozen_server() {
+fn frozen_server_fails_calls_and_hangs_logins_and_logoffs() {
     let stand_in = Arc::new(StandIn::start().unwrap());
     let connection = connect(&stand_in);
     first_request(&connection, "name", X, 0).unwrap();
     let dropped = connect(&stand_in);
-    connection.set_call_timeout(Some(SHORT)).unwrap();
-    dropped.set_call_timeout(Some(SHORT)).unwrap();
+    connection.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
+    dropped.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
     stand_in.freeze();
     assert!(matches!(connection.ping().unwrap_err().kind(), ErrorKind::UnableToRecover));
     // The driver has closed the socket, so this drop doesn't hang.
@@ -308,7 +309,7 @@ fn calls_to_a_frozen_server() {
     let login = thread::spawn(move || log_in(&logging_in).map(drop));
     thread::sleep(Duration::from_secs(2));
     assert!(!dropping.is_finished() && !login.is_finished());
-    assert_eq!(stand_in.locks().len(), 1, "a server that stands still keeps its locks");
+    assert_eq!(stand_in.locks().len(), 1, "a frozen server keeps its locks");
     stand_in.thaw();
     dropping.join().unwrap();
     login.join().unwrap().unwrap();
@@ -316,23 +317,23 @@ fn calls_to_a_frozen_server() {
 }
 
 /// The variable that marks the child process, which is expected to abort.
-const VICTIM: &str = "PILOTMAN_TESTKIT_ORACLE_VICTIM";
+const CHILD_VARIABLE: &str = "PILOTMAN_TESTKIT_ORACLE_VICTIM";
 
 #[test]
 fn the_driver_aborts_the_process_when_a_reply_stalls_in_the_middle() {
     const NAME: &str = "faults::the_driver_aborts_the_process_when_a_reply_stalls_in_the_middle";
-    if std::env::var_os(VICTIM).is_none() {
-        let victim = std::process::Command::new(std::env::current_exe().unwrap())
+    if std::env::var_os(CHILD_VARIABLE).is_none() {
+        let child = std::process::Command::new(std::env::current_exe().unwrap())
             .args([NAME, "--exact", "--nocapture"])
-            .env(VICTIM, "1")
+            .env(CHILD_VARIABLE, "1")
             .output()
             .unwrap();
         // If this fails, the driver's bug has been fixed.
-        assert!(!victim.status.success());
-        let said = String::from_utf8_lossy(&victim.stderr).into_owned();
+        assert!(!child.status.success());
+        let stderr = String::from_utf8_lossy(&child.stderr).into_owned();
         assert!(
-            said.contains("index out of bounds") && said.contains("panic in a destructor during cleanup"),
-            "{said}"
+            stderr.contains("index out of bounds") && stderr.contains("panic in a destructor during cleanup"),
+            "{stderr}"
         );
         return;
     }

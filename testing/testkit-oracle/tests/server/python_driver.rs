@@ -8,7 +8,7 @@ use pilotman_testkit_oracle::{Settings, StandIn};
 const DRIVER: &str = "oracledb==26.2.0";
 
 /// Installs the driver into the build directory, and returns its path.
-fn driver() -> PathBuf {
+fn install_driver() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python");
     let mut pip = Command::new("python3");
     pip.args(["-m", "pip", "install", "--quiet", "--upgrade", "--target"]).arg(&target).arg(DRIVER);
@@ -26,9 +26,9 @@ fn python_oracledb_takes_awaits_cancels_and_releases_locks() {
     let mut python = Command::new("python3");
     python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/official/locks.py"));
     python.args([user, password, &format!("{}/{service}", stand_in.address())]);
-    let output = python.env("PYTHONPATH", driver()).output().expect("python3 is installed");
-    let (said, failed) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{said}{failed}{:?}", stand_in.misunderstandings());
+    let output = python.env("PYTHONPATH", install_driver()).output().expect("python3 is installed");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{stderr}{:?}", stand_in.misunderstandings());
     assert_eq!(stand_in.misunderstandings(), Vec::<String>::new());
     assert_eq!(stand_in.unknown_statements(), Vec::<String>::new());
 }

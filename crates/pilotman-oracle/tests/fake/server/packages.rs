@@ -2,12 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::super::locks::{Ended, ILLEGAL_HANDLE, PARAMETER};
+use super::super::locks::{ILLEGAL_HANDLE, PARAMETER_ERROR, SessionEnded};
 use super::super::plsql::{Arguments, OraError, Packages, Val};
 use super::Database;
 
 /// The maximum length of a lock name, in bytes.
-const MAX_LENGTH: usize = 128;
+const MAX_NAME_BYTES: usize = 128;
 
 /// The packages as one session sees them.
 pub(super) struct SessionPackages<'a> {
@@ -21,11 +21,12 @@ impl SessionPackages<'_> {
         format!("{id}{:08}", self.sid)
     }
 
-    /// Returns the lock, given by its handle or by a number that the program chose.
-    fn lock(&self, arguments: &Arguments) -> Result<Result<i64, i64>, OraError> {
+    /// Returns the id of the lock that the `LOCKHANDLE` or `ID` argument names. The inner error is a return code of
+    /// `DBMS_LOCK`.
+    fn lock_id(&self, arguments: &Arguments) -> Result<Result<i64, i64>, OraError> {
         if let Some(id) = arguments.named.get("ID") {
             let id = id.number()?;
-            return Ok(if (0..=1_073_741_823).contains(&id) { Ok(id) } else { Err(PARAMETER) });
+            return Ok(if (0..=1_073_741_823).contains(&id) { Ok(id) } else { Err(PARAMETER_ERROR) });
         }
         let handle = arguments.get("LOCKHANDLE")?.text()?;
         let id = handle.get(..10).and_then(|id| id.parse().ok()).filter(|id| self.handle(*id) == handle);
@@ -33,19 +34,19 @@ impl SessionPackages<'_> {
     }
 }
 
-fn ended(_: Ended) -> OraError {
+fn killed_error(_: SessionEnded) -> OraError {
     OraError(28, "ORA-00028: your session has been killed".into())
 }
 
 impl Packages for SessionPackages<'_> {
     fn call(&mut self, name: &str, arguments: &Arguments) -> Result<(Val, Vec<(String, Val)>), OraError> {
         let locks = &self.database.locks;
-        let returned = |answer: i64| Ok((Val::Number(answer), Vec::new()));
+        let return_code = |answer: i64| Ok((Val::Number(answer), Vec::new()));
         match name {
             "SYS.DBMS_LOCK.ALLOCATE_UNIQUE" => {
                 let name = arguments.get("LOCKNAME")?.text()?;
                 arguments.get("LOCKHANDLE")?;
-                if name.len() > MAX_LENGTH {
+                if name.len() > MAX_NAME_BYTES {
                     return Err(OraError(
                         6502,
                         "ORA-06502: PL/SQL: numeric or value error: the name is too long".into(),
@@ -63,21 +64,21 @@ impl Packages for SessionPackages<'_> {
                 if arguments.get("RELEASE_ON_COMMIT")? != &Val::Boolean(false) {
                     return Err(OraError(6550, "the holds of these tests outlive transactions".into()));
                 }
-                match self.lock(arguments)? {
-                    Ok(id) => returned(locks.request(self.sid, id, mode, timeout).map_err(ended)?),
-                    Err(answer) => returned(answer),
+                match self.lock_id(arguments)? {
+                    Ok(id) => return_code(locks.request(self.sid, id, mode, timeout).map_err(killed_error)?),
+                    Err(answer) => return_code(answer),
                 }
             }
             "SYS.DBMS_LOCK.CONVERT" => {
                 let (mode, timeout) = (arguments.get("LOCKMODE")?.number()?, arguments.get("TIMEOUT")?.number()?);
-                match self.lock(arguments)? {
-                    Ok(id) => returned(locks.convert(self.sid, id, mode, timeout).map_err(ended)?),
-                    Err(answer) => returned(answer),
+                match self.lock_id(arguments)? {
+                    Ok(id) => return_code(locks.convert(self.sid, id, mode, timeout).map_err(killed_error)?),
+                    Err(answer) => return_code(answer),
                 }
             }
-            "SYS.DBMS_LOCK.RELEASE" => match self.lock(arguments)? {
-                Ok(id) => returned(locks.release(self.sid, id)),
-                Err(answer) => returned(answer),
+            "SYS.DBMS_LOCK.RELEASE" => match self.lock_id(arguments)? {
+                Ok(id) => return_code(locks.release(self.sid, id)),
+                Err(answer) => return_code(answer),
             },
             "SYS.DBMS_APPLICATION_INFO.SET_MODULE" => {
                 let module = arguments.get("MODULE_NAME")?.text()?;
@@ -87,10 +88,10 @@ impl Packages for SessionPackages<'_> {
                 Ok((Val::Null, Vec::new()))
             }
             "SYS_CONTEXT" => {
-                let [Val::Text(namespace), Val::Text(what)] = arguments.positional.as_slice() else {
+                let [Val::Text(namespace), Val::Text(parameter)] = arguments.positional.as_slice() else {
                     return Err(OraError(6550, "PLS-00306: SYS_CONTEXT".into()));
                 };
-                let value = match (namespace.as_str(), what.as_str()) {
+                let value = match (namespace.as_str(), parameter.as_str()) {
                     ("USERENV", "SID") => self.sid.to_string(),
                     ("USERENV", "SESSIONID") => self.database.state().sessions[&self.sid].serial.to_string(),
                     ("USERENV", "INSTANCE") => "1".to_owned(),
@@ -155,11 +156,11 @@ impl Packages for SessionPackages<'_> {
                 state.sequences.insert((*sequence).to_owned(), (first - 1, 1));
                 Ok(Val::Null)
             }
-            ["ALTER", "SYSTEM", "KILL", "SESSION", which, "IMMEDIATE"] => {
+            ["ALTER", "SYSTEM", "KILL", "SESSION", session_id, "IMMEDIATE"] => {
                 if !state.rights.alter_system {
                     return Err(OraError(1031, "ORA-01031: insufficient privileges".into()));
                 }
-                let numbers: Vec<u64> = which
+                let numbers: Vec<u64> = session_id
                     .trim_matches('\'')
                     .split(',')
                     .filter_map(|part| part.trim_start_matches('@').parse().ok())

@@ -9,9 +9,9 @@ use oracledb::{Connection, DB_TYPE_NUMBER, DB_TYPE_VARCHAR, Error, ErrorKind};
 use pilotman_testkit_oracle::StandIn;
 
 /// A generous timeout that no passing test reaches, even on a busy machine.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub const SESSION: &str = "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); :sid := SYS_CONTEXT('USERENV', 'SID'); :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); :role := SYS_CONTEXT('USERENV', 'DATABASE_ROLE'); END;";
+pub const SET_UP_SESSION: &str = "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); :sid := SYS_CONTEXT('USERENV', 'SID'); :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); :role := SYS_CONTEXT('USERENV', 'DATABASE_ROLE'); END;";
 pub const FIRST_REQUEST: &str = "DECLARE handle VARCHAR2(128); BEGIN SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => handle, lockmode => :lockmode, timeout => :timeout, release_on_commit => FALSE); END;";
 pub const REQUEST: &str = "BEGIN :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle, lockmode => :lockmode, timeout => :timeout, release_on_commit => FALSE); END;";
 pub const CONVERT: &str =
@@ -21,7 +21,7 @@ pub const RELEASE_TWO: &str = "BEGIN :answer1 := SYS.DBMS_LOCK.RELEASE(lockhandl
 pub const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
 pub const REFRESH: &str = "DECLARE handle VARCHAR2(128); BEGIN SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; END;";
 pub const TOKEN: &str = "DECLARE token NUMBER; BEGIN EXECUTE IMMEDIATE 'SELECT \"PILOTMAN_FENCING_TOKEN\".NEXTVAL FROM DUAL' INTO token; :token := token; END;";
-pub const MAKE_SEQUENCE: &str = "BEGIN EXECUTE IMMEDIATE 'CREATE SEQUENCE \"PILOTMAN_FENCING_TOKEN\" START WITH 1 INCREMENT BY 1 NOCYCLE CACHE 20 ORDER'; END;";
+pub const CREATE_SEQUENCE: &str = "BEGIN EXECUTE IMMEDIATE 'CREATE SEQUENCE \"PILOTMAN_FENCING_TOKEN\" START WITH 1 INCREMENT BY 1 NOCYCLE CACHE 20 ORDER'; END;";
 
 pub fn connect_as(stand_in: &StandIn, user: &str, password: &str, service: &str) -> Result<Connection, Error> {
     let address = stand_in.address();
@@ -39,7 +39,7 @@ pub fn connect_as(stand_in: &StandIn, user: &str, password: &str, service: &str)
 pub fn connect(stand_in: &StandIn) -> Connection {
     let settings = stand_in.settings();
     let connection = connect_as(stand_in, &settings.user, &settings.password, &settings.service).expect("the login");
-    connection.set_call_timeout(Some(LONG)).expect("the time-out");
+    connection.set_call_timeout(Some(LONG_TIMEOUT)).expect("the time-out");
     connection
 }
 
@@ -104,9 +104,9 @@ pub fn within<T: Send + 'static>(
 }
 
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < LONG, "{what}");
+        assert!(start.elapsed() < LONG_TIMEOUT, "{what}");
         thread::sleep(Duration::from_millis(2));
     }
 }
