@@ -94,7 +94,7 @@ fn is_race(error: &azure_core::Error) -> bool {
 
 fn not_a_record(blob: &Blob) -> Error {
     Error::misconfigured(format!("the blob {} is not a record of an election or a job", blob.name))
-        .with_advice("delete it; then nobody leads, or the job can run again")
+        .with_advice("delete it to reset the election's value or the job's last run")
 }
 
 impl RecordStore for AzureBackend {

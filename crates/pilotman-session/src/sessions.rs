@@ -93,7 +93,7 @@ impl<D: Driver> Sessions<D> {
             return Err(zero("the number of waiting sessions"));
         }
         if options.heartbeat.is_zero() {
-            return Err(Error::misconfigured("a heartbeat of zero would never pause"));
+            return Err(Error::misconfigured("the heartbeat must be greater than zero"));
         }
         let pool = Arc::new(Pool::new(driver, options));
         Ok(Self(pool.clone(), Arc::new(PoolDropGuard(pool))))

@@ -120,7 +120,7 @@ impl ZooKeeperBackend {
 
 fn not_a_record(node: &str) -> Error {
     Error::misconfigured(format!("{node} is not a record of an election or a job"))
-        .with_advice("remove the node; then nobody leads, or the job may run again")
+        .with_advice("remove the node to reset the election's value or the job's last run")
 }
 
 fn contention_error(node: &str) -> Error {

@@ -101,10 +101,10 @@ fn increase_over_a_loss(ctx: &Ctx) {
     let first = hold.fenced_token();
     assert!(ctx.lose(&lock, &hold));
     let second = other.mutex(&name).fenced().take();
-    assert_increasing(&[first, second.fenced_token()]);
+    let second_token = second.fenced_token();
     drop(hold);
     second.release();
-    assert_increasing(&[first, lock.take().fenced_token()]);
+    assert_increasing(&[first, second_token, lock.take().fenced_token()]);
 }
 
 /// Tokens increase across a force release.

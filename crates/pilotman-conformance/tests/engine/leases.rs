@@ -159,7 +159,7 @@ fn a_reply_after_the_deadline_does_not_revive_a_lost_hold() {
     world.faults.fail(Operation::Renew, outage());
     world.advance_to(28 * SECOND + 200 * MILLI);
     // The next attempt reaches the server in time, but its reply comes after the deadline.
-    world.faults.delay(Operation::Renew, 1700 * MILLI);
+    world.faults.delay_replies(Operation::Renew, 1700 * MILLI);
     world.advance_to(LEASE - DRIFT);
     assert_eq!(guard.state(), HoldState::Lost);
     world.advance_to(31 * SECOND);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::Locks;
+use pilotman_mysql::TlsMode;
 use tokio::task::JoinSet;
 
 use crate::common::{SqlSession, locks_with, options, server_ports, unique, until, with_timeout};
@@ -13,7 +14,8 @@ const NAME_COUNT: u64 = 8;
 async fn dropped_acquires_leave_no_lock() {
     for port in server_ports() {
         let (application, base) = (unique("dropped"), unique("dropped"));
-        let locks = locks_with(options(port).application_name(&application));
+        // The server records the application name only without TLS.
+        let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
         let other = locks_with(options(port));
         let mut admin = SqlSession::admin(port).await;
         let mut contenders = JoinSet::new();
@@ -44,6 +46,8 @@ async fn dropped_acquires_leave_no_lock() {
             let guard = with_timeout("it is free", other.mutex(format!("{base}-{nth}")).acquire()).await.unwrap();
             guard.release().await.unwrap();
         }
+        drop(locks.mutex(&base).acquire().await.unwrap());
+        assert!(admin.count_sessions(&application).await > 0);
         with_timeout("it closes", locks.close()).await;
         with_timeout("it closes", other.close()).await;
         until("no connection is left", || async {

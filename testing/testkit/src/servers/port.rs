@@ -39,7 +39,7 @@ pub(super) fn start_on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::
 }
 
 fn is_taken(error: &io::Error) -> bool {
-    error.to_string().contains("Address already in use")
+    error.to_string().to_lowercase().contains("address already in use")
 }
 
 #[cfg(test)]
