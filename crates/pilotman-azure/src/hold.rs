@@ -138,7 +138,7 @@ pub(crate) async fn take(store: &Store, blob: &Blob, id: &str, request: LeaseReq
             Err(error) => {
                 let failed = store.request_error("can't acquire the lease", &error);
                 // The caller must release what an earlier try may have acquired, and delete the created blob.
-                return Err(if is_uncertain || created.is_some() { failed.no_effect(false) } else { failed });
+                return Err(if is_uncertain || created.is_some() { failed.may_have_taken_effect() } else { failed });
             }
         }
     }
@@ -164,7 +164,7 @@ async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Proper
         }
         Err(error) => {
             let failed = store.request_error("can't create the blob of the lock", &error);
-            Err(if is_uncertain { failed.no_effect(false) } else { failed })
+            Err(if is_uncertain { failed.may_have_taken_effect() } else { failed })
         }
     }
 }

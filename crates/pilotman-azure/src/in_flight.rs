@@ -57,7 +57,7 @@ impl InFlight {
         let runtime = self.runtime.get_or_init(Handle::current);
         runtime.spawn(run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end));
         let answer = answer.await.unwrap_or_else(|_| {
-            Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").no_effect(false))
+            Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").may_have_taken_effect())
         });
         let acquired_nothing = match &answer {
             Ok(acquired) => acquired.is_none(),

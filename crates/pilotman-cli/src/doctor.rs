@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::args::Doctor;
 use crate::backend::Backend;
+use crate::events::escape;
 use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, print_json};
 
@@ -22,21 +23,16 @@ pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, F
     Ok(if worst >= Severity::Problem { Code::Misconfigured.into() } else { Ending::Success })
 }
 
-/// Escapes control characters, so that a server can't control the terminal.
-fn printable(text: &str) -> String {
-    text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect() } else { vec![c] }).collect()
-}
-
 /// Formats each finding as a paragraph. Table rows would be too wide for a terminal.
 fn as_text(findings: &[Finding], quiet: bool) -> String {
     let mut page = String::new();
     for finding in findings {
         // `about` is the finding's short code, such as `eviction`.
         let Finding { severity, node, about, what: message, advice, .. } = finding;
-        let node = node.as_ref().map(|node| printable(node) + "  ").unwrap_or_default();
-        page += &format!("{severity:<8} {node}{about}\n         {}\n", printable(message));
+        let node = node.as_ref().map(|node| escape(node) + "  ").unwrap_or_default();
+        page += &format!("{severity:<8} {node}{about}\n         {}\n", escape(message));
         if let Some(advice) = advice {
-            page += &format!("         -> {}\n", printable(advice));
+            page += &format!("         -> {}\n", escape(advice));
         }
     }
     if !quiet {

@@ -147,15 +147,17 @@ pub(crate) fn describe_holders(holders: &[Holder]) -> String {
 /// Escapes untrusted text for a terminal, and shortens it to fit a line.
 pub(crate) fn printable(text: &str) -> String {
     const MAX_CHARS: usize = 160;
-    let mut escaped: String = text
-        .chars()
-        .take(MAX_CHARS)
-        .flat_map(|c| if c.is_control() || is_invisible(c) { c.escape_default().collect() } else { vec![c] })
-        .collect();
-    if text.chars().nth(MAX_CHARS).is_some() {
-        escaped.push('…');
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => escape(&text[..end]) + "…",
+        None => escape(text),
     }
-    escaped
+}
+
+/// Escapes control and zero-width characters, so that untrusted text can't control the terminal.
+pub(crate) fn escape(text: &str) -> String {
+    text.chars()
+        .flat_map(|c| if c.is_control() || is_invisible(c) { c.escape_default().collect() } else { vec![c] })
+        .collect()
 }
 
 /// Returns whether a character has no width. Some of these reverse the direction of the text.

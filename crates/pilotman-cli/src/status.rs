@@ -2,6 +2,7 @@
 
 use crate::args::Status;
 use crate::backend::Backend;
+use crate::events::escape;
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
 use crate::table;
@@ -18,7 +19,7 @@ pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, F
         print_json(&table::json(&inspection))?;
     } else {
         print(&table::render_locks(std::slice::from_ref(&inspection)))?;
-        print(&format!("physical name: {}\n", inspection.physical))?;
+        print(&format!("physical name: {}\n", escape(&inspection.physical)))?;
     }
     Ok(Ending::Success)
 }

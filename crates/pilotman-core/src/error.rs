@@ -214,6 +214,12 @@ impl Error {
         self
     }
 
+    /// Records that the failed operation may have changed something at the backend. The same as `no_effect(false)`.
+    #[must_use]
+    pub fn may_have_taken_effect(self) -> Self {
+        self.no_effect(false)
+    }
+
     /// Returns the kind, which says what the caller can do.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind

@@ -129,7 +129,7 @@ impl Exclusive {
         if let Err(errno) = file.unlock() {
             // Closing the file also unlocks it, unless another process has the descriptor.
             state.open = None;
-            return Err(failed("can't unlock", &self.lock_path.path, errno).no_effect(false));
+            return Err(failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect());
         }
         let others_wait = shared.wake_waiters(file, &open.waiters, self.key);
         // The next holder may start a free turn, so this process must check for one on its next attempt.
@@ -154,7 +154,7 @@ impl Exclusive {
         let unlocked = state.open.as_ref().map_or(Ok(()), |open| open.file.unlock());
         unlocked.map_err(|errno| {
             state.open = None;
-            failed("can't unlock", &self.lock_path.path, errno).no_effect(false)
+            failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect()
         })
     }
 

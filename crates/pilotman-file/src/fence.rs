@@ -183,7 +183,7 @@ impl Files {
         fs::rename(new, old)
             .and_then(|()| File::open(&self.directory)?.sync_all())
             .map_err(io_error("can't replace", old))
-            .map_err(|error| error.no_effect(false))
+            .map_err(|error| error.may_have_taken_effect())
     }
 }
 

@@ -105,7 +105,8 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         } else {
             (name, Some(LockPath::new(directory, entry.clone())?))
         };
-        let is_sidecar = names::SIDECAR_SUFFIXES.iter().any(|ending| base.ends_with(ending));
+        let is_sidecar =
+            names::SIDECAR_SUFFIXES.iter().chain(&[names::ELECTION, names::JOB]).any(|ending| base.ends_with(ending));
         let is_lock_name = names::is_mapped(base) || shared.options.names == NameRule::Exact;
         if base.is_empty() || base.starts_with(".pilotman-") || is_sidecar || !is_lock_name {
             continue;

@@ -20,6 +20,9 @@ pub(crate) const RW: &str = ".rw";
 pub(crate) const GATE: &str = ".gate";
 pub(crate) const PERMITS: &str = ".permits";
 pub(crate) const FREE_TURN: &str = ".free-turn";
+pub(crate) const ELECTION: &str = ".pm-election";
+pub(crate) const JOB: &str = ".pm-job";
+/// The suffixes that an exact name must not have.
 pub(crate) const SIDECAR_SUFFIXES: [&str; 6] = [TOKEN, OWNER, RW, GATE, PERMITS, FREE_TURN];
 
 /// The length of the longest combination of suffixes.

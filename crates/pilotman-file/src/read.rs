@@ -95,7 +95,9 @@ impl Readers {
     /// Ends a hold without waking waiters.
     pub(crate) fn undo(&self, hold: &OwnHold) -> Result<()> {
         if hold.end() {
-            hold.file.unlock().map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).no_effect(false))?;
+            hold.file
+                .unlock()
+                .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect())?;
             self.keep_spare(hold.file.clone());
         }
         Ok(())
@@ -106,7 +108,9 @@ impl Readers {
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }
-        hold.file.unlock().map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).no_effect(false))?;
+        hold.file
+            .unlock()
+            .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect())?;
         let others_wait = shared.wake_waiters(&hold.file, &self.waiters(shared), self.key);
         self.keep_spare(hold.file.clone());
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))

@@ -63,8 +63,8 @@ impl FileBackend {
         let options = &self.shared.options;
         let base = names::map(&options.directory, options.names, key.name.as_str())?;
         slot::lock_path(&base, Primitive::Mutex)?.beside(match key.kind {
-            RecordKind::Election => ".pm-election",
-            RecordKind::Job => ".pm-job",
+            RecordKind::Election => names::ELECTION,
+            RecordKind::Job => names::JOB,
             _ => return Err(Error::unsupported("the file backend does not support this kind of record")),
         })
     }

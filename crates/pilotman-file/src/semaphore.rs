@@ -83,7 +83,9 @@ impl Permits {
 
     fn put_back(&self, state: &mut State, hold: &OwnHold) -> Result<()> {
         if hold.end() {
-            hold.file.unlock().map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).no_effect(false))?;
+            hold.file
+                .unlock()
+                .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).may_have_taken_effect())?;
             // Keep the file open: closing it would wake waiters that can't have the permit either.
             if state.spare.len() < MAX_SPARE_FILES {
                 state.spare.push((hold.index, hold.file.clone()));
@@ -205,7 +207,9 @@ impl Permits {
             return Ok(Released::Gone(LossReason::Gone));
         }
         let state = &mut *lock(&self.state);
-        hold.file.unlock().map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).no_effect(false))?;
+        hold.file
+            .unlock()
+            .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).may_have_taken_effect())?;
         let waiters = match &state.waiters {
             Some(waiters) if waiters.is_current(shared.now()) => waiters.clone(),
             _ => state.waiters.insert(shared.waiters(&self.lock_path.directory)).clone(),

@@ -152,7 +152,7 @@ pub(crate) fn lost(failure: Failure) -> Error {
         Failure::Broken(source) => error.with_source(source),
         _ => error,
     }
-    .no_effect(false)
+    .may_have_taken_effect()
 }
 
 /// Returns the error for a failed attempt to open a session. `had_session` means that a session was opened before, with

@@ -168,8 +168,8 @@ where
     let number = |column: usize| rows.last().and_then(|row| row.get(column)).and_then(Value::number);
     let newest =
         number(0).and_then(|epoch| epoch.try_into().ok()).zip(number(1).and_then(|token| token.try_into().ok()));
-    let (epoch, token) =
-        newest.ok_or_else(|| Error::unavailable("the server didn't return the newest fence").no_effect(false))?;
+    let (epoch, token) = newest
+        .ok_or_else(|| Error::unavailable("the server didn't return the newest fence").may_have_taken_effect())?;
     fence.ensure_current(epoch, token)
 }
 

@@ -327,7 +327,7 @@ pub(crate) async fn end_holders(
             ended.join(", ")
         ))
         .with_advice(KILL_ADVICE)
-        .no_effect(false)),
+        .may_have_taken_effect()),
     }
 }
 

@@ -78,7 +78,7 @@ impl MsSqlSession {
     pub(crate) fn check_step<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
         answer.unwrap_or_else(|| {
             self.mark_lost();
-            Err(Error::unavailable("a waiting session doesn't respond").no_effect(false))
+            Err(Error::unavailable("a waiting session doesn't respond").may_have_taken_effect())
         })
     }
 
@@ -169,7 +169,7 @@ impl MsSqlSession {
             Ok(0) => Ok(true),
             Ok(code) => {
                 self.mark_lost();
-                Err(Error::unavailable(format!("sp_releaseapplock returned {code}")).no_effect(false))
+                Err(Error::unavailable(format!("sp_releaseapplock returned {code}")).may_have_taken_effect())
             }
             Err(failure) if failure.number() == Some(NOT_HELD) => Ok(false),
             Err(failure) => {
@@ -195,7 +195,7 @@ impl MsSqlSession {
                 let failure = answer
                     .err()
                     .unwrap_or_else(|| Failure::unexpected_reply("the server didn't report what it released"));
-                Err(failure::statement_error(failure).no_effect(false))
+                Err(failure::statement_error(failure).may_have_taken_effect())
             }
         }
     }

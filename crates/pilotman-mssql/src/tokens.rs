@@ -28,7 +28,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 let number = value.as_ref().and_then(Value::number).and_then(|number| u64::try_from(number).ok());
                 let number = number.ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the server returned no number for a fencing token")
-                        .no_effect(false)
+                        .may_have_taken_effect()
                 })?;
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);

@@ -77,7 +77,7 @@ impl MsSqlSession {
         }
         match granted {
             Ok(_) if self.is_lost => {
-                Err(Error::unavailable("the session failed at the end of a wait").no_effect(false))
+                Err(Error::unavailable("the session failed at the end of a wait").may_have_taken_effect())
             }
             granted => granted,
         }

@@ -104,7 +104,7 @@ pub(crate) fn read_only_error(host: &str) -> Error {
 
 /// Returns the error for a failed connection.
 pub(crate) fn connection_error(error: ClientError) -> Error {
-    Error::unavailable("the connection to the server failed").with_source(error).no_effect(false)
+    Error::unavailable("the connection to the server failed").with_source(error).may_have_taken_effect()
 }
 
 /// Returns the error for a failed login.

@@ -63,7 +63,7 @@ impl MySqlSession {
     /// Gives up the session after a step of a wait has timed out.
     fn timed_out(&mut self) -> Error {
         self.mark_lost();
-        Error::unavailable("a waiting session doesn't respond").no_effect(false)
+        Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
     }
 
     /// Checks that no proxy has changed the session, and adds the requested fencing token. If either fails, releases

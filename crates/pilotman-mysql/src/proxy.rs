@@ -28,6 +28,6 @@ impl MySqlSession {
             .with_advice(
                 "turn off multiplexing and read-write splitting for this user, or connect to the server itself",
             )
-            .no_effect(false)
+            .may_have_taken_effect()
     }
 }

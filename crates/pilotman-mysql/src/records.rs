@@ -71,7 +71,7 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
     };
     written.map_err(failure::statement_error)?;
     let found = session.rows(&format!("SELECT token,revision FROM {table} WHERE id='{id}'")).await;
-    let found = found.map_err(|error| failure::statement_error(error).no_effect(false))?;
+    let found = found.map_err(|error| failure::statement_error(error).may_have_taken_effect())?;
     let column_equals =
         |index: usize, expected: u64| found.first().and_then(|row| number(row, index)) == Some(expected);
     Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))

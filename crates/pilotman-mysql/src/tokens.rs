@@ -38,7 +38,8 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             session.tokens().record_token(name, token);
             Ok(token)
         }
-        _ => Err(Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").no_effect(false)),
+        _ => Err(Error::new(ErrorKind::Internal, "the server returned no number for a fencing token")
+            .may_have_taken_effect()),
     }
 }
 

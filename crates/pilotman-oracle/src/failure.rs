@@ -78,9 +78,9 @@ pub(crate) fn map_statement_error(oracle: &Oracle, failure: Failure) -> Error {
 /// Converts a statement failure when the user name is unknown, as on a caller-supplied connection.
 pub(crate) fn map_database_error(failure: Failure) -> Error {
     match (failure.after, failure.code) {
-        (After::Late, _) => Error::unavailable("the database did not respond in time").no_effect(false),
+        (After::Late, _) => Error::unavailable("the database did not respond in time").may_have_taken_effect(),
         (After::Over, _) => {
-            Error::unavailable("the connection to the database failed").with_source(failure).no_effect(false)
+            Error::unavailable("the connection to the database failed").with_source(failure).may_have_taken_effect()
         }
         (After::Usable, Some(60 | 4020)) => Error::new(ErrorKind::Deadlock, "the database found a deadlock")
             .with_source(failure)

@@ -168,7 +168,9 @@ pub fn admit(connection: &impl Connection, fence: &Fence) -> Result<()> {
         Err(failure) => return Err(add_lock_name(failure::map_database_error(failure))),
     };
     let [Value::Number(epoch), Value::Number(token)] = newest[..] else {
-        return Err(add_lock_name(Error::unavailable("the database did not return the newest fence").no_effect(false)));
+        return Err(add_lock_name(
+            Error::unavailable("the database did not return the newest fence").may_have_taken_effect(),
+        ));
     };
     fence.ensure_current(u32::try_from(epoch).unwrap_or(u32::MAX), token.cast_unsigned())
 }

@@ -148,7 +148,7 @@ pub(crate) async fn end_holders(
                     true => session.error(failure).with_advice(kill_advice(session.user())),
                     false => session.error(failure),
                 };
-                return Err(if ended.is_empty() { error } else { error.no_effect(false) });
+                return Err(if ended.is_empty() { error } else { error.may_have_taken_effect() });
             }
         }
         ended.push(holder);

@@ -239,7 +239,7 @@ impl OracleSession {
         let handle = self.add_handle(&name, text(&outputs, 0))?;
         if handle.text != old {
             self.is_lost = true;
-            return Err(Error::unavailable("the name of a held lock expired in the database").no_effect(false));
+            return Err(Error::unavailable("the name of a held lock expired in the database").may_have_taken_effect());
         }
         self.held.insert(name, handle);
         Ok(())

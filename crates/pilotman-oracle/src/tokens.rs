@@ -72,7 +72,7 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
             Ok(outputs) => {
                 let number = unsigned(&outputs, 0).filter(|number| *number > 0).ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the sequence returned no number for a fencing token")
-                        .no_effect(false)
+                        .may_have_taken_effect()
                 })?;
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);

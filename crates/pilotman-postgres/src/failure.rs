@@ -84,12 +84,12 @@ pub(crate) fn is_tls_alert(error: &tokio_postgres::Error) -> bool {
 
 /// Returns the error for a wait whose connection is open but silent.
 pub(crate) fn silent_wait() -> Error {
-    Error::unavailable("a waiting session doesn't respond").no_effect(false)
+    Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
 }
 
 /// Returns the error for a failed connection.
 pub(crate) fn connection_error(error: tokio_postgres::Error) -> Error {
-    Error::unavailable("the connection to the server has failed").with_source(error).no_effect(false)
+    Error::unavailable("the connection to the server has failed").with_source(error).may_have_taken_effect()
 }
 
 /// Converts an error that occurred while connecting to this host.

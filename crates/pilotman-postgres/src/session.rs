@@ -202,7 +202,7 @@ impl PostgresSession {
 
     fn unexpected_reply(&self) -> Error {
         self.mark_lost();
-        Error::unavailable("the server returned no result for a lock").no_effect(false)
+        Error::unavailable("the server returned no result for a lock").may_have_taken_effect()
     }
 
     /// Logs out and closes the connection.

@@ -117,7 +117,7 @@ impl PostgresSession {
     /// Turns the result of [`Self::next_number`] into a token.
     pub(crate) async fn validate_token(&self, number: Option<&str>, floor: TokenFloor) -> Result<u64> {
         let number: i64 = number.and_then(|number| number.parse().ok()).ok_or_else(|| {
-            Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").no_effect(false)
+            Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").may_have_taken_effect()
         })?;
         let Ok(number) = u64::try_from(number) else {
             self.sequence().tokens.record_gap();

@@ -164,7 +164,7 @@ fn from_error_kind(error: RedisError) -> Error {
         }
         _ => (ErrorKind::Unavailable, "the request to the Redis failed", "check that the server runs"),
     };
-    with_source(Error::new(kind, message).with_advice(advice), error).no_effect(false)
+    with_source(Error::new(kind, message).with_advice(advice), error).may_have_taken_effect()
 }
 
 const NAME_MISMATCH_ADVICE: &str =

@@ -130,7 +130,7 @@ pub async fn query<T: FromRedisValue>(
             with_lock_name(
                 Error::misconfigured(format!("the reply to {command} has another type than the program expects"))
                     .with_source(RedisError::from(error))
-                    .no_effect(false),
+                    .may_have_taken_effect(),
             )
         }),
         (Some("stale"), _) => {

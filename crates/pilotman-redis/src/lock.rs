@@ -215,7 +215,7 @@ impl RedisLock {
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
             replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
         }
-        Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.no_effect(false))?;
+        Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.may_have_taken_effect())?;
         Ok(None)
     }
 

@@ -379,7 +379,8 @@ impl Node {
         let mut retries_left = 1;
         loop {
             // The earlier request may have been executed.
-            let live = self.live().await.map_err(|error| if repeated { error.no_effect(false) } else { error })?;
+            let live =
+                self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
             let mut result = self.send(&live, slot, &cmd, script.batch).await;
             if result.as_ref().is_err_and(batch::is_refusal) {
                 result = Box::pin(self.send(&live, slot, &cmd, None)).await;
@@ -415,7 +416,7 @@ impl Node {
                 }
             }
             let error = failure::failed(error);
-            return Err(if repeated { error.no_effect(false) } else { error });
+            return Err(if repeated { error.may_have_taken_effect() } else { error });
         }
     }
 
@@ -483,13 +484,11 @@ impl Node {
             // Reopen both connections.
             self.invalidate(live.generation);
         }
-        confirmed.map_err(|error| error.no_effect(false))?;
+        confirmed.map_err(|error| error.may_have_taken_effect())?;
         match self.current() {
             Some(current) if current.generation == live.generation => Ok(()),
-            _ => {
-                Err(Error::unavailable("the connection changed before the replicas confirmed the write")
-                    .no_effect(false))
-            }
+            _ => Err(Error::unavailable("the connection changed before the replicas confirmed the write")
+                .may_have_taken_effect()),
         }
     }
 

@@ -94,7 +94,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 failing = Some((since, (pause * 2).min(RETRY_LONGEST)));
                 Sleep::new(clock.clone(), pause).await;
             }
-            Err(error) if may_have_state => return Err(error.no_effect(false)),
+            Err(error) if may_have_state => return Err(error.may_have_taken_effect()),
             Err(error) => return Err(error),
         }
     }
@@ -138,7 +138,7 @@ pub(crate) async fn within<T>(node: &Arc<Node>, limit: Duration, work: impl Futu
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the Redis gave no answer within {limit:?}")).no_effect(false)
+    Error::unavailable(format!("the Redis gave no answer within {limit:?}")).may_have_taken_effect()
 }
 
 /// Waits for a notification, or until `until`.

@@ -87,7 +87,7 @@ impl AttemptNode {
         });
         created
             .await
-            .unwrap_or_else(|_| Err(Error::unavailable("the runtime of the session has ended").no_effect(false)))
+            .unwrap_or_else(|_| Err(Error::unavailable("the runtime of the session has ended").may_have_taken_effect()))
     }
 
     async fn create_node(&self) -> Result<Option<NewNode>> {
@@ -207,7 +207,7 @@ impl AttemptNode {
                 Err(error) => {
                     self.state.set_deleting(is_retry);
                     // The node still exists.
-                    return Err(failure::map_request_error(error, path).no_effect(false));
+                    return Err(failure::map_request_error(error, path).may_have_taken_effect());
                 }
             }
         }

@@ -30,7 +30,7 @@ pub(crate) fn is_uncertain(error: &DriverError) -> bool {
 
 /// Returns the caller's error for a session that ended during a request.
 pub(crate) fn session_ended() -> Error {
-    Error::unavailable("the session has ended").no_effect(false)
+    Error::unavailable("the session has ended").may_have_taken_effect()
 }
 
 /// Returns whether the error is [`lost_session`].
@@ -74,7 +74,7 @@ pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
         DriverError::MarshallingError => Error::invalid_name("the name exceeds the packet size of the servers"),
         DriverError::BadArguments(why) => Error::invalid_name(format!("the path is invalid: {why}")),
         DriverError::ConnectionLoss => {
-            return Error::unavailable("the connection to ZooKeeper was lost").no_effect(false);
+            return Error::unavailable("the connection to ZooKeeper was lost").may_have_taken_effect();
         }
         error if ends_session(&error) => return session_ended(),
         error @ (DriverError::NoNode | DriverError::NodeExists | DriverError::NotEmpty | DriverError::BadVersion) => {
@@ -83,7 +83,7 @@ pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
         error => {
             return Error::new(ErrorKind::Unavailable, format!("ZooKeeper rejected a request for {path}"))
                 .with_source(error)
-                .no_effect(false);
+                .may_have_taken_effect();
         }
     }
     .no_effect(true)

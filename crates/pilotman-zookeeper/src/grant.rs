@@ -26,7 +26,7 @@ pub(crate) enum GrantSource {
 pub(crate) async fn grant(node: &Arc<AttemptNode>, attempt: &Attempt, source: GrantSource) -> Result<Grant> {
     let token = token(node, source).await?;
     let lease = attempt.spec.lease.unwrap_or(node.session.requested_timeout());
-    let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.no_effect(false))?;
+    let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.may_have_taken_effect())?;
     node.state.hold(lease, from);
     Ok(Grant { token: Some(token), valid_from: Some(from), lease: None, state: Some(Box::new(node.clone())) })
 }
@@ -45,13 +45,15 @@ async fn token(node: &AttemptNode, source: GrantSource) -> Result<u64> {
         (Kind::Read, GrantSource::FirstListing { created, changed }) if created == changed => created,
         (Kind::Read, _) => write(node, data(node)).await?,
     };
-    u64::try_from(zxid).map_err(|_| Error::unavailable("the server returned no transaction number").no_effect(false))
+    u64::try_from(zxid)
+        .map_err(|_| Error::unavailable("the server returned no transaction number").may_have_taken_effect())
 }
 
 /// Returns a new token for a local hand-off.
 pub(crate) async fn next_token(node: &AttemptNode) -> Result<u64> {
     let zxid = write(node, data(node)).await?;
-    u64::try_from(zxid).map_err(|_| Error::unavailable("the server returned no transaction number").no_effect(false))
+    u64::try_from(zxid)
+        .map_err(|_| Error::unavailable("the server returned no transaction number").may_have_taken_effect())
 }
 
 /// Updates the time that `status` shows for an exclusive hold. Otherwise it would show when the wait began.
@@ -90,5 +92,5 @@ async fn write(node: &AttemptNode, data: Vec<u8>) -> Result<i64> {
 pub(crate) fn node_deleted() -> Error {
     Error::unavailable("another client deleted the node of this attempt")
         .with_advice("try again, and check which client deletes the nodes of locks")
-        .no_effect(false)
+        .may_have_taken_effect()
 }

@@ -67,7 +67,7 @@ impl<'a> QueueEntry<'a> {
     /// Waits for the queue to change. Fails if the sibling `name` is persistent; that check adds no round trip.
     async fn wait_behind(&self, name: Option<&str>) -> Result<()> {
         let waited = try_join(self.reject_if_persistent(name), self.wait_for_change()).await;
-        waited.map(drop).map_err(|error| error.no_effect(false))
+        waited.map(drop).map_err(|error| error.may_have_taken_effect())
     }
 
     fn sibling_path(&self, name: &str) -> String {

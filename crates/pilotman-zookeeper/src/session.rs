@@ -157,7 +157,7 @@ impl Session {
             return Err(failure::lost_session());
         }
         if !failure::is_uncertain(&error) {
-            return Err(failure::map_request_error(error, path).no_effect(false));
+            return Err(failure::map_request_error(error, path).may_have_taken_effect());
         }
         self.pause().await;
         Ok(())

@@ -101,7 +101,7 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
     }
     // The gate's node exists, so the engine must abandon the attempt after an error.
     let node = AttemptNode::register(&gate.session, attempt.id, lock_of(attempt))
-        .map_err(|error| error.no_effect(false))?
+        .map_err(|error| error.may_have_taken_effect())?
         .ok_or_else(failure::lost_session)?;
     let source = wait_in_queue(&node).await;
     // Release the gate before the grant, so that a slow deletion doesn't use up the lease.

@@ -135,9 +135,10 @@ fn completions_and_pages_are_generated() {
 
 #[test]
 fn closed_output_is_not_an_error() {
-    let script = format!("{} man | head -c 1 >/dev/null; echo $?", env!("CARGO_BIN_EXE_pilotman"));
-    let output = std::process::Command::new("sh").args(["-c", &script]).output().unwrap();
-    assert_eq!((err(&output).as_str(), out(&output).as_str()), ("", "0\n"));
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let output = pilotman_command(&["man"]).stdout(writer).output().unwrap();
+    assert_eq!((err(&output).as_str(), code(&output)), ("", 0));
 }
 
 #[test]

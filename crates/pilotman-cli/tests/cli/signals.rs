@@ -42,13 +42,10 @@ fn job_that_handles_signal_sets_status() {
 fn signals_reach_the_whole_group_of_the_child() {
     let scratch = Scratch::new();
     // The shell doesn't forward signals, so its child must get them directly.
-    let script = "trap '' TERM; sh -c 'trap \"echo grandchild ended; exit 0\" TERM; echo ready; while :; do sleep 0.05; done'; exit 6";
+    let script = "trap : TERM; sh -c 'trap \"exit 6\" TERM; echo ready; while :; do sleep 0.05; done'; exit $?";
     let holder = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", script]), "ready");
     signal(holder.wrapper_pid(), Signal::SIGTERM);
-    // The inner shell inherits the ignored TERM, so test with USR1.
-    signal(holder.wrapper_pid(), Signal::SIGUSR1);
-    let (status, _) = holder.finish();
-    assert_eq!(status.code(), Some(138));
+    assert_eq!(holder.finish().0.code(), Some(6));
 }
 
 #[test]

@@ -128,7 +128,7 @@ fn dropped_attempt_and_release_leave_nothing() {
 #[test]
 fn hung_abandon_does_not_delay_the_timeout() {
     let world = direct_world();
-    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").no_effect(false));
+    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").may_have_taken_effect());
     world.faults.hang(Operation::Abandon);
     let mutex = world.locks.mutex("a");
     let call = world.spawn(async move { mutex.try_acquire_for(10 * MILLI).await.map(drop) });

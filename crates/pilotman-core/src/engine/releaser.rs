@@ -83,7 +83,7 @@ impl PendingRelease {
 impl Drop for PendingRelease {
     fn drop(&mut self) {
         self.complete(Err(
-            Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released").no_effect(false)
+            Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released").may_have_taken_effect()
         ));
     }
 }

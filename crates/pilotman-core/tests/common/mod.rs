@@ -83,7 +83,7 @@ impl Script {
 
     fn maybe_drop_reply(&self) -> Result<()> {
         match self.drop_next_reply.swap(false, Ordering::SeqCst) {
-            true => Err(Error::unavailable("the answer to the attempt was lost").no_effect(false)),
+            true => Err(Error::unavailable("the answer to the attempt was lost").may_have_taken_effect()),
             false => Ok(()),
         }
     }

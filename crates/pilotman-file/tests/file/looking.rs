@@ -97,6 +97,7 @@ fn list_shows_exact_names() {
     let backend = Arc::new(FileBackend::new(options).unwrap());
     assert!(lock_of(&backend, "job.pid", Primitive::Mutex).is_free());
     assert!(lock_of(&backend, "job.pid", Primitive::Read).is_free());
+    std::fs::write(directory.path().join("job.pid.pm-job"), "").unwrap();
     let list = pollster::block_on(backend.list()).unwrap();
     assert_eq!(list.iter().map(|found| found.name.as_deref().unwrap()).collect::<Vec<_>>(), ["job.pid"]);
 }

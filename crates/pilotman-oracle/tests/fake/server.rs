@@ -47,6 +47,8 @@ struct State {
     /// The last number of each sequence, and its increment.
     sequences: HashMap<String, (i64, i64)>,
     log: Vec<Statement>,
+    /// The number of requests from each session.
+    requests: HashMap<u64, u64>,
     /// The error that the next PL/SQL block returns instead of running.
     error_before_block: Option<OraError>,
     /// The error that the next block returns after it has run.
@@ -191,6 +193,11 @@ impl Database {
         self.state().sessions.get(&session).map_or(0, |session| session.commits)
     }
 
+    /// Returns the number of requests that this session has sent.
+    pub(crate) fn requests(&self, session: u64) -> u64 {
+        self.state().requests.get(&session).copied().unwrap_or(0)
+    }
+
     /// Returns the statements that were run, in order.
     pub(crate) fn log(&self) -> Vec<Statement> {
         self.state().log.clone()
@@ -289,6 +296,7 @@ impl Database {
             if request["do"] == "login" && self.hang_if_requested() {
                 break;
             }
+            *self.state().requests.entry(sid).or_default() += 1;
             let answer = match request["do"].as_str() {
                 Some("login") => self.log_in(sid, serial, &request, &writing),
                 _ if self.is_killed(sid) => Err(OraError(28, "ORA-00028: your session has been killed".into())),

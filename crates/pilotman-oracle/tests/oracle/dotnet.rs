@@ -20,6 +20,15 @@ async fn test_connection_does_not_leak() {
     until("no session is left", || database.sessions_of("leak").is_empty()).await;
 }
 
+async fn assert_holders_are_pinged(database: &Database) {
+    let entries = database.lock_entries("");
+    assert!(!entries.is_empty());
+    for entry in entries {
+        let before = database.requests(entry.session);
+        until("the idle holder sends heartbeats", || database.requests(entry.session) >= before + 2).await;
+    }
+}
+
 /// Sessions with holds are never idle for long, because the backend pings them.
 #[tokio::test]
 async fn test_keepalive_protects_from_idle_session_killer() {
@@ -27,8 +36,7 @@ async fn test_keepalive_protects_from_idle_session_killer() {
     let locks = locks(&database);
     let guard = locks.mutex("m").acquire().await.unwrap();
     let upgradeable = locks.rw_lock("x").upgradeable_read().await.unwrap();
-    // The IDLE_TIME of a profile is in minutes. Checks run every quarter of a second.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_holders_are_pinged(&database).await;
     guard.ensure_held().unwrap();
     guard.release().await.unwrap();
     upgradeable.release().await.unwrap();
@@ -55,7 +63,7 @@ async fn test_keepalive_protects_from_idle_session_killer_after_failed_upgrade()
     let reader = locks.rw_lock("x").read().await.unwrap();
     let mut upgradeable = locks.rw_lock("x").upgradeable_read().await.unwrap();
     assert!(!upgradeable.try_upgrade().await.unwrap());
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_holders_are_pinged(&database).await;
     reader.release().await.unwrap();
     with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
     upgradeable.release().await.unwrap();

@@ -153,7 +153,7 @@ impl Process {
             }
             drop(pending);
             self.wake(self.member());
-            error.no_effect(false)
+            error.may_have_taken_effect()
         })
     }
 

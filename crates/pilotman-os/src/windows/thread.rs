@@ -211,7 +211,7 @@ impl LockLoop {
         }
         let Some(hold) = self.holds.remove(&id) else { return Ok(false) };
         self.owned.remove(&hold.name);
-        hold.object.release().map_err(|code| failed("can't release", &hold.name, code).no_effect(false))?;
+        hold.object.release().map_err(|code| failed("can't release", &hold.name, code).may_have_taken_effect())?;
         Ok(true)
     }
 

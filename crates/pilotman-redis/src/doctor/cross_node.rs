@@ -216,6 +216,7 @@ mod tests {
         assert_eq!(addresses("10.0.0.1:6379").await, ["10.0.0.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(addresses("::1:6379").await, ["::1".parse::<IpAddr>().unwrap()]);
         assert!(addresses("/run/redis.sock").await[0].is_loopback());
-        assert!(addresses("no-such-host.invalid:1").await.is_empty());
+        // The resolver rejects an empty label without sending a query.
+        assert!(addresses("no-such-host..invalid:1").await.is_empty());
     }
 }

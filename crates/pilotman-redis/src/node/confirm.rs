@@ -67,7 +67,7 @@ impl Confirmer {
 
     pub(super) async fn confirm(&self) -> Result<()> {
         let (reply, result) = oneshot::channel();
-        let ended = || Error::unavailable("the connection for write confirmations has closed").no_effect(false);
+        let ended = || Error::unavailable("the connection for write confirmations has closed").may_have_taken_effect();
         self.queue.send(reply).map_err(|_| ended())?;
         result.await.unwrap_or_else(|_| Err(ended()))
     }
@@ -93,7 +93,8 @@ impl ConfirmRequest {
     async fn with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let limit = self.wanted.within.saturating_add(REQUEST_TIMEOUT);
         tokio::time::timeout(limit, work).await.map_err(|_| {
-            Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server)).no_effect(false)
+            Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server))
+                .may_have_taken_effect()
         })
     }
 
@@ -105,7 +106,7 @@ impl ConfirmRequest {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
                 Err(Error::unavailable(format!("another server has replaced {}", self.connector.server))
                     .with_advice("try again")
-                    .no_effect(false))
+                    .may_have_taken_effect())
             }
             _ => Ok(connection),
         }
@@ -154,6 +155,6 @@ impl ConfirmRequest {
         };
         Err(Error::unavailable(format!("not confirmed within {within:?}: {what}"))
             .with_advice("check the replication, or allow it more time")
-            .no_effect(false))
+            .may_have_taken_effect())
     }
 }

@@ -520,7 +520,7 @@ impl<'a> QuorumAcquire<'a> {
                     Err(Error::new(ErrorKind::Unavailable, "the nodes took longer to grant the lock than a hold lasts")
                         .with_advice("use a longer lease")
                         .with_votes(self.tally())
-                        .no_effect(false))
+                        .may_have_taken_effect())
                 }
             };
         }

@@ -409,5 +409,5 @@ pub(super) fn no_quorum(votes: Votes) -> Error {
         true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",
         false => "check the nodes that failed",
     };
-    Error::new(kind, "too few nodes can vote").with_advice(advice).with_votes(votes).no_effect(false)
+    Error::new(kind, "too few nodes can vote").with_advice(advice).with_votes(votes).may_have_taken_effect()
 }

@@ -96,7 +96,7 @@ fn answer(quorum: &Arc<Quorum>, hold: &QuorumHold, round: &Round, result: RoundR
         }
         RoundResult::Open => {
             let votes = hold.votes_in(round, quorum.members.iter().map(|member| member.label.clone()));
-            Err(Error::unavailable("too few nodes have renewed the lease").with_votes(votes).no_effect(false))
+            Err(Error::unavailable("too few nodes have renewed the lease").with_votes(votes).may_have_taken_effect())
         }
     }
 }

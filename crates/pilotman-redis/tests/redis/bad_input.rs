@@ -164,8 +164,9 @@ async fn unreachable_server_is_unavailable_at_once() {
     assert!(start.elapsed() < ms(4000), "{:?}", start.elapsed());
     assert_error(&error, ErrorKind::Unavailable, &[&port.to_string(), "runs"]);
     assert!(error.is_retryable() && error.has_no_effect());
-    let error = locks(RedisNode::endpoint("no-such-host.invalid").unwrap()).check().await.unwrap_err();
-    assert_error(&error, ErrorKind::Unavailable, &["no-such-host.invalid"]);
+    // The resolver rejects an empty label without sending a query.
+    let error = locks(RedisNode::endpoint("no-such-host..invalid").unwrap()).check().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["no-such-host..invalid"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

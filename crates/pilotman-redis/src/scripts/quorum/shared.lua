@@ -32,7 +32,7 @@ end
 
 local function extend(member, ms)
   -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
-  keep(LOCK, ms)
+  redis.call('PEXPIRE', LOCK, math.max(redis.call('PTTL', LOCK), ms))
   keep(DETAILS, ms)
   local ends = math.max(redis.call('ZSCORE', LOCK, member) + 0, NOW + ms)
   redis.call('ZADD', LOCK, 'XX', string.format('%.0f', ends), member)

@@ -166,6 +166,21 @@ async fn transient_oom_in_renew_does_not_release() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn full_nodes_renew_a_reader_beside_one_with_a_longer_lease() {
+    let quorum = Quorum::enrolled(3).await;
+    let locks = quorum.ready().await;
+    let _longer = locks.rw_lock("m").lease(3 * SAFE_LEASE).read().await.unwrap();
+    let guard = locks.rw_lock("m").lease(SAFE_LEASE).read().await.unwrap();
+    quorum.0.iter().for_each(|node| set_maxmemory(node, "1"));
+    let before = guard.renewals();
+    eventually("a renewal", LONG, || {
+        guard.ensure_held().unwrap();
+        guard.renewals() > before
+    })
+    .await;
+}
+
 /// Two of three nodes briefly refuse writes, like a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_readonly_in_renew_does_not_release() {
