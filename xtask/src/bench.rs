@@ -71,31 +71,32 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
 
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     for (name, program) in rows {
         let measures = measure(name, &target.join("release").join(program), &budgets, options.check)?;
         let row = Row::new(name, measures, &budgets);
         let file = target.join("bench").join(format!("{name}.json"));
         fs::create_dir_all(file.parent().unwrap_or(&target)).context("cannot create target/bench")?;
         fs::write(&file, row.json()? + "\n").with_context(|| format!("cannot write {}", file.display()))?;
-        done.push(row);
+        results.push(row);
     }
     if options.record {
-        report::record(&figures_path(), done.clone())?;
+        report::record(&figures_path(), results.clone())?;
     }
     if options.json {
-        println!("{}", serde_json::to_string_pretty(&done)?);
+        println!("{}", serde_json::to_string_pretty(&results)?);
     } else {
-        print!("{}", report::table(&done));
+        print!("{}", report::table(&results));
     }
-    let above: Vec<String> = done.iter().flat_map(Row::failures).collect();
-    if options.check && !above.is_empty() {
-        bail!("budgets exceeded:\n  {}", above.join("\n  "));
+    let over_budget: Vec<String> = results.iter().flat_map(Row::failures).collect();
+    if options.check && !over_budget.is_empty() {
+        bail!("budgets exceeded:\n  {}", over_budget.join("\n  "));
     }
     Ok(())
 }
 
-/// Builds programs with optimisation. Naming both packages keeps the features of their dependencies the same.
+/// Builds `programs` in release mode. Always selects both packages, so that every call builds the dependencies with the
+/// same features.
 fn build(programs: &[&str]) -> Result<()> {
     let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
     shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(programs))
@@ -132,12 +133,12 @@ fn measure(row: &str, program: &Path, budgets: &Budgets, check: bool) -> Result<
     let mut best = BTreeMap::new();
     for run in 1..=if check { MAX_RUNS } else { 1 } {
         measure::keep_better(&mut best, measure::run(program)?);
-        let above = budgets.over_budget(row, &best);
-        if above.is_empty() {
+        let over_budget = budgets.over_budget(row, &best);
+        if over_budget.is_empty() {
             break;
         }
         if check && run < MAX_RUNS {
-            eprintln!("{row}: {} over budget in run {run}; retrying", above.join(", "));
+            eprintln!("{row}: {} over budget in run {run}; retrying", over_budget.join(", "));
         }
     }
     Ok(best)

@@ -19,9 +19,9 @@ pub(crate) struct Options {
 }
 
 /// A suite's name, its crate name without the `pilotman-` prefix, and its test filters.
-type Run = (&'static str, &'static str, &'static [&'static str]);
+type Suite = (&'static str, &'static str, &'static [&'static str]);
 
-const RUNS: [Run; 7] = [
+const SUITES: [Suite; 7] = [
     ("os", "os", &["kill::"]),
     ("elections", "cli", &["elections::"]),
     ("command", "cli", &["load::"]),
@@ -32,7 +32,7 @@ const RUNS: [Run; 7] = [
 ];
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    for (_, program, filters) in select_runs(&options.runs)? {
+    for (_, program, filters) in select_suites(&options.runs)? {
         let mut test = shell::cargo();
         test.args(["test", "--package", &format!("pilotman-{program}"), "--test", program, "--"]).args(filters);
         // Run one test at a time, because the tests measure how quickly waiters get the lock.
@@ -44,12 +44,12 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn select_runs(names: &[String]) -> Result<Vec<Run>> {
-    let known = RUNS.map(|(name, ..)| name);
+fn select_suites(names: &[String]) -> Result<Vec<Suite>> {
+    let known = SUITES.map(|(name, ..)| name);
     if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
         bail!("unknown suite {name:?} (known: {})", known.join(", "));
     }
-    Ok(RUNS.into_iter().filter(|run| names.is_empty() || names.iter().any(|name| name == run.0)).collect())
+    Ok(SUITES.into_iter().filter(|suite| names.is_empty() || names.iter().any(|name| name == suite.0)).collect())
 }
 
 #[cfg(test)]
@@ -58,15 +58,15 @@ mod tests {
 
     #[test]
     fn suites_are_selected_by_name() {
-        let error = select_runs(&["oss".to_owned()]).unwrap_err().to_string();
+        let error = select_suites(&["oss".to_owned()]).unwrap_err().to_string();
         assert!(error.contains("oss") && error.contains("known: os, elections"), "{error}");
-        assert_eq!(select_runs(&[]).unwrap(), RUNS);
-        assert_eq!(select_runs(&["os".to_owned()]).unwrap(), RUNS[..1]);
+        assert_eq!(select_suites(&[]).unwrap(), SUITES);
+        assert_eq!(select_suites(&["os".to_owned()]).unwrap(), SUITES[..1]);
     }
 
     #[test]
     fn each_filter_matches_a_test_file() {
-        for (_, program, filters) in RUNS {
+        for (_, program, filters) in SUITES {
             let tests = crate::workspace::root().join(format!("crates/pilotman-{program}/tests/{program}"));
             for filter in filters {
                 let file = tests.join(filter.trim_end_matches("::").replace("::", "/") + ".rs");

@@ -56,7 +56,7 @@ impl fmt::Display for Finding {
 pub(crate) fn run(options: &Options) -> Result<()> {
     // Run the fast checks first, and continue after a failure so that one pass reports everything.
     let mut failed = Vec::new();
-    let findings = rules()?;
+    let findings = run_repository_lints()?;
     for finding in &findings {
         println!("{finding}");
     }
@@ -75,7 +75,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn rules() -> Result<Vec<Finding>> {
+fn run_repository_lints() -> Result<Vec<Finding>> {
     let metadata = workspace::metadata()?;
     let paths = workspace::files("rs")?;
     let sources: Vec<Source> = paths.iter().map(|path| Source::read(path)).collect::<Result<_>>()?;

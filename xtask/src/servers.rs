@@ -27,23 +27,23 @@ enum Action {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let search = programs::search_path()?;
+    let search_path = programs::search_path()?;
     match &options.action {
         None | Some(Action::List) => {
-            print!("{}", list(SERVERS, &search));
+            print!("{}", list(SERVERS, &search_path));
             Ok(())
         }
-        Some(Action::Start { name }) => start(SERVERS, name, &search, until_interrupted),
+        Some(Action::Start { name }) => start(SERVERS, name, &search_path, until_interrupted),
     }
 }
 
-fn list(kinds: &[ServerKind], search: &[PathBuf]) -> String {
+fn list(kinds: &[ServerKind], search_path: &[PathBuf]) -> String {
     if kinds.is_empty() {
         return "The tests of this build's backends need no server.\n".to_owned();
     }
     let mut text = String::new();
     for kind in kinds {
-        let missing = servers::missing(kind, search);
+        let missing = servers::missing(kind, search_path);
         let state = if missing.is_empty() {
             "installed".to_owned()
         } else {
@@ -55,13 +55,13 @@ fn list(kinds: &[ServerKind], search: &[PathBuf]) -> String {
     text
 }
 
-fn start(kinds: &[ServerKind], name: &str, search: &[PathBuf], wait: impl FnOnce() -> Result<()>) -> Result<()> {
+fn start(kinds: &[ServerKind], name: &str, search_path: &[PathBuf], wait: impl FnOnce() -> Result<()>) -> Result<()> {
     let Some(kind) = kinds.iter().find(|kind| kind.name == name) else {
         let known: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
         let known = if known.is_empty() { "none yet".to_owned() } else { known.join(", ") };
         bail!("no server is called {name:?} (known: {known})");
     };
-    let server = servers::start(kind, search).with_context(|| format!("cannot start {name}"))?;
+    let server = servers::start(kind, search_path).with_context(|| format!("cannot start {name}"))?;
     for url in server.urls() {
         println!("{url}");
     }
@@ -95,10 +95,11 @@ mod tests {
     use std::time::Duration;
 
     const SH: Program = Program { command: "sh", package: Package::Debian("dash"), also_in: &[] };
-    const GHOST: Program = Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
+    const NOT_INSTALLED: Program =
+        Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
     const KINDS: &[ServerKind] = &[
         ServerKind { name: "shell", about: "a shell", programs: &[SH], start: start_shell },
-        ServerKind { name: "ghost", about: "never there", programs: &[GHOST], start: start_shell },
+        ServerKind { name: "ghost", about: "never there", programs: &[NOT_INSTALLED], start: start_shell },
     ];
 
     fn start_shell(scratch: &Scratch) -> std::io::Result<Started> {

@@ -1,4 +1,6 @@
 //! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
+//!
+//! The tests have two *tiers*: the quick tier runs by default, and `--full` runs every test.
 
 mod build;
 pub(crate) mod install;
@@ -41,14 +43,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let backends = select_backends(&options.backend)?;
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
-    let (done, built) = mpsc::channel();
+    let (sender, built) = mpsc::channel();
     // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
     let (build, tests) = thread::scope(|scope| {
         let build = scope.spawn(|| {
-            let done = done;
-            build::build(&packages, &done, &interrupt)
+            let sender = sender;
+            build::build(&packages, &sender, &interrupt)
         });
-        let tests = tests(options, &backends, built, &interrupt);
+        let tests = run_tests(options, &backends, built, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
     build?;
@@ -61,14 +63,14 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         println!("\nThis tier ran {ran} of {} tests; `cargo xtask test --full` runs them all.", summary.all);
     }
     println!("{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
-    if !summary.programs.is_empty() {
-        bail!("tests failed in {}", summary.programs.join(", "));
+    if !summary.failed_programs.is_empty() {
+        bail!("tests failed in {}", summary.failed_programs.join(", "));
     }
     Ok(())
 }
 
 /// Sets up the prerequisites and servers, then runs each test binary as soon as it is built.
-fn tests(
+fn run_tests(
     options: &Options,
     backends: &[&BackendNeeds],
     built: mpsc::Receiver<build::Program>,
@@ -80,17 +82,16 @@ fn tests(
     let mut environment = servers.environment()?;
     // Tests that need these servers are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // Default tests spend most of their time idle, but the full-tier tests keep two CPUs busy, so run fewer binaries at
-    // once there.
-    let (arguments, programs): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
-    run::run(built, &Settings { programs, arguments, environment: &environment, interrupt })
+    // Quick-tier tests are mostly idle. Full-tier tests keep two CPUs busy, so that tier runs fewer binaries at once.
+    let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
+    run::run(built, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }
 
 /// Runs the doctests through cargo.
 fn run_doctests(packages: &[String]) -> Summary {
     match shell::run(shell::cargo().args(["test", "--doc"]).args(packages)) {
         Ok(()) => Summary::default(),
-        Err(_) => Summary { failed: 1, programs: vec!["the documentation".to_owned()], ..Summary::default() },
+        Err(_) => Summary { failed: 1, failed_programs: vec!["the documentation".to_owned()], ..Summary::default() },
     }
 }
 
@@ -149,9 +150,9 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<V
     for server in &missing.skipped {
         eprintln!("warning: {server} is not installed; its tests are skipped, as skips.toml allows");
     }
-    let further = backends.iter().flat_map(|needs| needs.further_servers).map(ToString::to_string);
+    let full_tier_servers = backends.iter().flat_map(|needs| needs.further_servers).map(ToString::to_string);
     let mut skipped = missing.skipped;
-    skipped.extend(further.filter(|_| !options.full));
+    skipped.extend(full_tier_servers.filter(|_| !options.full));
     Ok(skipped)
 }
 

@@ -1,4 +1,4 @@
-//! Reads `budgets.toml`, which sets a ceiling for each benchmark metric.
+//! Reads `budgets.toml`, which sets a ceiling for each benchmark metric. A `row` is the name of a benchmark.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +20,17 @@ pub(crate) struct Budgets {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Budget {
+    /// A description of what is measured.
     pub(crate) about: String,
     /// Whether the documentation shows this metric as a headline figure.
     #[serde(default)]
     pub(crate) headline: bool,
     pub(crate) unit: String,
+    /// The design target.
     pub(crate) design: f64,
+    /// The ceiling that `--check` enforces.
     pub(crate) at_most: f64,
+    /// The explanation of the ceiling. Required if `at_most` exceeds `design`.
     pub(crate) reason: Option<String>,
     /// Another metric of the same benchmark. If that metric is low enough, this ceiling doesn't apply.
     pub(crate) or: Option<Alternative>,
@@ -43,8 +47,8 @@ pub(crate) struct Alternative {
 impl Budget {
     fn is_met(&self, name: &str, measures: &BTreeMap<String, Measure>) -> bool {
         let within = |name: &str, at_most| measures.get(name).is_some_and(|measure| measure.value <= at_most);
-        let or = self.or.as_ref().is_some_and(|or| within(&or.measure, or.at_most));
-        within(name, self.at_most) || or && measures.contains_key(name)
+        let meets_alternative = self.or.as_ref().is_some_and(|or| within(&or.measure, or.at_most));
+        within(name, self.at_most) || meets_alternative && measures.contains_key(name)
     }
 }
 
@@ -53,7 +57,7 @@ impl Budgets {
     ///
     /// # Errors
     ///
-    /// Fails if it can't be read or parsed, or a ceiling was raised without a reason.
+    /// Fails if it can't be read or parsed, or a ceiling exceeds its design target without a reason.
     pub(crate) fn read(path: &Path) -> Result<Self> {
         let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         Self::parse(&text).with_context(|| format!("{} is invalid", path.display()))
@@ -62,8 +66,8 @@ impl Budgets {
     fn parse(text: &str) -> Result<Self> {
         let budgets: Self = toml::from_str(text)?;
         for (row, name, budget) in budgets.iter() {
-            let reason = budget.reason.as_deref().is_some_and(|reason| !reason.trim().is_empty());
-            if budget.at_most > budget.design && !reason {
+            let has_reason = budget.reason.as_deref().is_some_and(|reason| !reason.trim().is_empty());
+            if budget.at_most > budget.design && !has_reason {
                 bail!("{row}.{name} exceeds the design target of {} without a reason", budget.design);
             }
         }
@@ -142,8 +146,8 @@ pub(super) mod tests {
         assert!(over_budget(1.5, 14.0).is_empty());
         assert_eq!(over_budget(1.5, 16.0), ["pair"]);
         assert_eq!(over_budget(1.5, f64::NAN), ["pair"]);
-        let alone = BTreeMap::from([("over".to_owned(), Measure { value: 1.0, unit: "µs".to_owned() })]);
-        assert_eq!(budgets.over_budget("redis", &alone), ["pair"], "a missing metric must be reported");
+        let only_alternative = BTreeMap::from([("over".to_owned(), Measure { value: 1.0, unit: "µs".to_owned() })]);
+        assert_eq!(budgets.over_budget("redis", &only_alternative), ["pair"], "a missing metric must be reported");
     }
 
     #[test]

@@ -23,7 +23,7 @@ struct Line {
     unit: String,
 }
 
-/// Runs the program.
+/// Runs a benchmark binary and returns its figures by metric name.
 ///
 /// # Errors
 ///

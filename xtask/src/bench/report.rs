@@ -14,6 +14,7 @@ use super::measure::Measure;
 /// One benchmark's results and their ceilings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Row {
+    /// The benchmark's name.
     row: String,
     figures: Vec<Figure>,
 }
@@ -26,6 +27,7 @@ struct Figure {
     unit: String,
     /// `None` if the figure is informational and has no ceiling.
     at_most: Option<f64>,
+    /// Whether the figure meets its budget. `true` if it has no budget.
     within: bool,
 }
 
@@ -77,7 +79,7 @@ impl Row {
     ///
     /// # Errors
     ///
-    /// Fails if a figure is not a number.
+    /// Fails if serialization fails.
     pub(super) fn json(&self) -> Result<String> {
         Ok(serde_json::to_string_pretty(self)?)
     }
@@ -105,7 +107,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
         format!("| {:<a$} | {:>b$} | {:>c$} | {:<d$} |\n", line[0], line[1], line[2], line[3])
     };
     let rule = format!("|{}|\n", widths.map(|width| "-".repeat(width + 2)).join("|"));
-    lines.iter().enumerate().map(|(at, line)| if at == 0 { format(line) + &rule } else { format(line) }).collect()
+    lines.iter().enumerate().map(|(index, line)| if index == 0 { format(line) + &rule } else { format(line) }).collect()
 }
 
 /// Returns a Markdown table of the headline figures and their descriptions.

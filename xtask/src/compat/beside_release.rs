@@ -20,7 +20,7 @@ const FEATURES: [&str; 2] = ["--features", "oracle"];
 ///
 /// # Errors
 ///
-/// Fails if a server that they need is missing, the release can't be built, or a test fails.
+/// Fails if a server that the tests need is missing, the release can't be built, or a test fails.
 pub(super) fn run(target: &Path) -> Result<()> {
     let options = test::Options { full: true, ..test::Options::default() };
     let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?;

@@ -1,4 +1,6 @@
 //! Checks that the compatibility programs use every public name of the first release.
+//!
+//! The *inventory*, `testing/compat/released/surface.txt`, lists that release's public items.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,8 +10,8 @@ use anyhow::{Context, Result, ensure};
 
 use crate::workspace;
 
-/// The prefixes of inventory lines.
-const ITEMS: [&str; 8] = ["const", "enum", "fn", "static", "struct", "trait", "type", "use"];
+/// The keywords that introduce an item in the inventory.
+const ITEM_KEYWORDS: [&str; 8] = ["const", "enum", "fn", "static", "struct", "trait", "type", "use"];
 const QUALIFIERS: [&str; 4] = ["async", "const", "non_exhaustive", "unsafe"];
 
 pub(super) fn check(directory: &Path) -> Result<()> {
@@ -35,7 +37,7 @@ fn names(line: &str) -> Vec<&str> {
         let Some((first, rest)) = line.split_once(' ') else { return Vec::new() };
         match () {
             () if first == "use" => return words(rest).collect(),
-            () if ITEMS.contains(&first) && !rest.starts_with("fn ") => {
+            () if ITEM_KEYWORDS.contains(&first) && !rest.starts_with("fn ") => {
                 let (path, body) = rest.split_once('{').unwrap_or((rest, ""));
                 let path = path.split(['(', '<', ' ']).next().unwrap_or_default();
                 let members = body

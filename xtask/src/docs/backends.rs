@@ -44,7 +44,7 @@ pub(super) enum Table {
     Locks,
     /// Leases, dead holders, administration.
     Holds,
-    /// Fencing tokens and how long they increase.
+    /// Fencing tokens and for how long they are guaranteed to keep increasing.
     Tokens,
     /// What was not verified.
     Unverified,
@@ -97,7 +97,7 @@ impl Capabilities {
         match (self.lease_ms.as_ref().and_then(|lease| lease.default), self.frees_dead_holder_within_ms) {
             (Some(_), _) => "when its lease ends".to_owned(),
             (None, 0.0) => "at once".to_owned(),
-            (None, within) => format!("within {}", duration(within)),
+            (None, within) => format!("within {}", format_duration(within)),
         }
     }
 }
@@ -105,7 +105,12 @@ impl Capabilities {
 impl Lease {
     /// Formats the default lease and its range. Returns `None` if holds have no lease by default.
     fn describe(&self) -> Option<String> {
-        Some(format!("{} ({} to {})", duration(self.default?), duration(self.min), duration(self.max)))
+        Some(format!(
+            "{} ({} to {})",
+            format_duration(self.default?),
+            format_duration(self.min),
+            format_duration(self.max)
+        ))
     }
 }
 
@@ -134,7 +139,7 @@ fn join_enabled<const N: usize>(all: [(bool, &str); N]) -> String {
 }
 
 /// Formats a duration in the largest unit that needs no fraction, falling back to milliseconds.
-fn duration(ms: f64) -> String {
+fn format_duration(ms: f64) -> String {
     let units = [(86_400_000.0, "days"), (60_000.0, "min"), (1000.0, "s")];
     let unit = units.into_iter().find(|(length, _)| ms >= *length && ms % length == 0.0);
     let (length, unit) = unit.unwrap_or((1.0, "ms"));
@@ -151,16 +156,16 @@ mod tests {
         "frees_dead_holder_within_ms": 250.0, "inspect": true, "list": false, "force_release": true, "records": true,
         "unverified": null}}]"#;
 
-    fn last(json: &str, which: Table) -> String {
+    fn last_row(json: &str, which: Table) -> String {
         table(json, which).unwrap().lines().last().unwrap_or_default().to_owned()
     }
 
     #[test]
     fn each_table_has_a_row_for_each_backend() {
-        assert_eq!(last(JSON, Table::Locks), "| file | `file:///locks` | mutex, reader-writer | queue | none |");
-        assert_eq!(last(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` | yes |");
-        assert_eq!(last(JSON, Table::Tokens), "| file | always | the file |");
-        assert_eq!(last(JSON, Table::Unverified), "|---|---|", "a fully verified backend must have no row");
+        assert_eq!(last_row(JSON, Table::Locks), "| file | `file:///locks` | mutex, reader-writer | queue | none |");
+        assert_eq!(last_row(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` | yes |");
+        assert_eq!(last_row(JSON, Table::Tokens), "| file | always | the file |");
+        assert_eq!(last_row(JSON, Table::Unverified), "|---|---|", "a fully verified backend must have no row");
     }
 
     #[test]
@@ -169,8 +174,8 @@ mod tests {
             .replace(r#""lease_ms": null"#, r#""lease_ms": {"min": 100.0, "max": 604800000.0, "default": 30000.0}"#)
             .replace(r#""unverified": null"#, r#""unverified": "NFS""#);
         let row = "| file | 30 s (100 ms to 7 days) | when its lease ends | `status`, `release --force` | yes |";
-        assert_eq!(last(&json, Table::Holds), row);
-        assert_eq!(last(&json, Table::Unverified), "| file | NFS |");
+        assert_eq!(last_row(&json, Table::Holds), row);
+        assert_eq!(last_row(&json, Table::Unverified), "| file | NFS |");
     }
 
     #[test]

@@ -15,13 +15,13 @@ pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>)
     let mut lines = text.split_inclusive('\n');
     while let Some(line) = lines.next() {
         new.push_str(line);
-        if let Some(name) = marker(line, END) {
+        if let Some(name) = marker_name(line, END) {
             bail!("generated block {name} has no start marker");
         }
-        let Some(name) = marker(line, START) else { continue };
+        let Some(name) = marker_name(line, START) else { continue };
         // Stop at the next marker of any kind, so that an unterminated block can't swallow the next one.
-        let next = lines.find(|line| marker(line, START).or(marker(line, END)).is_some());
-        let end = next.filter(|line| marker(line, END) == Some(name));
+        let next = lines.find(|line| marker_name(line, START).or(marker_name(line, END)).is_some());
+        let end = next.filter(|line| marker_name(line, END) == Some(name));
         let end = end.with_context(|| format!("generated block {name} is missing `{END}{name} -->`"))?;
         // Without the blank lines, Markdown wouldn't recognize a table next to the comment.
         new.push_str(&format!("\n{}\n\n", generate(name)?.trim_end()));
@@ -31,7 +31,7 @@ pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>)
 }
 
 /// Returns the block name if the line is a marker.
-fn marker<'a>(line: &'a str, start: &str) -> Option<&'a str> {
+fn marker_name<'a>(line: &'a str, start: &str) -> Option<&'a str> {
     line.trim_end().strip_prefix(start)?.strip_suffix(" -->")
 }
 

@@ -48,8 +48,8 @@ fn generate(name: &str) -> Result<String> {
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
         ["backends", "unverified"] => backends(Table::Unverified),
-        ["urls"] => urls::all(&json()?),
-        ["urls", kind] => urls::one(&json()?, kind),
+        ["urls"] => urls::for_all_backends(&json()?),
+        ["urls", kind] => urls::for_backend(&json()?, kind),
         ["example", name] => example(name),
         ["metrics"] => {
             fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md")).context("no metrics")
@@ -74,8 +74,8 @@ fn bench(rows: &[Row]) -> Result<String> {
     Ok(report::table(rows))
 }
 
-/// Returns the full source of an example. The guide's tests run the examples of the `pilotman` crate, which need
-/// no server. The other examples have their own tests.
+/// Returns the full source of an example. The examples of the `pilotman` crate need no server, so they run as
+/// tests of the guide. The others are marked `no_run` and have their own tests.
 fn example(name: &str) -> Result<String> {
     let read = |directory: &str| fs::read_to_string(workspace::root().join(directory).join(format!("{name}.rs")));
     let (info, text) = match read("crates/pilotman/examples") {
@@ -85,7 +85,7 @@ fn example(name: &str) -> Result<String> {
     Ok(format!("```{info}\n{}\n```\n", text.trim_end()))
 }
 
-/// Runs the command and returns its output.
+/// Runs the `pilotman` command and returns its output.
 fn pilotman(arguments: &[&str]) -> Result<String> {
     let mut command = shell::cargo();
     command.args(["run", "--quiet", "--package", "pilotman-cli", "--all-features", "--bin", "pilotman", "--"]);

@@ -32,7 +32,7 @@ struct UrlOption {
 }
 
 /// Returns the options that all backends share, and a section for each backend.
-pub(super) fn all(json: &str) -> Result<String> {
+pub(super) fn for_all_backends(json: &str) -> Result<String> {
     let backends = parse(json)?;
     let shared = &backends.first().context("`pilotman backends --json` lists no backend")?.urls.lock_options;
     let sections = backends.iter().map(|backend| format!("\n### {}\n\n{}", backend.kind, tables(&backend.urls)));
@@ -40,7 +40,7 @@ pub(super) fn all(json: &str) -> Result<String> {
 }
 
 /// Returns the tables for the page of one backend.
-pub(super) fn one(json: &str, kind: &str) -> Result<String> {
+pub(super) fn for_backend(json: &str, kind: &str) -> Result<String> {
     let backend = parse(json)?.into_iter().find(|backend| backend.kind == kind);
     let urls = backend.with_context(|| format!("unknown backend {kind}"))?.urls;
     let shared: Vec<String> = urls.lock_options.iter().filter_map(|option| option.names.first()).cloned().collect();
@@ -63,9 +63,9 @@ fn tables(urls: &Urls) -> String {
 
 fn option_table(options: &[UrlOption]) -> String {
     let mut text = "| option | default | meaning |\n|---|---|---|\n".to_owned();
-    // The first declaration of a name wins: a quorum takes its own options before those of its nodes.
-    let mut seen = BTreeSet::new();
-    for UrlOption { names, default, description } in options.iter().filter(|option| seen.insert(&option.names)) {
+    // The first declaration of a name wins: Redlock's own options override the Redis options of its nodes.
+    let mut listed = BTreeSet::new();
+    for UrlOption { names, default, description } in options.iter().filter(|option| listed.insert(&option.names)) {
         text.push_str(&format!("| `{}` | {default} | {description} |\n", names.join("`, `")));
     }
     text
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn each_form_and_option_has_one_row() {
-        for text in [all(JSON).unwrap(), one(JSON, "x").unwrap()] {
+        for text in [for_all_backends(JSON).unwrap(), for_backend(JSON, "x").unwrap()] {
             assert!(text.contains("| `x://HOST` | A server. |\n\n| option |"), "{text}");
             assert!(text.contains("| `a`, `b` | 1 | First. |\n") && !text.contains("Second"), "{text}");
             assert_eq!(text.matches("`lease`").count(), 1, "{text}");
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn unknown_or_missing_backend_is_an_error() {
-        assert!(one(JSON, "y").is_err());
-        assert!(all(r#"[{"kind": "x", "urls": null}]"#).is_err());
+        assert!(for_backend(JSON, "y").is_err());
+        assert!(for_all_backends(r#"[{"kind": "x", "urls": null}]"#).is_err());
     }
 }

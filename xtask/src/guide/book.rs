@@ -1,4 +1,4 @@
-//! Builds the book.
+//! Builds the guide in `docs` as an HTML book, with mdBook.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -13,7 +13,7 @@ use crate::{shell, workspace};
 const MDBOOK: Program =
     Program { command: "mdbook-0.5/bin/mdbook", package: Package::Conda("mdbook=0.5"), also_in: &[] };
 
-/// Builds the book in `target/book` and checks its links. Skips it where mdBook is not installed.
+/// Builds the book in `target/book` and checks its links. Only prints a warning if mdBook is not installed.
 pub(super) fn build(install: bool) -> Result<()> {
     let search = programs::search_path()?;
     if install

@@ -78,7 +78,7 @@ fn target(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String>) -> 
     Some(format!("{page_name}{anchor}"))
 }
 
-/// Maps a docs.rs link to a crate or module to the matching page of the book.
+/// Returns the book's page for the crate or module that a docs.rs link points to.
 fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, String>) -> Option<&'a str> {
     let (_, name) = link.strip_prefix("https://docs.rs/")?.rsplit_once('/').or(link.rsplit_once('/'))?;
     let is_named = |page_name: &&String| {
@@ -89,7 +89,7 @@ fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, Strin
     page_names.values().find(is_named).map(String::as_str)
 }
 
-/// Replaces the targets of all links outside of code. A link without a target becomes plain text.
+/// Replaces the targets of all links outside of code. If `target` returns `None`, the link becomes plain text.
 fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
     let mut new = text.to_owned();
     for separator in link_separators(text).into_iter().rev() {
@@ -99,7 +99,7 @@ fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
             Some(target) => new.replace_range(separator + 2..end, &target),
             None => {
                 new.replace_range(separator..=end, "");
-                if let Some(start) = start(&text[..separator]) {
+                if let Some(start) = opening_bracket(&text[..separator]) {
                     new.remove(start);
                 }
             }
@@ -131,7 +131,7 @@ fn link_separators(text: &str) -> Vec<usize> {
 }
 
 /// Returns the position of the last unclosed bracket.
-fn start(text: &str) -> Option<usize> {
+fn opening_bracket(text: &str) -> Option<usize> {
     let mut depth = 0;
     text.char_indices().rev().find_map(|(index, character)| {
         match character {

@@ -9,10 +9,10 @@ use anyhow::Result;
 /// Returns the links whose target page or heading doesn't exist.
 pub(super) fn broken_links(book: &Path) -> Result<Vec<String>> {
     let mut pages = BTreeMap::new();
-    collect(book, &mut pages)?;
+    read_pages(book, &mut pages)?;
     let mut broken = Vec::new();
     for (path, text) in &pages {
-        // The 404 page and the print page only repeat links from other pages.
+        // These generated pages only repeat links from other pages.
         if ["404.html", "print.html", "toc.html"].iter().any(|name| path.ends_with(name)) {
             continue;
         }
@@ -32,11 +32,11 @@ pub(super) fn broken_links(book: &Path) -> Result<Vec<String>> {
     Ok(broken)
 }
 
-fn collect(directory: &Path, pages: &mut BTreeMap<PathBuf, String>) -> Result<()> {
+fn read_pages(directory: &Path, pages: &mut BTreeMap<PathBuf, String>) -> Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
-            collect(&path, pages)?;
+            read_pages(&path, pages)?;
         } else if path.extension().is_some_and(|extension| extension == "html") {
             pages.insert(path.clone(), fs::read_to_string(&path)?);
         }
@@ -44,7 +44,7 @@ fn collect(directory: &Path, pages: &mut BTreeMap<PathBuf, String>) -> Result<()
     Ok(())
 }
 
-/// Returns the distinct values of an attribute.
+/// Returns the distinct values of an HTML attribute. `start` is the text before each value, such as ` id="`.
 fn attributes<'a>(text: &'a str, start: &str) -> impl Iterator<Item = &'a str> {
     let values: BTreeSet<&str> = text.split(start).skip(1).filter_map(|rest| rest.split('"').next()).collect();
     values.into_iter()

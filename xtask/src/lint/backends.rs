@@ -28,8 +28,8 @@ pub(super) fn check(packages: &[Package]) -> Result<Vec<Finding>> {
             // The suite depends on the core, so the memory backend may be tested in the suite's crate instead.
             Some(Role::Core) => {
                 let tests = package.directory().join("tests/conformance.rs");
-                let beside = package.directory().join("../pilotman-conformance/tests/memory.rs");
-                findings.extend(check_runs_suite(&package.manifest_path, &[tests, beside])?);
+                let in_suite_crate = package.directory().join("../pilotman-conformance/tests/memory.rs");
+                findings.extend(check_runs_suite(&package.manifest_path, &[tests, in_suite_crate])?);
             }
             _ => {}
         }
@@ -56,11 +56,11 @@ mod tests {
     fn the_file_must_exist_and_call_the_suite() {
         let directory = tempfile::tempdir().unwrap();
         let (manifest, tests) = (directory.path().join("Cargo.toml"), directory.path().join("conformance.rs"));
-        let run = || check_runs_suite(&manifest, std::slice::from_ref(&tests)).unwrap().is_some();
-        assert!(run(), "missing");
+        let has_finding = || check_runs_suite(&manifest, std::slice::from_ref(&tests)).unwrap().is_some();
+        assert!(has_finding(), "the file is missing");
         fs::write(&tests, "fn main() {}").unwrap();
-        assert!(run(), "empty");
+        assert!(has_finding(), "the file doesn't call the suite");
         fs::write(&tests, "fn main() { pilotman_conformance::run() }").unwrap();
-        assert!(!run());
+        assert!(!has_finding());
     }
 }

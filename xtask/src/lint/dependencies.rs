@@ -24,7 +24,9 @@ pub(super) enum Role<'a> {
     Session,
     /// A backend crate, with the backend's name.
     Backend(&'a str),
+    /// The `pilotman` library.
     Facade,
+    /// `pilotman-cli`.
     Command,
     Conformance,
     Testkit,
@@ -53,7 +55,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
 
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     use Role::{Backend, Command, Conformance, Core, Facade, Session, Testkit, Tool};
-    let usual = match from {
+    let always_allowed = match from {
         Core => false,
         // Stand-in servers build on the test kit.
         Testkit => to == Testkit,
@@ -63,13 +65,13 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Command => to == Facade,
         Tool => to != Tool,
     };
-    let tests = match to {
+    let allowed_in_tests = match to {
         Conformance | Testkit => true,
         // The facade's and the command's tests may use the lower layers directly.
         Core | Backend(_) => matches!(from, Facade | Command | Conformance),
         _ => false,
     };
-    usual || (for_tests && tests)
+    always_allowed || (for_tests && allowed_in_tests)
 }
 
 /// Checks that dependencies between workspace crates respect the layering.
@@ -97,8 +99,8 @@ pub(super) fn check_directions(packages: &[Package]) -> Vec<Finding> {
     findings
 }
 
-/// Lists the dependencies for all platforms with all workspace features enabled. The lock file won't do: it also lists
-/// optional dependencies that nothing enables.
+/// Lists the dependencies for all platforms with all workspace features enabled. `Cargo.lock` is unsuitable: it also
+/// lists optional dependencies that nothing enables.
 ///
 /// # Errors
 ///
@@ -128,7 +130,7 @@ mod tests {
     use crate::workspace::Dependency;
     use std::path::PathBuf;
 
-    fn directions(name: &str, dependency: &str, kind: Option<&str>) -> usize {
+    fn violations(name: &str, dependency: &str, kind: Option<&str>) -> usize {
         let dependency = Dependency { name: dependency.to_owned(), kind: kind.map(str::to_owned) };
         let package = Package {
             name: name.to_owned(),
@@ -143,30 +145,30 @@ mod tests {
 
     #[test]
     fn layering_is_enforced() {
-        assert_eq!(directions("pilotman-file", "pilotman-core", None), 0);
-        assert_eq!(directions("pilotman-postgres", "pilotman-session", None), 0);
-        assert_eq!(directions("pilotman", "pilotman-file", None), 0);
-        assert_eq!(directions("pilotman-cli", "pilotman", None), 0);
-        assert_eq!(directions("pilotman-core", "tokio", None), 0);
+        assert_eq!(violations("pilotman-file", "pilotman-core", None), 0);
+        assert_eq!(violations("pilotman-postgres", "pilotman-session", None), 0);
+        assert_eq!(violations("pilotman", "pilotman-file", None), 0);
+        assert_eq!(violations("pilotman-cli", "pilotman", None), 0);
+        assert_eq!(violations("pilotman-core", "tokio", None), 0);
 
-        assert_eq!(directions("pilotman-core", "pilotman-session", None), 1);
-        assert_eq!(directions("pilotman-file", "pilotman", None), 1);
-        assert_eq!(directions("pilotman-file", "pilotman-redis", None), 1, "backends must not depend on each other");
-        assert_eq!(directions("pilotman-cli", "pilotman-file", None), 1);
-        assert_eq!(directions("pilotman", "pilotman-conformance", None), 1);
-        assert_eq!(directions("stranger", "serde", None), 1);
+        assert_eq!(violations("pilotman-core", "pilotman-session", None), 1);
+        assert_eq!(violations("pilotman-file", "pilotman", None), 1);
+        assert_eq!(violations("pilotman-file", "pilotman-redis", None), 1, "backends must not depend on each other");
+        assert_eq!(violations("pilotman-cli", "pilotman-file", None), 1);
+        assert_eq!(violations("pilotman", "pilotman-conformance", None), 1);
+        assert_eq!(violations("stranger", "serde", None), 1);
     }
 
     #[test]
     fn tests_may_depend_on_test_crates_but_not_other_backends() {
-        assert_eq!(directions("pilotman-file", "pilotman-conformance", Some("dev")), 0);
-        assert_eq!(directions("pilotman-core", "pilotman-testkit", Some("dev")), 0);
-        assert_eq!(directions("pilotman-file", "pilotman-redis", Some("dev")), 1);
-        assert_eq!(directions("pilotman-file", "pilotman-conformance", Some("build")), 1);
-        assert_eq!(directions("pilotman-mssql", "pilotman-testkit-mssql", Some("dev")), 0);
-        assert_eq!(directions("pilotman-mssql", "pilotman-testkit-mssql", None), 1);
-        assert_eq!(directions("pilotman-testkit-mssql", "pilotman-testkit", None), 0);
-        assert_eq!(directions("pilotman-testkit-mssql", "pilotman-core", None), 1);
+        assert_eq!(violations("pilotman-file", "pilotman-conformance", Some("dev")), 0);
+        assert_eq!(violations("pilotman-core", "pilotman-testkit", Some("dev")), 0);
+        assert_eq!(violations("pilotman-file", "pilotman-redis", Some("dev")), 1);
+        assert_eq!(violations("pilotman-file", "pilotman-conformance", Some("build")), 1);
+        assert_eq!(violations("pilotman-mssql", "pilotman-testkit-mssql", Some("dev")), 0);
+        assert_eq!(violations("pilotman-mssql", "pilotman-testkit-mssql", None), 1);
+        assert_eq!(violations("pilotman-testkit-mssql", "pilotman-testkit", None), 0);
+        assert_eq!(violations("pilotman-testkit-mssql", "pilotman-core", None), 1);
     }
 
     #[test]

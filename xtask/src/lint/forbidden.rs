@@ -22,8 +22,8 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
     }
     // Scan tokens rather than text, to ignore mentions in strings but still find uses in macro bodies.
     source::for_each_token_list(&source.tokens, &mut |list| {
-        for (at, tree) in list.iter().enumerate() {
-            if let Some(message) = forbidden(list, at) {
+        for (index, tree) in list.iter().enumerate() {
+            if let Some(message) = violation_at(list, index) {
                 findings.push(Finding::new(&source.path, source::line_of(tree), message));
             }
         }
@@ -31,18 +31,18 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
     findings
 }
 
-fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
+fn violation_at(list: &[TokenTree], index: usize) -> Option<String> {
     for name in ["todo", "unimplemented"] {
-        if is_ident(list.get(at), name) && is_punct(list.get(at + 1), '!') {
+        if is_ident(list.get(index), name) && is_punct(list.get(index + 1), '!') {
             return Some(format!("`{name}!` is not allowed: finish the implementation"));
         }
     }
-    if is_punct(list.get(at), '#') {
-        let attribute = bracketed(list.get(at + 1))?;
+    if is_punct(list.get(index), '#') {
+        let attribute = bracketed(list.get(index + 1))?;
         let conditional = is_ident(attribute.first(), "cfg_attr")
             && matches!(attribute.get(1), Some(TokenTree::Group(group))
                 if group.stream().into_iter().any(|tree| is_ident(Some(&tree), "ignore")));
-        // Tests that are merely slow run in the full tier.
+        // A slow test may be ignored, because `cargo xtask test --full` still runs it.
         let is_long = matches!(attribute.get(2), Some(reason) if reason.to_string().starts_with("\"long: "));
         if (is_ident(attribute.first(), "ignore") && !is_long) || conditional {
             return Some("test is ignored: enable it, or use `#[ignore = \"long: …\"]` if it is just slow".to_owned());
@@ -55,31 +55,31 @@ fn forbidden(list: &[TokenTree], at: usize) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn found(text: &str) -> usize {
+    fn count_findings(text: &str) -> usize {
         check(&source::sample(text)).len()
     }
 
     #[test]
     fn unfinished_code_is_found_everywhere() {
-        assert_eq!(found("fn f() { todo!() }"), 1);
-        assert_eq!(found("fn f() { std::unimplemented!(\"later\") }"), 1);
-        assert_eq!(found("macro_rules! m { () => { todo!() } }"), 1);
-        assert_eq!(found(&format!("// {FIX_MARKER}: wrong\nfn f() {{}}")), 1);
+        assert_eq!(count_findings("fn f() { todo!() }"), 1);
+        assert_eq!(count_findings("fn f() { std::unimplemented!(\"later\") }"), 1);
+        assert_eq!(count_findings("macro_rules! m { () => { todo!() } }"), 1);
+        assert_eq!(count_findings(&format!("// {FIX_MARKER}: wrong\nfn f() {{}}")), 1);
     }
 
     #[test]
     fn ignored_tests_are_found() {
-        assert_eq!(found("#[test]\n#[ignore]\nfn f() {}"), 1);
-        assert_eq!(found("#[test]\n#[ignore = \"slow\"]\nfn f() {}"), 1);
-        assert_eq!(found("#[test]\n#[cfg_attr(windows, ignore)]\nfn f() {}"), 1);
-        assert_eq!(found("mod m { #[ignore] fn f() {} }"), 1);
-        assert_eq!(found("#[test]\n#[ignore = \"long: a hundred restarts\"]\nfn f() {}"), 0);
+        assert_eq!(count_findings("#[test]\n#[ignore]\nfn f() {}"), 1);
+        assert_eq!(count_findings("#[test]\n#[ignore = \"slow\"]\nfn f() {}"), 1);
+        assert_eq!(count_findings("#[test]\n#[cfg_attr(windows, ignore)]\nfn f() {}"), 1);
+        assert_eq!(count_findings("mod m { #[ignore] fn f() {} }"), 1);
+        assert_eq!(count_findings("#[test]\n#[ignore = \"long: a hundred restarts\"]\nfn f() {}"), 0);
     }
 
     #[test]
     fn identifiers_and_strings_are_not_flagged() {
-        assert_eq!(found("fn todo() { let ignore = \"todo!()\"; }"), 0);
-        assert_eq!(found("#[allow(unused)] fn ignore(list: [u8; 2]) {}"), 0);
+        assert_eq!(count_findings("fn todo() { let ignore = \"todo!()\"; }"), 0);
+        assert_eq!(count_findings("#[allow(unused)] fn ignore(list: [u8; 2]) {}"), 0);
     }
 
     #[test]

@@ -126,9 +126,10 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
         RETIRED.iter().filter(|(path, _)| module.starts_with(path)).flat_map(|(_, names)| *names).collect();
     let mut findings = Vec::new();
     source::for_each_token_list(&source.tokens, &mut |list| {
-        for (at, tree) in list.iter().enumerate().filter(|(at, _)| !is_qualified(&list[..*at])) {
-            if let Some((old, new)) =
-                retired.iter().find(|(old, _)| old.split(' ').zip(at..).all(|(word, at)| is_ident(list.get(at), word)))
+        for (index, tree) in list.iter().enumerate().filter(|(index, _)| !is_qualified(&list[..*index])) {
+            if let Some((old, new)) = retired
+                .iter()
+                .find(|(old, _)| old.split(' ').zip(index..).all(|(word, index)| is_ident(list.get(index), word)))
             {
                 let message = format!("`{old}` is retired in this module: use `{new}`");
                 findings.push(Finding::new(&source.path, source::line_of(tree), message));
@@ -138,7 +139,7 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
     findings
 }
 
-/// Returns whether these tokens end with `::`. The next name is then checked where it is defined.
+/// Returns whether these tokens end with `::`. A name after `::` is skipped, and checked only where it is defined.
 fn is_qualified(before: &[TokenTree]) -> bool {
     matches!(before, [.., first, second] if is_punct(Some(first), ':') && is_punct(Some(second), ':'))
 }
@@ -147,24 +148,24 @@ fn is_qualified(before: &[TokenTree]) -> bool {
 mod tests {
     use super::*;
 
-    fn found(file: &str, text: &str) -> usize {
+    fn count_findings(file: &str, text: &str) -> usize {
         check(&Source::parse(&workspace::root().join("crates").join(file), text.to_owned()).unwrap()).len()
     }
 
     #[test]
     fn name_is_refused_only_in_its_module() {
         let text = "mod driver { struct Keeper; }";
-        assert_eq!(found("pilotman-core/src/engine/queue.rs", text), 2);
-        assert_eq!(found("pilotman-core/src/engine.rs", text), 2);
-        assert_eq!(found("pilotman-core/src/engineer.rs", text), 0);
-        assert_eq!(found("pilotman-session/src/lib.rs", text), 0);
-        assert_eq!(found("pilotman-session/src/lib.rs", "struct Shared; enum Mode { Shared }"), 1);
+        assert_eq!(count_findings("pilotman-core/src/engine/queue.rs", text), 2);
+        assert_eq!(count_findings("pilotman-core/src/engine.rs", text), 2);
+        assert_eq!(count_findings("pilotman-core/src/engineer.rs", text), 0);
+        assert_eq!(count_findings("pilotman-session/src/lib.rs", text), 0);
+        assert_eq!(count_findings("pilotman-session/src/lib.rs", "struct Shared; enum Mode { Shared }"), 1);
     }
 
     #[test]
     fn comments_strings_and_foreign_names_are_allowed() {
         let text = "/// Keeper\nconst BOOKKEEPER: other::Keeper = f(\"Keeper\");";
-        assert_eq!(found("pilotman-core/src/engine/queue.rs", text), 0);
+        assert_eq!(count_findings("pilotman-core/src/engine/queue.rs", text), 0);
     }
 
     #[test]

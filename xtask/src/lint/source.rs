@@ -31,7 +31,7 @@ impl Source {
     ///
     /// Fails if it is not Rust.
     pub(super) fn parse(path: &Path, text: String) -> Result<Self> {
-        let parse_error = |line: usize, what: String| anyhow!("{}:{line}: syntax error: {what}", path.display());
+        let parse_error = |line: usize, message: String| anyhow!("{}:{line}: syntax error: {message}", path.display());
         let tokens: TokenStream = text
             .parse()
             .map_err(|error: proc_macro2::LexError| parse_error(error.span().start().line, error.to_string()))?;

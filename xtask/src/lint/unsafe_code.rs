@@ -19,7 +19,7 @@ pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
     for package in packages.iter().filter(|package| ALLOWED.iter().all(|(name, _)| *name != package.name)) {
         let package_sources = || sources.iter().filter(|source| source.path.starts_with(package.directory()));
         findings.extend(package_sources().flat_map(|source| find_unsafe(source, &package.name)));
-        // Tests, benchmarks and examples are separate crates; for them the search above is enough.
+        // Tests, benchmarks and examples need no `forbid` attribute: the search for `unsafe` above covers them.
         if package.name == "examples" {
             continue;
         }
@@ -62,7 +62,7 @@ mod tests {
     use crate::workspace::Target;
     use std::path::{Path, PathBuf};
 
-    fn found(name: &str, text: &str) -> usize {
+    fn count_findings(name: &str, text: &str) -> usize {
         let target = Target { kind: vec!["lib".to_owned()], src_path: PathBuf::from("/w/a/src/lib.rs") };
         let package = Package {
             name: name.to_owned(),
@@ -77,21 +77,21 @@ mod tests {
 
     #[test]
     fn unlisted_crates_must_forbid_unsafe_code() {
-        assert_eq!(found("a", "#![forbid(unsafe_code)] fn f() {}"), 0);
-        assert_eq!(found("a", "#![forbid(missing_docs, unsafe_code)] fn f() {}"), 0);
-        assert_eq!(found("a", "fn f() {}"), 1);
-        assert_eq!(found("a", "#![deny(unsafe_code)] fn f() {}"), 1);
+        assert_eq!(count_findings("a", "#![forbid(unsafe_code)] fn f() {}"), 0);
+        assert_eq!(count_findings("a", "#![forbid(missing_docs, unsafe_code)] fn f() {}"), 0);
+        assert_eq!(count_findings("a", "fn f() {}"), 1);
+        assert_eq!(count_findings("a", "#![deny(unsafe_code)] fn f() {}"), 1);
     }
 
     #[test]
     fn unsafe_code_is_found_in_blocks_functions_and_macros() {
         for code in ["fn f() { unsafe {} }", "unsafe fn f() {}", "macro_rules! m { () => { unsafe {} } }"] {
-            assert_eq!(found("a", &format!("#![forbid(unsafe_code)] {code}")), 1, "{code}");
+            assert_eq!(count_findings("a", &format!("#![forbid(unsafe_code)] {code}")), 1, "{code}");
         }
     }
 
     #[test]
     fn listed_crates_may_use_unsafe() {
-        assert_eq!(found("pilotman-core", "fn f() { unsafe {} }"), 0);
+        assert_eq!(count_findings("pilotman-core", "fn f() { unsafe {} }"), 0);
     }
 }

@@ -46,7 +46,7 @@ struct Profile {
 /// # Errors
 ///
 /// Fails if cargo can't be started or fails, or a signal arrives.
-pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Interrupt) -> Result<()> {
+pub(super) fn build(packages: &[String], sender: &Sender<Program>, interrupt: &Interrupt) -> Result<()> {
     let mut command = with_low_priority(shell::cargo());
     command.args(["test", "--no-run", "--message-format=json-render-diagnostics", "--lib", "--bins", "--tests"]);
     command.args(packages);
@@ -55,18 +55,18 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
     let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start `{line}`"))?;
     let output = child.stdout.take().context("cargo's stdout is not piped")?;
     let reader = std::thread::spawn({
-        let done = done.clone();
+        let sender = sender.clone();
         move || {
             let mut ready = ReadyQueue::default();
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 for program in ready.handle_line(&line) {
                     // The receiver is gone after a signal.
-                    let _ = done.send(program);
+                    let _ = sender.send(program);
                 }
             }
             // Cargo links no binary for a package that has only unit tests.
             for program in ready.held_back {
-                let _ = done.send(program);
+                let _ = sender.send(program);
             }
         }
     });
@@ -79,31 +79,32 @@ pub(super) fn build(packages: &[String], done: &Sender<Program>, interrupt: &Int
     Ok(())
 }
 
-/// Holds back a package's tests until its binary is linked, because the tests run it.
+/// Holds back a package's tests until its main binary is linked, because the tests run that binary.
 #[derive(Default)]
 struct ReadyQueue {
-    commands: Vec<PathBuf>,
+    /// The directories of the packages whose main binary is linked.
+    linked_packages: Vec<PathBuf>,
     held_back: Vec<Program>,
 }
 
 impl ReadyQueue {
     /// Processes a line of cargo's output, and returns the test binaries that are now ready to run.
     fn handle_line(&mut self, line: &str) -> Vec<Program> {
-        let Some((program, is_test)) = program(line) else { return Vec::new() };
+        let Some((program, is_test)) = parse_artifact(line) else { return Vec::new() };
         if is_test {
             self.held_back.push(program);
         } else {
-            self.commands.push(program.directory);
+            self.linked_packages.push(program.directory);
         }
         let can_run = |program: &mut Program| {
-            !program.directory.join("src/main.rs").exists() || self.commands.contains(&program.directory)
+            !program.directory.join("src/main.rs").exists() || self.linked_packages.contains(&program.directory)
         };
         self.held_back.extract_if(.., can_run).collect()
     }
 }
 
 /// Returns the executable that a line of cargo's output announces, if any, and whether it is a test.
-fn program(line: &str) -> Option<(Program, bool)> {
+fn parse_artifact(line: &str) -> Option<(Program, bool)> {
     let message: Message = serde_json::from_str(line).ok()?;
     if message.reason != "compiler-artifact" {
         return None;

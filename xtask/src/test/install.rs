@@ -16,7 +16,7 @@ use crate::shell;
 ///
 /// Fails if a package manager fails or is missing. The other package managers still run.
 pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
-    let (build, mut outcome) = (programs::build()?, Ok(()));
+    let (build, mut outcome) = (programs::target_directory()?, Ok(()));
     for mut command in commands(packages, &build) {
         let ran = shell::run(&mut command).context("cannot install the test prerequisites");
         outcome = outcome.and(ran);
@@ -26,7 +26,7 @@ pub(crate) fn install(packages: &BTreeSet<Package>) -> Result<()> {
 
 /// Returns the command lines that [`install`] would run, for display.
 pub(super) fn lines(packages: &BTreeSet<Package>) -> Vec<String> {
-    let build = programs::build().unwrap_or_else(|_| PathBuf::from("target"));
+    let build = programs::target_directory().unwrap_or_else(|_| PathBuf::from("target"));
     commands(packages, &build).iter().map(shell::line).collect()
 }
 

@@ -25,6 +25,7 @@ impl Interrupt {
     pub(super) fn catch() -> Result<Self> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
         // A script's background job starts with some of these signals ignored, and its children would ignore them too.
+        // Installing a handler prevents that: children start with the default action.
         #[cfg(unix)]
         for signal in {
             use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -50,7 +51,7 @@ impl Interrupt {
         Ok(())
     }
 
-    /// Waits for a child to exit and forwards signals to it. Kills the child if it runs longer than `limit`.
+    /// Waits for a child to exit. Terminates the child if a signal arrives, and kills it after `limit`.
     ///
     /// # Errors
     ///

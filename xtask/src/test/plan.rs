@@ -18,7 +18,7 @@ pub(super) struct Missing {
     optional: Vec<Program>,
 }
 
-/// Looks for all programs and servers that these backends need in a tier.
+/// Returns the missing programs and servers of these backends. `full` includes those that only `--full` needs.
 pub(super) fn missing(
     backends: &[&BackendNeeds],
     full: bool,
@@ -36,12 +36,12 @@ fn missing_with_lookup<'a>(
     find: impl Fn(&str) -> Option<&'a ServerKind>,
 ) -> Missing {
     let mut missing = Missing::default();
-    let mut seen = BTreeSet::new();
+    let mut checked_servers = BTreeSet::new();
     for needs in backends {
         for program in needs.programs_of(full).filter(|program| !installed(program)) {
             missing.require(*program, format!("the {} tests", needs.backend));
         }
-        for kind in needs.servers_of(full).filter_map(&find).filter(|kind| seen.insert(kind.name)) {
+        for kind in needs.servers_of(full).filter_map(&find).filter(|kind| checked_servers.insert(kind.name)) {
             let absent = kind.programs.iter().filter(|program| !installed(program));
             if skips.allows(kind.name) {
                 let absent: Vec<Program> = absent.copied().collect();
@@ -58,9 +58,9 @@ fn missing_with_lookup<'a>(
 }
 
 impl Missing {
-    fn require(&mut self, program: Program, user: String) {
+    fn require(&mut self, program: Program, needed_by: String) {
         if self.required.iter().all(|(other, _)| *other != program) {
-            self.required.push((program, user));
+            self.required.push((program, needed_by));
         }
     }
 
@@ -82,8 +82,8 @@ impl Missing {
     /// Lists the missing required programs, and the commands that install them.
     pub(super) fn report(&self) -> String {
         let mut text = "the tests need programs that are not installed:\n".to_owned();
-        for (program, user) in &self.required {
-            text.push_str(&format!("  {} for {user}\n", program.command));
+        for (program, needed_by) in &self.required {
+            text.push_str(&format!("  {} for {needed_by}\n", program.command));
         }
         text.push_str("install them with `cargo xtask test --install`, or by hand:\n");
         for line in install::lines(&self.packages()) {
@@ -111,11 +111,11 @@ mod tests {
         further_servers: &["db-server"],
     };
 
-    fn never(_: &Scratch) -> std::io::Result<Started> {
+    fn fail_to_start(_: &Scratch) -> std::io::Result<Started> {
         Err(std::io::Error::other("not started by these tests"))
     }
 
-    static KIND: ServerKind = ServerKind { name: "db-server", about: "", programs: &[SERVER], start: never };
+    static KIND: ServerKind = ServerKind { name: "db-server", about: "", programs: &[SERVER], start: fail_to_start };
 
     fn find_missing(skips: &str, installed: &[Program]) -> Missing {
         let skips = Skips::parse(skips).unwrap();

@@ -12,7 +12,7 @@ use crate::workspace;
 /// # Errors
 ///
 /// Fails if `cargo metadata` fails.
-pub(super) fn build() -> Result<PathBuf> {
+pub(super) fn target_directory() -> Result<PathBuf> {
     Ok(workspace::metadata()?.target_directory.clone())
 }
 

@@ -14,7 +14,7 @@ use super::build::Program;
 use super::interrupt::Interrupt;
 
 /// How many tests run at once in each program.
-const THREADS: usize = 4;
+const THREADS_PER_PROGRAM: usize = 4;
 
 /// A program that runs longer than this is considered hung.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -25,10 +25,10 @@ pub(super) struct Summary {
     pub(super) passed: usize,
     pub(super) failed: usize,
     pub(super) ignored: usize,
-    /// The total number of tests in both tiers.
+    /// The total number of tests, including those that only `--full` runs.
     pub(super) all: usize,
     /// The programs that failed.
-    pub(super) programs: Vec<String>,
+    pub(super) failed_programs: Vec<String>,
 }
 
 /// The prefix of a test harness's summary line.
@@ -37,7 +37,7 @@ const SUMMARY_PREFIX: &str = "test result: ";
 /// How the programs are run.
 pub(super) struct Settings<'a> {
     /// How many programs run at once.
-    pub(super) programs: usize,
+    pub(super) concurrency: usize,
     pub(super) arguments: &'a [&'a str],
     pub(super) environment: &'a [(String, OsString)],
     pub(super) interrupt: &'a Interrupt,
@@ -56,38 +56,38 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
                 let next = programs.lock().expect("a worker thread panicked").recv();
                 let Ok(program) = next else { return Ok(()) };
                 settings.interrupt.check()?;
-                let one = run_one(&program, settings)?;
-                summary.lock().expect("a worker thread panicked").add(one);
+                let result = run_one(&program, settings)?;
+                summary.lock().expect("a worker thread panicked").add(result);
             }
         };
-        let workers: Vec<_> = (0..settings.programs).map(|_| scope.spawn(work)).collect();
+        let workers: Vec<_> = (0..settings.concurrency).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
     Ok(summary.into_inner().expect("a worker thread panicked"))
 }
 
 fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
-    let what = || format!("cannot run {}", program.name);
+    let context = || format!("cannot run {}", program.name);
     let log = program.path.with_extension("log");
-    let output = File::create(&log).with_context(what)?;
+    let output = File::create(&log).with_context(context)?;
     let start = Instant::now();
     let mut child = Command::new(&program.path)
         .args(settings.arguments)
         .current_dir(&program.directory)
-        .env("RUST_TEST_THREADS", THREADS.to_string())
+        .env("RUST_TEST_THREADS", THREADS_PER_PROGRAM.to_string())
         .envs(settings.environment.iter().cloned())
         .stdin(Stdio::null())
-        .stdout(output.try_clone().with_context(what)?)
+        .stdout(output.try_clone().with_context(context)?)
         .stderr(output)
         .spawn()
-        .with_context(what)?;
-    let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(what)?;
-    let text = String::from_utf8_lossy(&fs::read(&log).with_context(what)?).into_owned();
+        .with_context(context)?;
+    let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(context)?;
+    let text = String::from_utf8_lossy(&fs::read(&log).with_context(context)?).into_owned();
     // Some tests re-run their own binary, which prints an extra summary line.
     let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
-    let mut summary = Summary { all: count(program).with_context(what)?, ..Summary::from_output(summary_line) };
+    let mut summary = Summary { all: count(program).with_context(context)?, ..Summary::from_output(summary_line) };
     if !status.success() {
-        summary.programs.push(program.name.clone());
+        summary.failed_programs.push(program.name.clone());
         // A program that was killed, or failed before its first test, reports no counts.
         summary.failed = summary.failed.max(1);
     }
@@ -102,7 +102,7 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
     Ok(summary)
 }
 
-/// Counts a program's tests, including full-tier tests.
+/// Counts a program's tests, including those that only `--full` runs.
 fn count(program: &Program) -> Result<usize> {
     let list = Command::new(&program.path).arg("--list").current_dir(&program.directory).output()?;
     Ok(String::from_utf8_lossy(&list.stdout).lines().filter(|line| line.ends_with(": test")).count())
@@ -113,8 +113,8 @@ impl Summary {
     fn from_output(text: &str) -> Self {
         let mut summary = Self::default();
         for line in text.lines().filter(|line| line.starts_with(SUMMARY_PREFIX)) {
-            let count = |what: &str| -> usize {
-                let number = |part: &str| part.trim().strip_suffix(what)?.rsplit(' ').nth(1)?.parse().ok();
+            let count = |label: &str| -> usize {
+                let number = |part: &str| part.trim().strip_suffix(label)?.rsplit(' ').nth(1)?.parse().ok();
                 line.split(';').find_map(number).unwrap_or(0)
             };
             summary.passed += count("passed");
@@ -129,7 +129,7 @@ impl Summary {
         self.failed += other.failed;
         self.ignored += other.ignored;
         self.all += other.all;
-        self.programs.extend(other.programs);
+        self.failed_programs.extend(other.failed_programs);
     }
 }
 
@@ -163,9 +163,9 @@ mod tests {
         sender.send(program("killed", "kill -9 $$")).unwrap();
         drop(sender);
         let interrupt = Interrupt::default();
-        let settings = Settings { programs: 2, arguments: &["7"], environment: &[], interrupt: &interrupt };
+        let settings = Settings { concurrency: 2, arguments: &["7"], environment: &[], interrupt: &interrupt };
         let summary = run(programs, &settings).unwrap();
         assert_eq!((summary.passed, summary.failed, summary.all), (7, 1, 1));
-        assert_eq!(summary.programs, ["killed"]);
+        assert_eq!(summary.failed_programs, ["killed"]);
     }
 }

@@ -12,10 +12,10 @@ use pilotman_testkit::{BackendNeeds, Running, ServerKind};
 #[derive(Debug)]
 pub(super) struct Servers {
     running: Vec<(&'static str, Running)>,
-    search: Vec<PathBuf>,
+    search_path: Vec<PathBuf>,
 }
 
-/// Returns the distinct servers that these backends need in a tier, excluding skipped ones.
+/// Returns the distinct servers that these backends need, excluding skipped ones. `full` adds those for `--full`.
 pub(super) fn needed(backends: &[&BackendNeeds], full: bool, skipped: &[String]) -> Vec<&'static ServerKind> {
     let mut kinds: Vec<&'static ServerKind> = Vec::new();
     for kind in backends.iter().flat_map(|needs| needs.servers_of(full)).filter_map(servers::find) {
@@ -33,32 +33,32 @@ impl Servers {
     /// # Errors
     ///
     /// Fails if a server doesn't start, and stops the others.
-    pub(super) fn start(kinds: &[&'static ServerKind], search: Vec<PathBuf>) -> Result<Self> {
+    pub(super) fn start(kinds: &[&'static ServerKind], search_path: Vec<PathBuf>) -> Result<Self> {
         if !kinds.is_empty() {
             let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
             eprintln!("starting servers: {}", names.join(", "));
         }
         let started: Vec<Result<(&'static str, Running)>> = thread::scope(|scope| {
-            let search = &search;
+            let search_path = &search_path;
             let starts: Vec<_> =
-                kinds.iter().map(|kind| (kind.name, scope.spawn(move || servers::start(kind, search)))).collect();
+                kinds.iter().map(|kind| (kind.name, scope.spawn(move || servers::start(kind, search_path)))).collect();
             let done = starts.into_iter().map(|(name, start)| match start.join() {
                 Ok(running) => running.map(|running| (name, running)).with_context(|| format!("cannot start {name}")),
                 Err(panic) => std::panic::resume_unwind(panic),
             });
             done.collect()
         });
-        Ok(Self { running: started.into_iter().collect::<Result<_>>()?, search })
+        Ok(Self { running: started.into_iter().collect::<Result<_>>()?, search_path })
     }
 
     /// Returns the environment variables that point tests to the servers.
     ///
     /// # Errors
     ///
-    /// Fails if the search directories can't be joined into a `PATH`-style list.
+    /// Fails if the program directories can't be joined into a `PATH`-style list.
     pub(super) fn environment(&self) -> Result<Vec<(String, OsString)>> {
-        let search = std::env::join_paths(&self.search).context("cannot add the build directory to PATH")?;
-        let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search)];
+        let search_path = std::env::join_paths(&self.search_path).context("cannot add the build directory to PATH")?;
+        let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search_path)];
         variables.extend(self.running.iter().flat_map(|(name, running)| servers::variables(name, running)));
         Ok(variables)
     }
