@@ -169,7 +169,7 @@ async fn take_turns(mut contender: impl Contender, work: Work) -> Result<Vec<Hol
     let start = Instant::now();
     let mut holds = Vec::new();
     while holds.len() < work.rounds && start.elapsed() < work.time {
-        let asked = machine_time();
+        let requested = machine_time();
         let token = contender.take().await?;
         let acquired = machine_time();
         if !work.hold.is_zero() {
@@ -177,14 +177,14 @@ async fn take_turns(mut contender: impl Contender, work: Work) -> Result<Vec<Hol
         }
         let released = machine_time();
         contender.release().await?;
-        holds.push(Hold { process: 0, asked, acquired, released, token });
+        holds.push(Hold { process: 0, requested, acquired, released, token });
     }
     Ok(holds)
 }
 
 /// The combined results of several runs of one implementation.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct Runs {
     all: Summary,
     /// The mean number of requests per server.
     requests: f64,
@@ -193,13 +193,14 @@ pub struct Turns {
     unfairness: Vec<f64>,
 }
 
-impl Turns {
-    /// Runs one turn with this number of workers. `requests` returns the servers' total request count, or zero.
+impl Runs {
+    /// Runs `processes` workers once, and adds their results. `requests` returns the servers' total request count, or
+    /// zero if the benchmark doesn't count requests.
     ///
     /// # Errors
     ///
     /// If a worker fails, or the history shows overlapping holds or decreasing tokens.
-    pub fn take(
+    pub fn run_once(
         &mut self,
         processes: usize,
         work: &Work,
@@ -225,7 +226,7 @@ impl Turns {
 
     /// Returns a quantile of the cross-process hand-off latency, in milliseconds.
     pub fn cross_process_latency(&self, share: f64) -> f64 {
-        quantile(&self.all.elsewhere, share)
+        quantile(&self.all.cross_process, share)
     }
 
     /// Returns the number of requests per server and hold.
@@ -233,34 +234,35 @@ impl Turns {
         self.requests / self.holds as f64
     }
 
-    /// Returns the ratio of the longest wait to the mean wait. Uses the median over the turns, because the overall
+    /// Returns the ratio of the longest wait to the mean wait. Uses the median over the runs, because the overall
     /// maximum mostly reflects machine noise.
     pub fn unfairness(&self) -> f64 {
         quantile(&self.unfairness, 0.5)
     }
 
     /// Prints the absolute figures.
-    pub fn report(&self, what: &str) {
+    pub fn report(&self, prefix: &str) {
         let all = &self.all;
-        figure(&format!("{what}-elsewhere-p50"), self.cross_process_latency(0.5), "ms");
-        figure(&format!("{what}-wait-mean"), all.mean_wait(), "ms");
-        figure(&format!("{what}-wait-p99"), quantile(&all.waits, 0.99), "ms");
-        figure(&format!("{what}-each"), self.time.as_secs_f64() * 1e3 / self.holds as f64, "ms");
-        if !all.here.is_empty() {
-            figure(&format!("{what}-here-p50"), quantile(&all.here, 0.5), "ms");
+        figure(&format!("{prefix}-elsewhere-p50"), self.cross_process_latency(0.5), "ms");
+        figure(&format!("{prefix}-wait-mean"), all.mean_wait(), "ms");
+        figure(&format!("{prefix}-wait-p99"), quantile(&all.waits, 0.99), "ms");
+        figure(&format!("{prefix}-each"), self.time.as_secs_f64() * 1e3 / self.holds as f64, "ms");
+        if !all.same_process.is_empty() {
+            figure(&format!("{prefix}-here-p50"), quantile(&all.same_process, 0.5), "ms");
         }
-        let elsewhere = all.elsewhere.len() as f64 / (all.elsewhere.len() + all.here.len()) as f64;
-        figure(&format!("{what}-elsewhere"), elsewhere * 100.0, "%");
+        let cross_process_share =
+            all.cross_process.len() as f64 / (all.cross_process.len() + all.same_process.len()) as f64;
+        figure(&format!("{prefix}-elsewhere"), cross_process_share * 100.0, "%");
     }
 }
 
 /// Prints the standard contention figures for pilotman and a baseline.
-pub fn compare(what: &str, ours: &Turns, other: &Turns, name: &str) {
-    figure(&format!("{what}-p50"), ours.cross_process_latency(0.5) / other.cross_process_latency(0.5), "×");
-    figure(&format!("{what}-p99"), ours.cross_process_latency(0.99), "ms");
-    figure(&format!("{what}-longest-wait"), ours.unfairness(), "× mean");
-    ours.report(&format!("{what}-pilotman"));
-    other.report(&format!("{what}-{name}"));
-    figure(&format!("{what}-{name}-p99"), other.cross_process_latency(0.99), "ms");
-    figure(&format!("{what}-{name}-longest-wait"), other.unfairness(), "× mean");
+pub fn compare(prefix: &str, ours: &Runs, baseline: &Runs, baseline_name: &str) {
+    figure(&format!("{prefix}-p50"), ours.cross_process_latency(0.5) / baseline.cross_process_latency(0.5), "×");
+    figure(&format!("{prefix}-p99"), ours.cross_process_latency(0.99), "ms");
+    figure(&format!("{prefix}-longest-wait"), ours.unfairness(), "× mean");
+    ours.report(&format!("{prefix}-pilotman"));
+    baseline.report(&format!("{prefix}-{baseline_name}"));
+    figure(&format!("{prefix}-{baseline_name}-p99"), baseline.cross_process_latency(0.99), "ms");
+    figure(&format!("{prefix}-{baseline_name}-longest-wait"), baseline.unfairness(), "× mean");
 }

@@ -10,7 +10,7 @@ pub struct Hold {
     /// The index of the holder's process.
     pub process: usize,
     /// When the acquire was called.
-    pub asked: Duration,
+    pub requested: Duration,
     /// When the acquire returned.
     pub acquired: Duration,
     /// When the release was called.
@@ -22,8 +22,8 @@ pub struct Hold {
 impl Hold {
     /// Serializes the hold, without its process index.
     pub fn line(&self) -> String {
-        let Self { asked, acquired, released, token, .. } = self;
-        format!("{} {} {} {token}", asked.as_nanos(), acquired.as_nanos(), released.as_nanos())
+        let Self { requested, acquired, released, token, .. } = self;
+        format!("{} {} {} {token}", requested.as_nanos(), acquired.as_nanos(), released.as_nanos())
     }
 
     /// Parses the output of [`Self::line`].
@@ -33,11 +33,11 @@ impl Hold {
     /// If the line is malformed.
     pub fn parse(process: usize, line: &str) -> Result<Self, Failure> {
         let numbers: Vec<u64> = line.split(' ').map(str::parse).collect::<Result<_, _>>()?;
-        let [asked, acquired, released, token] = numbers[..] else {
+        let [requested, acquired, released, token] = numbers[..] else {
             return Err(format!("malformed worker output: {line:?}").into());
         };
-        let [asked, acquired, released] = [asked, acquired, released].map(Duration::from_nanos);
-        Ok(Self { process, asked, acquired, released, token })
+        let [requested, acquired, released] = [requested, acquired, released].map(Duration::from_nanos);
+        Ok(Self { process, requested, acquired, released, token })
     }
 }
 
@@ -45,9 +45,9 @@ impl Hold {
 #[derive(Debug, Default)]
 pub struct Summary {
     /// Cross-process hand-offs, from the start of a release to the return of the next acquire.
-    pub elsewhere: Vec<f64>,
+    pub cross_process: Vec<f64>,
     /// Hand-offs within one process.
-    pub here: Vec<f64>,
+    pub same_process: Vec<f64>,
     /// How long each acquire took.
     pub waits: Vec<f64>,
 }
@@ -74,16 +74,17 @@ impl Summary {
         for pair in holds.windows(2) {
             let [before, after] = pair else { continue };
             let gap = milliseconds(after.acquired - before.released);
-            if before.process == after.process { &mut summary.here } else { &mut summary.elsewhere }.push(gap);
+            if before.process == after.process { &mut summary.same_process } else { &mut summary.cross_process }
+                .push(gap);
         }
-        summary.waits = holds.iter().map(|hold| milliseconds(hold.acquired.saturating_sub(hold.asked))).collect();
+        summary.waits = holds.iter().map(|hold| milliseconds(hold.acquired.saturating_sub(hold.requested))).collect();
         Ok(summary)
     }
 
     /// Adds the samples of another run.
     pub fn append(&mut self, mut other: Self) {
-        self.elsewhere.append(&mut other.elsewhere);
-        self.here.append(&mut other.here);
+        self.cross_process.append(&mut other.cross_process);
+        self.same_process.append(&mut other.same_process);
         self.waits.append(&mut other.waits);
     }
 
@@ -102,16 +103,19 @@ impl Summary {
 mod tests {
     use super::*;
 
-    fn hold(process: usize, asked: u64, acquired: u64, released: u64, token: u64) -> Hold {
-        let [asked, acquired, released] = [asked, acquired, released].map(Duration::from_millis);
-        Hold { process, asked, acquired, released, token }
+    fn hold(process: usize, requested: u64, acquired: u64, released: u64, token: u64) -> Hold {
+        let [requested, acquired, released] = [requested, acquired, released].map(Duration::from_millis);
+        Hold { process, requested, acquired, released, token }
     }
 
     #[test]
     fn gaps_are_computed_in_acquire_order() {
         let holds = vec![hold(1, 0, 20, 30, 2), hold(0, 0, 5, 10, 1), hold(1, 25, 34, 40, 2), hold(0, 0, 50, 60, 3)];
         let summary = Summary::of(holds.clone(), 0).unwrap();
-        assert_eq!((summary.elsewhere.as_slice(), summary.here.as_slice()), (&[10.0, 10.0][..], &[4.0][..]));
+        assert_eq!(
+            (summary.cross_process.as_slice(), summary.same_process.as_slice()),
+            (&[10.0, 10.0][..], &[4.0][..])
+        );
         assert_eq!(summary.waits, [5.0, 20.0, 9.0, 50.0]);
         assert_eq!((summary.mean_wait(), summary.longest_wait()), (21.0, 50.0));
         assert_eq!(Summary::of(holds, 2).unwrap().waits, [5.0, 20.0]);

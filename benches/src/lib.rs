@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
+mod comparison;
 pub mod contend;
 pub mod history;
-mod sides;
 
-pub use sides::{Sides, micros};
+pub use comparison::{Comparison, micros_per_pair};
 
 /// An error that aborts a benchmark.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

@@ -45,20 +45,20 @@ pub(crate) async fn measure() -> Result<Vec<Row>> {
         named.push(NamedLock::with_path(path.join("named"))?);
     }
 
-    let mut pair = Row::new(Kind::Latency, "file", Goal::Multiple(3.0));
+    let mut latency_row = Row::new(Kind::Latency, "file", Goal::Multiple(3.0));
     for _ in 0..ROUNDS {
-        pair.add(BARE, latency(&mut bare[0]).await?);
-        pair.add(PILOTMAN, latency(&mut files[0]).await?);
-        pair.add("named-lock", latency(&mut named[0]).await?);
+        latency_row.add(BARE, latency(&mut bare[0]).await?);
+        latency_row.add(PILOTMAN, latency(&mut files[0]).await?);
+        latency_row.add("named-lock", latency(&mut named[0]).await?);
     }
-    let (mut fair, mut fair_os) = (Row::fairness("file"), Row::fairness("os"));
+    let (mut file_fairness, mut os_fairness) = (Row::fairness("file"), Row::fairness("os"));
     for _ in 0..CONTENDED_ROUNDS {
-        fair.add(BARE, contend(&mut bare).await?.longest_wait);
-        fair.add(PILOTMAN, contend(&mut files).await?.longest_wait);
-        fair.add("named-lock", contend(&mut named).await?.longest_wait);
-        fair_os.add(PILOTMAN, contend(&mut os).await?.longest_wait);
+        file_fairness.add(BARE, contend(&mut bare).await?.longest_wait);
+        file_fairness.add(PILOTMAN, contend(&mut files).await?.longest_wait);
+        file_fairness.add("named-lock", contend(&mut named).await?.longest_wait);
+        os_fairness.add(PILOTMAN, contend(&mut os).await?.longest_wait);
     }
-    Ok(vec![pair, fair, fair_os])
+    Ok(vec![latency_row, file_fairness, os_fairness])
 }
 
 /// Benchmarks the `pilotman` binary, which `cargo xtask bench` builds into the same directory as this one.
@@ -74,8 +74,8 @@ pub(crate) fn command() -> Result<[Row; 2]> {
     for _ in 0..CONTENDED_ROUNDS {
         let (mut flock_times, mut our_times) = (Vec::new(), Vec::new());
         for _ in 0..300 {
-            flock_times.push(milliseconds(&mut flock)?);
-            our_times.push(milliseconds(&mut ours)?);
+            flock_times.push(run_time_ms(&mut flock)?);
+            our_times.push(run_time_ms(&mut ours)?);
         }
         for (side, times) in [(BARE, flock_times), (PILOTMAN, our_times)] {
             median.add(side, quantile(&times, 0.5));
@@ -85,7 +85,7 @@ pub(crate) fn command() -> Result<[Row; 2]> {
     Ok([median, tail])
 }
 
-fn milliseconds(command: &mut Command) -> Result<f64> {
+fn run_time_ms(command: &mut Command) -> Result<f64> {
     let start = Instant::now();
     match command.stdin(Stdio::null()).status()? {
         status if status.success() => Ok(start.elapsed().as_secs_f64() * 1e3),

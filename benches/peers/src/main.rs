@@ -18,18 +18,18 @@ const CONTENDED_ROUNDS: usize = 5;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
-    // Services acquire locks in tasks, not on the thread that started the runtime.
+    let has_flag = |flag: &str| std::env::args().any(|argument| argument == flag);
+    // Measure in a spawned task, like a real caller, and not on the thread that started the runtime.
     let rows = tokio::spawn(measure()).await??;
     print!("{}", report::tables(&rows));
-    if has("--record") {
+    if has_flag("--record") {
         let directory = Path::new(env!("CARGO_MANIFEST_DIR"));
         std::fs::write(directory.join("results.txt"), report::tables(&rows))?;
         std::fs::write(directory.join("summary.txt"), report::summary(&rows))?;
         std::fs::write(directory.join("../../docs/performance.svg"), picture::draw(&rows))?;
     }
     let missed = rows.iter().filter(|row| !row.meets_goal()).count();
-    if has("--check") && missed > 0 {
+    if has_flag("--check") && missed > 0 {
         return Err(format!("{missed} figures miss their goals").into());
     }
     Ok(())

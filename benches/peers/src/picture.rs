@@ -4,8 +4,8 @@ use crate::report::{Kind, PILOTMAN, Row, number};
 
 const WIDTH: u32 = 720;
 /// The x coordinate of the bars, and the length of a row's longest bar.
-const LEFT: f64 = 330.0;
-const LONGEST: f64 = 330.0;
+const BAR_X: f64 = 330.0;
+const MAX_BAR_LENGTH: f64 = 330.0;
 
 /// Returns an SVG picture. It has its own background, so it is readable on light and dark pages.
 pub(crate) fn draw(rows: &[Row]) -> String {
@@ -20,11 +20,12 @@ pub(crate) fn draw(rows: &[Row]) -> String {
             body.push(format!(r#"<text x="12" y="{}">{}</text>"#, y + 15, row.name));
             for (side, median) in row.medians() {
                 y += 15;
-                let (length, fill) = (median / largest * LONGEST, if side == PILOTMAN { "#2a7de1" } else { "#b4bcc6" });
+                let (length, fill) =
+                    (median / largest * MAX_BAR_LENGTH, if side == PILOTMAN { "#2a7de1" } else { "#b4bcc6" });
                 body.extend([
-                    format!(r#"<text x="{}" y="{y}" text-anchor="end">{side}</text>"#, LEFT - 6.0),
-                    format!(r#"<rect x="{LEFT}" y="{}" width="{length:.1}" height="11" fill="{fill}"/>"#, y - 10),
-                    format!(r#"<text x="{:.1}" y="{y}">{}</text>"#, LEFT + length + 6.0, number(median)),
+                    format!(r#"<text x="{}" y="{y}" text-anchor="end">{side}</text>"#, BAR_X - 6.0),
+                    format!(r#"<rect x="{BAR_X}" y="{}" width="{length:.1}" height="11" fill="{fill}"/>"#, y - 10),
+                    format!(r#"<text x="{:.1}" y="{y}">{}</text>"#, BAR_X + length + 6.0, number(median)),
                 ]);
             }
         }

@@ -16,7 +16,8 @@ use crate::{CONTENDED_ROUNDS, ROUNDS, Result};
 
 const TASKS: usize = 64;
 const LEASE: Duration = Duration::from_secs(30);
-const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 const OWNER: &str = "0123456789abcdef0123456789abcdef";
 
 fn url(nodes: &[Node]) -> String {
@@ -76,21 +77,21 @@ impl Client for Rslock {
 }
 
 /// Freshly started servers, and each implementation's clients.
-struct Sides {
+struct Setup {
     bare: Vec<Bare>,
     ours: Vec<Pilotman>,
     rslock: Vec<Rslock>,
     _nodes: Vec<Node>,
 }
 
-impl Sides {
+impl Setup {
     async fn start(count: usize, options: &str) -> Result<Self> {
         let nodes = (0..count).map(|_| Node::start(&[])).collect::<std::io::Result<Vec<_>>>()?;
         let urls: Vec<String> = nodes.chunks(1).map(url).collect();
         let (mut connections, mut script) = (Vec::new(), String::new());
         for url in &urls {
             let mut connection = connect(url).await?;
-            script = cmd("SCRIPT").arg("LOAD").arg(RELEASE).query_async(&mut connection).await?;
+            script = cmd("SCRIPT").arg("LOAD").arg(RELEASE_SCRIPT).query_async(&mut connection).await?;
             connections.push(connection);
         }
         let manager = LockManager::new(urls);
@@ -106,13 +107,13 @@ impl Sides {
 
 pub(crate) async fn measure() -> Result<Vec<Row>> {
     let mut rows = Vec::new();
-    for (name, nodes, more) in [("Redis", 1, 15.0), ("quorum of 5", 5, 25.0)] {
-        let mut sides = Sides::start(nodes, "").await?;
-        let mut row = Row::new(Kind::Latency, name, Goal::MultipleOr(1.25, more));
+    for (name, nodes, extra_micros) in [("Redis", 1, 15.0), ("quorum of 5", 5, 25.0)] {
+        let mut setup = Setup::start(nodes, "").await?;
+        let mut row = Row::new(Kind::Latency, name, Goal::MultipleOr(1.25, extra_micros));
         for _ in 0..ROUNDS {
-            row.add(BARE, latency(&mut sides.bare[0]).await?);
-            row.add(PILOTMAN, latency(&mut sides.ours[0]).await?);
-            row.add("rslock", latency(&mut sides.rslock[0]).await?);
+            row.add(BARE, latency(&mut setup.bare[0]).await?);
+            row.add(PILOTMAN, latency(&mut setup.ours[0]).await?);
+            row.add("rslock", latency(&mut setup.rslock[0]).await?);
         }
         rows.push(row);
     }
@@ -122,12 +123,12 @@ pub(crate) async fn measure() -> Result<Vec<Row>> {
         ("quorum of 3, 64 tasks", 3, "", 0.55),
         ("quorum of 3, 64 tasks, no tokens", 3, "?tokens=false", 0.65),
     ] {
-        let mut sides = Sides::start(nodes, options).await?;
+        let mut setup = Setup::start(nodes, options).await?;
         let mut row = Row::new(Kind::Throughput, name, Goal::Share(share));
         for _ in 0..ROUNDS {
-            row.add(BARE, throughput(&mut sides.bare).await?);
-            row.add(PILOTMAN, throughput(&mut sides.ours).await?);
-            row.add("rslock", throughput(&mut sides.rslock).await?);
+            row.add(BARE, throughput(&mut setup.bare).await?);
+            row.add(PILOTMAN, throughput(&mut setup.ours).await?);
+            row.add("rslock", throughput(&mut setup.rslock).await?);
         }
         rows.push(row);
     }
@@ -144,17 +145,18 @@ async fn contended(url: &str) -> Result<[Row; 2]> {
         list.push(List(connect(url).await?));
         rslock.push(Rslock(LockManager::new(vec![url]), "rslock".to_owned()));
     }
-    let (mut fair, mut hand_off) = (Row::fairness("Redis"), Row::new(Kind::HandOff, "Redis", Goal::Multiple(1.8)));
+    let (mut fairness, mut hand_off) = (Row::fairness("Redis"), Row::new(Kind::HandOff, "Redis", Goal::Multiple(1.8)));
     for _ in 0..CONTENDED_ROUNDS {
         let results = [contend(&mut list).await?, contend(&mut ours).await?, contend(&mut rslock).await?];
         for (side, result) in [BARE, PILOTMAN, "rslock"].into_iter().zip(results) {
-            fair.add(side, result.longest_wait);
+            fairness.add(side, result.longest_wait);
             hand_off.add(side, result.hand_off);
         }
     }
-    Ok([fair, hand_off])
+    Ok([fairness, hand_off])
 }
 
+/// Measures how the times grow with the number of waiters, and with the number of held locks.
 async fn growth(url: &str) -> Result<Vec<Row>> {
     // Each waiter has its own connection.
     let limit = getrlimit(Resource::Nofile).maximum;

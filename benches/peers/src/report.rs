@@ -1,4 +1,6 @@
 //! Benchmark results, their goals, and their Markdown tables.
+//!
+//! A *side* is one of the implementations compared: the bare commands, pilotman, or another library (a *peer*).
 
 pub(crate) const BARE: &str = "bare";
 pub(crate) const PILOTMAN: &str = "pilotman";
@@ -40,6 +42,7 @@ pub(crate) enum Goal {
     MultipleOr(f64, f64),
     /// At least this share of the bare throughput.
     Share(f64),
+    /// At most this value, regardless of the bare result.
     AtMost(f64),
     None,
 }

@@ -56,29 +56,29 @@ pub(crate) async fn postgres() -> Result<[Row; 3]> {
         sqlx.push(Sqlx(pool.clone(), PgAdvisoryLock::new(format!("sqlx:{task}"))));
     }
 
-    let mut pair = Row::new(Kind::Latency, "PostgreSQL", LATENCY_GOAL);
+    let mut latency_row = Row::new(Kind::Latency, "PostgreSQL", LATENCY_GOAL);
     for _ in 0..ROUNDS {
-        pair.add(BARE, latency(&mut bare[0]).await?);
-        pair.add(PILOTMAN, latency(&mut ours[0]).await?);
-        pair.add("sqlx", latency(&mut sqlx[0]).await?);
+        latency_row.add(BARE, latency(&mut bare[0]).await?);
+        latency_row.add(PILOTMAN, latency(&mut ours[0]).await?);
+        latency_row.add("sqlx", latency(&mut sqlx[0]).await?);
     }
-    let mut many = Row::new(Kind::Throughput, "PostgreSQL, 16 tasks", Goal::Share(0.9));
+    let mut throughput_row = Row::new(Kind::Throughput, "PostgreSQL, 16 tasks", Goal::Share(0.9));
     for _ in 0..ROUNDS {
-        many.add(BARE, throughput(&mut bare).await?);
-        many.add(PILOTMAN, throughput(&mut ours).await?);
-        many.add("sqlx", throughput(&mut sqlx).await?);
+        throughput_row.add(BARE, throughput(&mut bare).await?);
+        throughput_row.add(PILOTMAN, throughput(&mut ours).await?);
+        throughput_row.add("sqlx", throughput(&mut sqlx).await?);
     }
 
     bare.iter_mut().for_each(|client| client.1 = 0);
     sqlx.iter_mut().for_each(|client| client.1 = PgAdvisoryLock::new("sqlx"));
     ours = Pilotman::contenders(&url, CONTENDERS).await?;
-    let mut fair = Row::fairness("PostgreSQL");
+    let mut fairness_row = Row::fairness("PostgreSQL");
     for _ in 0..CONTENDED_ROUNDS {
-        fair.add(BARE, contend(&mut bare).await?.longest_wait);
-        fair.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
-        fair.add("sqlx", contend(&mut sqlx).await?.longest_wait);
+        fairness_row.add(BARE, contend(&mut bare).await?.longest_wait);
+        fairness_row.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
+        fairness_row.add("sqlx", contend(&mut sqlx).await?.longest_wait);
     }
-    Ok([pair, many, fair])
+    Ok([latency_row, throughput_row, fairness_row])
 }
 
 pub(crate) async fn mariadb() -> Result<[Row; 2]> {
@@ -89,14 +89,15 @@ pub(crate) async fn mariadb() -> Result<[Row; 2]> {
     for _ in 0..CONTENDERS {
         bare.push(Conn::new(OptsBuilder::from_opts(Opts::from_url(&url)?).prefer_socket(false)).await?);
     }
-    let (mut pair, mut fair) = (Row::new(Kind::Latency, "MariaDB", LATENCY_GOAL), Row::fairness("MariaDB"));
+    let (mut latency_row, mut fairness_row) =
+        (Row::new(Kind::Latency, "MariaDB", LATENCY_GOAL), Row::fairness("MariaDB"));
     for _ in 0..ROUNDS {
-        pair.add(BARE, latency(&mut bare[0]).await?);
-        pair.add(PILOTMAN, latency(&mut ours[0]).await?);
+        latency_row.add(BARE, latency(&mut bare[0]).await?);
+        latency_row.add(PILOTMAN, latency(&mut ours[0]).await?);
     }
     for _ in 0..CONTENDED_ROUNDS {
-        fair.add(BARE, contend(&mut bare).await?.longest_wait);
-        fair.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
+        fairness_row.add(BARE, contend(&mut bare).await?.longest_wait);
+        fairness_row.add(PILOTMAN, contend(&mut ours).await?.longest_wait);
     }
-    Ok([pair, fair])
+    Ok([latency_row, fairness_row])
 }

@@ -12,7 +12,7 @@ use crate::report::quantile;
 /// How many clients contend for one lock.
 pub(crate) const CONTENDERS: usize = 16;
 /// How long a contender holds the lock.
-const HOLD: Duration = Duration::from_millis(1);
+const HOLD_TIME: Duration = Duration::from_millis(1);
 /// How long one round takes, without and with contention.
 const ROUND: Duration = Duration::from_millis(40);
 const CONTENDED_ROUND: Duration = Duration::from_millis(700);
@@ -58,7 +58,7 @@ impl Client for Pilotman {
     }
 }
 
-/// Acquires and releases for one round. Returns the number of pairs.
+/// Acquires and releases for one round. Returns the number of acquire/release pairs.
 async fn repeat(client: &mut impl Client, start: Instant, batch: u32) -> Result<f64> {
     let mut pairs = 0;
     while start.elapsed() < ROUND {
@@ -116,8 +116,8 @@ pub(crate) async fn contend<C: Client>(clients: &mut Vec<C>) -> Result<Contentio
         };
     }
     let mut holds = Vec::new();
-    for (turns, client) in tasks.join_all().await {
-        holds.extend(turns?);
+    for (client_holds, client) in tasks.join_all().await {
+        holds.extend(client_holds?);
         clients.push(client);
     }
     holds.sort_by_key(|hold| hold.acquired);
@@ -137,12 +137,12 @@ async fn take_turns(client: &mut impl Client, number: usize, start: Instant) -> 
         let requested = Instant::now();
         let work = async {
             let acquired = Instant::now();
-            tokio::time::sleep(HOLD).await;
+            tokio::time::sleep(HOLD_TIME).await;
             holds.push(Hold { client: number, requested, acquired, released: Instant::now() });
         };
         client.run(work).await?;
         if number % 3 == 2 {
-            tokio::time::sleep(HOLD).await;
+            tokio::time::sleep(HOLD_TIME).await;
         }
     }
     Ok(holds)

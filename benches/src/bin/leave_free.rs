@@ -24,8 +24,8 @@ mod unix {
     use tokio::task::JoinSet;
 
     const CLIENTS: usize = 6;
-    const HOLD: Duration = Duration::from_millis(20);
-    const TIME: Duration = Duration::from_secs(24);
+    const HOLD_TIME: Duration = Duration::from_millis(20);
+    const RUN_DURATION: Duration = Duration::from_secs(24);
 
     pub(super) fn main() -> Result<(), Failure> {
         let runtime = Runtime::new()?;
@@ -46,15 +46,15 @@ mod unix {
         measure(&runtime, "redis", &format!("{}?", node.url()), PlainLock::redis([&node], "m")?)
     }
 
-    fn measure(runtime: &Runtime, name: &str, url: &str, mut plain: PlainLock) -> Result<(), Failure> {
+    fn measure(runtime: &Runtime, name: &str, url: &str, mut poller: PlainLock) -> Result<(), Failure> {
         // Warm up: a new quorum takes a moment to agree on its members.
-        runtime.block_on(contend(url, TIME / 24))?;
-        let without = runtime.block_on(contend(url, TIME / 4))?;
-        let polling = runtime.spawn_blocking(move || plain.poll(TIME, || {}));
-        let with = runtime.block_on(contend(&format!("{url}leave-free=20%"), TIME))?;
-        let polled = runtime.block_on(polling)??;
-        figure(&format!("{name}-poller"), TIME.as_secs_f64() / polled.max(1) as f64, "s");
-        figure(&format!("{name}-ours"), with / without, "×");
+        runtime.block_on(contend(url, RUN_DURATION / 24))?;
+        let without_option = runtime.block_on(contend(url, RUN_DURATION / 4))?;
+        let polling = runtime.spawn_blocking(move || poller.poll(RUN_DURATION, || {}));
+        let with_option = runtime.block_on(contend(&format!("{url}leave-free=20%"), RUN_DURATION))?;
+        let poller_holds = runtime.block_on(polling)??;
+        figure(&format!("{name}-poller"), RUN_DURATION.as_secs_f64() / poller_holds.max(1) as f64, "s");
+        figure(&format!("{name}-ours"), with_option / without_option, "×");
         Ok(())
     }
 
@@ -67,7 +67,7 @@ mod unix {
                 let (start, mut holds) = (Instant::now(), 0_u32);
                 while start.elapsed() < time {
                     let guard = locks.mutex("m").acquire().await?;
-                    tokio::time::sleep(HOLD).await;
+                    tokio::time::sleep(HOLD_TIME).await;
                     release(guard).await?;
                     holds += 1;
                 }
@@ -75,8 +75,8 @@ mod unix {
             });
         }
         let mut holds = 0;
-        while let Some(one) = ours.join_next().await {
-            holds += one??;
+        while let Some(result) = ours.join_next().await {
+            holds += result??;
         }
         Ok(time.as_secs_f64() / f64::from(holds.max(1)))
     }

@@ -34,7 +34,7 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 #[cfg(unix)]
 fn main() -> Result<(), pilotman_bench::Failure> {
     measure_held_locks()?;
-    idle()
+    measure_idle_cpu()
 }
 
 /// Measures 10 000 locks held at once. The guards are counted, but the input names are not.
@@ -59,7 +59,7 @@ fn measure_held_locks() -> Result<(), pilotman_bench::Failure> {
 
 /// Measures CPU use while previously used locks sit idle.
 #[cfg(unix)]
-fn idle() -> Result<(), pilotman_bench::Failure> {
+fn measure_idle_cpu() -> Result<(), pilotman_bench::Failure> {
     use std::thread;
     use std::time::Duration;
 

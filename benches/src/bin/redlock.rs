@@ -34,7 +34,7 @@ mod worker;
 #[cfg(unix)]
 use fan_out::BareQuorum as Bare;
 
-/// The sizes of the quorums.
+/// The number of nodes in each quorum, and the suffix for the names of its figures.
 #[cfg(unix)]
 const SIZES: [(usize, &str); 2] = [(3, "-3"), (5, "-5")];
 
@@ -49,12 +49,12 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     // Parts can be run individually during development.
     let parts = if arguments.is_empty() { vec!["pair", "hung", "hand-off", "renewal"] } else { arguments };
     for part in parts {
-        for (nodes, end) in SIZES {
+        for (nodes, suffix) in SIZES {
             match part {
-                "pair" => pair::measure(nodes, end)?,
-                "hung" => hung::measure(nodes, end)?,
-                "hand-off" => hand_off::measure(&format!("hand-off{end}"), nodes)?,
-                "renewal" => renewal::measure(&format!("renewal{end}"), nodes)?,
+                "pair" => pair::measure(nodes, suffix)?,
+                "hung" => hung::measure(nodes, suffix)?,
+                "hand-off" => hand_off::measure(&format!("hand-off{suffix}"), nodes)?,
+                "renewal" => renewal::measure(&format!("renewal{suffix}"), nodes)?,
                 _ => return Err("unknown argument; expected one of: pair, hung, hand-off, renewal".into()),
             }
         }

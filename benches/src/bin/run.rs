@@ -7,26 +7,26 @@ use std::time::Instant;
 use pilotman_bench::{Failure, figure, median, milliseconds};
 
 const ROUNDS: usize = 201;
-const WARM_UP: usize = 10;
+const WARM_UP_ROUNDS: usize = 10;
 
 fn main() -> Result<(), Failure> {
-    // Cargo puts both programs into one directory.
+    // Cargo puts `pilotman` in the same directory as this benchmark.
     let pilotman = std::env::current_exe()?.with_file_name(format!("pilotman{}", std::env::consts::EXE_SUFFIX));
     if !pilotman.exists() {
         return Err(format!("{} not found: build pilotman-cli first", pilotman.display()).into());
     }
     let directory = tempfile::tempdir()?;
     let (mut ratios, mut ours_ms, mut flock_ms) = (Vec::new(), Vec::new(), Vec::new());
-    for round in 0..WARM_UP + ROUNDS {
+    for round in 0..WARM_UP_ROUNDS + ROUNDS {
         // Alternate the order, so that changes in machine speed affect both sides equally.
         let (ours, flock) = if round % 2 == 0 {
             let ours = time_pilotman(&pilotman, directory.path())?;
-            (ours, flock(directory.path())?)
+            (ours, time_flock(directory.path())?)
         } else {
-            let flock = flock(directory.path())?;
+            let flock = time_flock(directory.path())?;
             (time_pilotman(&pilotman, directory.path())?, flock)
         };
-        if round >= WARM_UP {
+        if round >= WARM_UP_ROUNDS {
             ratios.push(ours / flock);
             ours_ms.push(ours);
             flock_ms.push(flock);
@@ -43,7 +43,7 @@ fn time_pilotman(pilotman: &Path, directory: &Path) -> Result<f64, Failure> {
     timed(Command::new(pilotman).args(["run", "--backend", &backend, "x", "--", "true"]))
 }
 
-fn flock(directory: &Path) -> Result<f64, Failure> {
+fn time_flock(directory: &Path) -> Result<f64, Failure> {
     timed(Command::new("flock").arg(directory.join("bare")).arg("true"))
 }
 

@@ -12,7 +12,7 @@ const RELEASES: u64 = 151;
 const CRASHES: u64 = 51;
 const NAME: &str = "wake";
 
-/// Measures both cases on the backend at `url`. Returns the median latency after a crash.
+/// Measures wakeups after releases and after crashes. Returns the median latency after a crash, in milliseconds.
 pub(crate) fn measure(url: &str) -> Result<f64, Failure> {
     let mutex = Locks::connect(url)?.mutex(NAME);
 
@@ -27,10 +27,10 @@ pub(crate) fn measure(url: &str) -> Result<f64, Failure> {
     Ok(quantile(&crashes, 0.5))
 }
 
-fn report(what: &str, waits: &[f64]) {
-    figure(&format!("wake-{what}-p50"), quantile(waits, 0.5), "ms");
-    figure(&format!("wake-{what}-p90"), quantile(waits, 0.9), "ms");
-    figure(&format!("wake-{what}-longest"), quantile(waits, 1.0), "ms");
+fn report(event: &str, waits: &[f64]) {
+    figure(&format!("wake-{event}-p50"), quantile(waits, 0.5), "ms");
+    figure(&format!("wake-{event}-p90"), quantile(waits, 0.9), "ms");
+    figure(&format!("wake-{event}-longest"), quantile(waits, 1.0), "ms");
 }
 
 /// Returns how long the holder keeps the lock: long enough for the waiter to fall asleep, and varied so that a polling

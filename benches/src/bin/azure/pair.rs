@@ -14,8 +14,8 @@ use pilotman_core::{Locks, Mutex, Release};
 use pilotman_testkit::servers::azurite::{ACCOUNT, Azurite, CONTAINER, KEY, Mode};
 use tokio::runtime::Runtime;
 
-// Short, so that most rounds are not disturbed by other work on the machine.
-const PAIRS: u32 = 20;
+/// A *pair* is an acquire and its release. Rounds are short, so that other work on the machine disturbs few of them.
+const PAIRS_PER_ROUND: u32 = 20;
 /// The lease duration for pilotman and the baseline, in seconds.
 const LEASE: i32 = 30;
 
@@ -27,7 +27,7 @@ pub(crate) fn measure(rounds: usize) -> Result<(), Failure> {
     runtime.block_on(async { tokio::spawn(measure_single_task(endpoint, rounds)).await? })
 }
 
-/// Creates an SDK client. Both sides use the same configuration.
+/// Creates an SDK client. Pilotman and the baseline use the same configuration.
 fn client(endpoint: &str) -> Result<BlobContainerClient, Failure> {
     let version = "2019-12-12";
     let end = to_rfc3339(&(OffsetDateTime::now_utc() + Duration::from_secs(3600)).replace_nanosecond(0)?);
@@ -43,43 +43,44 @@ async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Fail
     bare.create(None).await?;
     let blob = bare.blob_client("bare");
     blob.upload(RequestContent::from(Vec::new()), None).await?;
+    // `kept` leaves a lock's blob in place. `made` creates it on each acquire, and deletes it on release.
     let kept = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?).keep_blobs(true))?);
     let made = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?))?);
-    let (kept_pair, made_pair, with_token) = (kept.mutex("kept"), made.mutex("made"), kept.mutex("token").fenced()?);
-    let (mut bare_us, mut pair, mut removed, mut fenced) =
-        (Vec::new(), Sides::default(), Sides::default(), Sides::default());
+    let (kept_mutex, made_mutex, with_token) = (kept.mutex("kept"), made.mutex("made"), kept.mutex("token").fenced()?);
+    let (mut bare_us, mut pair, mut pair_made, mut fenced) =
+        (Vec::new(), Comparison::default(), Comparison::default(), Comparison::default());
     for round in 0..=rounds {
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             bare_lease(&blob).await?;
         }
-        let bare = micros(start);
+        let bare = micros_per_pair(start);
         let start = Instant::now();
-        for _ in 0..PAIRS {
-            acquire_and_release(&kept_pair).await?;
+        for _ in 0..PAIRS_PER_ROUND {
+            acquire_and_release(&kept_mutex).await?;
         }
-        let kept = micros(start);
+        let kept = micros_per_pair(start);
         let start = Instant::now();
-        for _ in 0..PAIRS {
-            acquire_and_release(&made_pair).await?;
+        for _ in 0..PAIRS_PER_ROUND {
+            acquire_and_release(&made_mutex).await?;
         }
-        let made = micros(start);
+        let made = micros_per_pair(start);
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             check_released(with_token.acquire().await?.release().await?)?;
         }
-        let token = micros(start);
+        let token = micros_per_pair(start);
         // The first round is a warm-up.
         if round > 0 {
             bare_us.push(bare);
             pair.add(kept, bare);
-            removed.add(made, bare);
+            pair_made.add(made, bare);
             fenced.add(token, bare);
         }
     }
     figure("pair-bare", median(&bare_us), "µs");
     pair.report("pair");
-    removed.report("pair-made");
+    pair_made.report("pair-made");
     fenced.report("pair-fenced");
     kept.close().await;
     made.close().await;
@@ -106,23 +107,23 @@ fn check_released(release: Release) -> Result<(), Failure> {
 
 /// Per-round times of pilotman, and their ratios to the bare requests.
 #[derive(Default)]
-struct Sides {
+struct Comparison {
     ours: Vec<f64>,
     ratios: Vec<f64>,
 }
 
-impl Sides {
+impl Comparison {
     fn add(&mut self, ours: f64, bare: f64) {
         self.ours.push(ours);
         self.ratios.push(ours / bare);
     }
 
-    fn report(&self, what: &str) {
-        figure(what, median(&self.ratios), "×");
-        figure(&format!("{what}-pilotman"), median(&self.ours), "µs");
+    fn report(&self, prefix: &str) {
+        figure(prefix, median(&self.ratios), "×");
+        figure(&format!("{prefix}-pilotman"), median(&self.ours), "µs");
     }
 }
 
-fn micros(start: Instant) -> f64 {
-    start.elapsed().as_secs_f64() * 1e6 / f64::from(PAIRS)
+fn micros_per_pair(start: Instant) -> f64 {
+    start.elapsed().as_secs_f64() * 1e6 / f64::from(PAIRS_PER_ROUND)
 }

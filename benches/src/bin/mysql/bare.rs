@@ -15,6 +15,7 @@ impl Bare {
         Ok(Self(Conn::new(options).await?))
     }
 
+    /// Acquires the lock without waiting, and releases it.
     pub(crate) async fn try_pair(&mut self, name: &str) -> Result<(), Failure> {
         self.query_expecting_one(&format!("SELECT GET_LOCK('{name}',0)")).await?;
         self.unlock(name).await

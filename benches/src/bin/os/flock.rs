@@ -26,6 +26,7 @@ fn after_crash(path: &Path, round: u64) -> Result<f64, Failure> {
     let mut line = String::new();
     BufReader::new(holder.stdout.take().ok_or("the holder's stdout is not piped")?).read_line(&mut line)?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
+        // Give the waiter 10 to 30 ms to block, as `wake.rs` does.
         thread::sleep(Duration::from_micros(10_000 + round * 7_919 % 20_000));
         let killed = machine_time();
         holder.kill()?;

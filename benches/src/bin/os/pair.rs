@@ -8,8 +8,9 @@ use pilotman_bench::{Failure, figure, median, release_blocking};
 use crate::semop::Semaphore;
 
 const ROUNDS: usize = 2001;
-// A round is much shorter than a time slice, so most rounds run uninterrupted even on a busy machine.
-const PAIRS: u32 = 50;
+/// A *pair* is an acquire and its release.
+/// A round is much shorter than a time slice, so most rounds run uninterrupted even on a busy machine.
+const PAIRS_PER_ROUND: u32 = 50;
 
 /// Runs pilotman and the baseline in each round, and prints the medians.
 pub(crate) fn measure(url: &str) -> Result<(), Failure> {
@@ -17,18 +18,18 @@ pub(crate) fn measure(url: &str) -> Result<(), Failure> {
     let locks = Locks::connect(url)?;
     let mutex = locks.mutex("pair");
     // Warm up.
-    bare(&semaphore)?;
+    time_bare(&semaphore)?;
     time_pilotman(&mutex)?;
 
     let (mut ratios, mut ours_ns, mut bare_ns) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         // Alternate the order, so that changes in machine speed affect both sides equally.
         let (bare, ours) = if round % 2 == 0 {
-            let bare = bare(&semaphore)?;
+            let bare = time_bare(&semaphore)?;
             (bare, time_pilotman(&mutex)?)
         } else {
             let ours = time_pilotman(&mutex)?;
-            (bare(&semaphore)?, ours)
+            (time_bare(&semaphore)?, ours)
         };
         ratios.push(ours / bare);
         ours_ns.push(ours);
@@ -40,9 +41,9 @@ pub(crate) fn measure(url: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn bare(semaphore: &Semaphore) -> Result<f64, Failure> {
+fn time_bare(semaphore: &Semaphore) -> Result<f64, Failure> {
     let start = Instant::now();
-    for _ in 0..PAIRS {
+    for _ in 0..PAIRS_PER_ROUND {
         semaphore.add(-1)?;
         semaphore.add(1)?;
     }
@@ -51,12 +52,12 @@ fn bare(semaphore: &Semaphore) -> Result<f64, Failure> {
 
 fn time_pilotman(mutex: &Mutex) -> Result<f64, Failure> {
     let start = Instant::now();
-    for _ in 0..PAIRS {
+    for _ in 0..PAIRS_PER_ROUND {
         release_blocking(mutex.acquire()?)?;
     }
     Ok(nanos_per_pair(start))
 }
 
 fn nanos_per_pair(start: Instant) -> f64 {
-    start.elapsed().as_nanos() as f64 / f64::from(PAIRS)
+    start.elapsed().as_nanos() as f64 / f64::from(PAIRS_PER_ROUND)
 }

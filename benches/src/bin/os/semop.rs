@@ -1,4 +1,4 @@
-//! A bare System V semaphore with undo.
+//! A bare System V semaphore with `SEM_UNDO`: the kernel reverts a process's operations when it exits.
 
 use pilotman_bench::Failure;
 

@@ -8,8 +8,9 @@ use redis::io::tcp::TcpSettings;
 use redis::{AsyncConnectionConfig, Client, IntoConnectionInfo, ProtocolVersion};
 
 const LEASE_MS: u64 = 30_000;
-const RELEASE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
-const TOKEN: &str = "token";
+const RELEASE_SCRIPT: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
+const LIST_ELEMENT: &str = "token";
 
 /// Opens a connection with the client's fastest settings.
 pub(crate) async fn connect(port: u16) -> Result<MultiplexedConnection, Failure> {
@@ -24,15 +25,15 @@ pub(crate) async fn connect(port: u16) -> Result<MultiplexedConnection, Failure>
 /// A minimal lock: `SET NX` to acquire, and a script to release.
 pub(crate) struct BareLock {
     connection: MultiplexedConnection,
-    hash: String,
+    script_hash: String,
     key: String,
     owner: String,
 }
 
 impl BareLock {
     pub(crate) async fn new(mut connection: MultiplexedConnection, key: &str) -> Result<Self, Failure> {
-        let hash = redis::cmd("SCRIPT").arg("LOAD").arg(RELEASE).query_async(&mut connection).await?;
-        Ok(Self { connection, hash, key: key.to_owned(), owner: format!("{:032x}", std::process::id()) })
+        let script_hash = redis::cmd("SCRIPT").arg("LOAD").arg(RELEASE_SCRIPT).query_async(&mut connection).await?;
+        Ok(Self { connection, script_hash, key: key.to_owned(), owner: format!("{:032x}", std::process::id()) })
     }
 
     /// Creates one lock per key, all on one connection.
@@ -60,7 +61,7 @@ impl BareLock {
     /// Releases the lock, and returns whether this owner held it.
     pub(crate) fn release(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
         let mut delete = redis::cmd("EVALSHA");
-        delete.arg(&self.hash).arg(1).arg(&self.key).arg(&self.owner);
+        delete.arg(&self.script_hash).arg(1).arg(&self.key).arg(&self.owner);
         let mut connection = self.connection.clone();
         async move {
             let deleted: u64 = delete.query_async(&mut connection).await?;
@@ -68,6 +69,7 @@ impl BareLock {
         }
     }
 
+    /// Acquires the lock without waiting, and releases it.
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
         match (self.take().await?, self.release().await?) {
             (true, true) => Ok(()),
@@ -77,12 +79,12 @@ impl BareLock {
 }
 
 /// A lock built from a one-element list. Waiters block in `BLPOP`.
-pub(crate) struct Queue {
+pub(crate) struct ListLock {
     connection: MultiplexedConnection,
     key: String,
 }
 
-impl Queue {
+impl ListLock {
     /// Needs a dedicated connection, because waiting blocks it.
     pub(crate) fn new(connection: MultiplexedConnection, key: &str) -> Self {
         Self { connection, key: key.to_owned() }
@@ -94,7 +96,7 @@ impl Queue {
     }
 
     pub(crate) async fn release(&mut self) -> Result<(), Failure> {
-        let _: u64 = redis::cmd("RPUSH").arg(&self.key).arg(TOKEN).query_async(&mut self.connection).await?;
+        let _: u64 = redis::cmd("RPUSH").arg(&self.key).arg(LIST_ELEMENT).query_async(&mut self.connection).await?;
         Ok(())
     }
 }

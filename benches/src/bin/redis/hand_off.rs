@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pilotman_bench::contend::{self, Turns};
+use pilotman_bench::contend::{self, Runs};
 use pilotman_bench::{Failure, figure};
 
 use crate::server;
@@ -11,28 +11,28 @@ use crate::worker::{LIST, Side};
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// How many times to alternate between the two configurations being compared.
-const TURNS: usize = 3;
-const TURN: Duration = Duration::from_millis(600);
+/// How many times pilotman and the baseline each run, in alternation.
+const RUNS: usize = 3;
+const RUN_DURATION: Duration = Duration::from_millis(600);
 
 /// Runs the benchmark on `nodes` servers. Every hand-off involves all of them, but the baseline uses only one.
-pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
-    measure_with_hold_time(what, nodes, Duration::ZERO)?;
-    measure_with_hold_time(&format!("{what}-1ms"), nodes, Duration::from_millis(1))
+pub(crate) fn measure(prefix: &str, nodes: usize) -> Result<(), Failure> {
+    measure_with_hold_time(prefix, nodes, Duration::ZERO)?;
+    measure_with_hold_time(&format!("{prefix}-1ms"), nodes, Duration::from_millis(1))
 }
 
-fn measure_with_hold_time(what: &str, nodes: usize, hold: Duration) -> Result<(), Failure> {
+fn measure_with_hold_time(prefix: &str, nodes: usize, hold: Duration) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
     servers[0].command(&["RPUSH", LIST, "token"])?;
     let ports = server::ports(&servers);
-    let work = |side: Side, ports: &[u16]| side.work(ports.to_vec(), TASKS, hold, TURN, usize::MAX);
-    let (mut list, mut ours) = (Turns::default(), Turns::default());
-    for _ in 0..TURNS {
-        list.take(PROCESSES, &work(Side::List, &ports[..1]), || server::requests(&servers[..1]))?;
-        ours.take(PROCESSES, &work(Side::Pilotman, &ports), || server::requests(&servers))?;
+    let work = |side: Side, ports: &[u16]| side.work(ports.to_vec(), TASKS, hold, RUN_DURATION, usize::MAX);
+    let (mut list, mut ours) = (Runs::default(), Runs::default());
+    for _ in 0..RUNS {
+        list.run_once(PROCESSES, &work(Side::List, &ports[..1]), || server::requests(&servers[..1]))?;
+        ours.run_once(PROCESSES, &work(Side::Pilotman, &ports), || server::requests(&servers))?;
     }
-    contend::compare(what, &ours, &list, "list");
-    figure(&format!("{what}-requests"), ours.requests_per_hold(), "requests");
-    figure(&format!("{what}-list-requests"), list.requests_per_hold(), "requests");
+    contend::compare(prefix, &ours, &list, "list");
+    figure(&format!("{prefix}-requests"), ours.requests_per_hold(), "requests");
+    figure(&format!("{prefix}-list-requests"), list.requests_per_hold(), "requests");
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Instant;
 
-use pilotman_bench::{Failure, Sides, figure, median, micros, release};
+use pilotman_bench::{Comparison, Failure, figure, median, micros_per_pair, release};
 use pilotman_core::{Locks, Mutex};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use crate::{Bare, ours, server};
 
 const ROUNDS: usize = 61;
-// Short, so that most rounds are not disturbed by other work on the machine.
-const PAIRS: u32 = 40;
+/// A *pair* is an acquire and its release. Rounds are short, so that other work on the machine disturbs few of them.
+const PAIRS_PER_ROUND: u32 = 40;
 const TASKS: usize = 64;
 const PAIRS_PER_TASK: u32 = 10;
 
@@ -30,35 +30,36 @@ async fn measure_single_task(ports: Vec<u16>, suffix: &str) -> Result<(), Failur
     let locks = ours::locks(&ports).await?;
     let mutex = locks.mutex("pair");
     let mut bare = Bare::for_keys(&ports, &["bare".to_owned()]).await?.remove(0);
-    let (mut bare_us, mut once, mut waiting) = (Vec::new(), Sides::default(), Sides::default());
+    let (mut bare_us, mut try_acquire_times, mut acquire_times) =
+        (Vec::new(), Comparison::default(), Comparison::default());
     for round in 0..=ROUNDS {
         let bare = {
             let start = Instant::now();
-            for _ in 0..PAIRS {
+            for _ in 0..PAIRS_PER_ROUND {
                 bare.pair().await?;
             }
-            micros(start, PAIRS)
+            micros_per_pair(start, PAIRS_PER_ROUND)
         };
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             try_pair(&mutex).await?;
         }
-        let tried = micros(start, PAIRS);
+        let tried = micros_per_pair(start, PAIRS_PER_ROUND);
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             release(mutex.acquire().await?).await?;
         }
-        let acquired = micros(start, PAIRS);
+        let acquired = micros_per_pair(start, PAIRS_PER_ROUND);
         // The first round is a warm-up.
         if round > 0 {
             bare_us.push(bare);
-            once.add(tried, bare);
-            waiting.add(acquired, bare);
+            try_acquire_times.add(tried, bare);
+            acquire_times.add(acquired, bare);
         }
     }
     figure(&format!("pair{suffix}-bare"), median(&bare_us), "µs");
-    once.report(&format!("try-pair{suffix}"));
-    waiting.report(&format!("pair{suffix}"));
+    try_acquire_times.report(&format!("try-pair{suffix}"));
+    acquire_times.report(&format!("pair{suffix}"));
     locks.close().await;
     Ok(())
 }
@@ -111,9 +112,9 @@ where
 {
     let start = Instant::now();
     let mut tasks: JoinSet<_> = work.collect();
-    let mut left = Vec::with_capacity(tasks.len());
+    let mut results = Vec::with_capacity(tasks.len());
     while let Some(ended) = tasks.join_next().await {
-        left.push(ended??);
+        results.push(ended??);
     }
-    Ok((micros(start, PAIRS_PER_TASK) / left.len() as f64, left))
+    Ok((micros_per_pair(start, PAIRS_PER_TASK) / results.len() as f64, results))
 }

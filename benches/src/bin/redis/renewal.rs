@@ -17,24 +17,24 @@ const LEASE: Duration = Duration::from_secs(30);
 /// The renewal interval. A measurement of this length sees each lease renewed once.
 const PERIOD: Duration = Duration::from_secs(10);
 /// The measurement starts half a period after the acquires.
-const SETTLE: Duration = Duration::from_secs(5);
+const START_DELAY: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A lease only drops below this if its renewal is more than a second late.
+/// A lease's remaining time drops below this only if its renewal is more than a second late.
 const MIN_REMAINING: Duration = Duration::from_millis(18_500);
 const BATCH_SIZE: usize = 100;
 
 /// Runs the benchmark on `nodes` servers, each of which stores every lease.
-pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
+pub(crate) fn measure(prefix: &str, nodes: usize) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
     command(&servers, &["CONFIG", "SET", "slowlog-max-len", "1000000"])?;
     let runtime = Runtime::new()?;
     let locks = runtime.block_on(ours::locks(&server::ports(&servers)))?;
     let start = Instant::now();
     let guards = runtime.block_on(acquire_all(&locks))?;
-    figure(&format!("{what}-acquired-in"), start.elapsed().as_secs_f64() * 1e3, "ms");
+    figure(&format!("{prefix}-acquired-in"), start.elapsed().as_secs_f64() * 1e3, "ms");
     // From here on, all other threads belong to the library.
     drop(runtime);
-    thread::sleep(SETTLE.saturating_sub(start.elapsed()));
+    thread::sleep(START_DELAY.saturating_sub(start.elapsed()));
 
     command(&servers, &["SLOWLOG", "RESET"])?;
     command(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "0"])?;
@@ -48,7 +48,7 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     }
     let took = begun.elapsed();
     // Don't charge the library for the time that this thread spent checking guards.
-    let used = (processor_time() - process).saturating_sub(thread_time() - thread);
+    let cpu_time = (processor_time() - process).saturating_sub(thread_time() - thread);
     command(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "-1"])?;
     let (mut connections, mut scripts) = (0, Vec::new());
     for server in &servers {
@@ -57,12 +57,12 @@ pub(crate) fn measure(what: &str, nodes: usize) -> Result<(), Failure> {
     }
     let lost = guards.iter().filter(|guard| guard.state() != HoldState::Held).count();
 
-    figure(&format!("{what}-cpu"), used.as_secs_f64() / took.as_secs_f64() * 100.0, "% of a core");
-    figure(&format!("{what}-connections"), connections as f64, "connections");
-    figure(&format!("{what}-keys"), scripts.iter().copied().max().ok_or("no script was run")? as f64, "keys");
-    figure(&format!("{what}-scripts"), scripts.len() as f64, "scripts");
-    figure(&format!("{what}-lost"), lost as f64, "leases");
-    figure(&format!("{what}-late"), late as f64, "leases");
+    figure(&format!("{prefix}-cpu"), cpu_time.as_secs_f64() / took.as_secs_f64() * 100.0, "% of a core");
+    figure(&format!("{prefix}-connections"), connections as f64, "connections");
+    figure(&format!("{prefix}-keys"), scripts.iter().copied().max().ok_or("no script was run")? as f64, "keys");
+    figure(&format!("{prefix}-scripts"), scripts.len() as f64, "scripts");
+    figure(&format!("{prefix}-lost"), lost as f64, "leases");
+    figure(&format!("{prefix}-late"), late as f64, "leases");
     // Release every lock, and fail if any was lost.
     Runtime::new()?.block_on(async {
         let mut guards = guards.into_iter();

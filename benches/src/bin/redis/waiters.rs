@@ -12,13 +12,13 @@ use crate::ours;
 use crate::server::Server;
 use crate::worker::{NAME, Side};
 
-const COUNTS: [usize; 4] = [2, 16, 128, 1000];
+const WAITER_COUNTS: [usize; 4] = [2, 16, 128, 1000];
 const HAND_OFFS: usize = 2000;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn measure() -> Result<(), Failure> {
     let runtime = Runtime::new()?;
-    for count in COUNTS {
+    for count in WAITER_COUNTS {
         measure_with_waiters(&runtime, count)?;
     }
     Ok(())
@@ -29,7 +29,7 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
     let server = Server::start()?;
     let processes = if count == 2 { 2 } else { 4 };
     let rounds = (HAND_OFFS / count).max(2) + 1;
-    let work = Side::PilotmanEach.work(vec![server.port()], count / processes, Duration::ZERO, TIMEOUT, rounds);
+    let work = Side::PilotmanPerTask.work(vec![server.port()], count / processes, Duration::ZERO, TIMEOUT, rounds);
     let mut workers: Vec<Worker> = (0..processes).map(|_| Worker::start(&work)).collect::<Result<_, _>>()?;
     let (locks, guard) = runtime.block_on(async {
         let locks = ours::locks(&[server.port()]).await?;
@@ -62,7 +62,7 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
     let requests = server.requests()? - before - own_requests;
     let summary = Summary::of(holds, count)?;
     // To the library, each waiter looks like a separate process.
-    let gaps: Vec<f64> = summary.elsewhere.into_iter().chain(summary.here).collect();
+    let gaps: Vec<f64> = summary.cross_process.into_iter().chain(summary.same_process).collect();
     figure(&format!("waiters-{count}-requests"), requests as f64 / total as f64, "requests");
     figure(&format!("waiters-{count}-p50"), quantile(&gaps, 0.5), "ms");
     figure(&format!("waiters-{count}-p99"), quantile(&gaps, 0.99), "ms");

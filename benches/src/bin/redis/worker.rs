@@ -6,7 +6,7 @@ use pilotman_bench::contend::{self, Contender, Work};
 use pilotman_bench::{Failure, release};
 use pilotman_core::{Guard, Mutex};
 
-use crate::bare::{self, Queue};
+use crate::bare::{self, ListLock};
 use crate::ours;
 
 /// The name of the contended lock.
@@ -20,8 +20,8 @@ pub(crate) enum Side {
     /// The tasks of a process share their connection.
     Pilotman,
     /// Each task has its own `Locks`, as if it were a separate process.
-    PilotmanEach,
-    /// A bare list, on the first server.
+    PilotmanPerTask,
+    /// The baseline: a lock built from a one-element list, on the first server.
     List,
 }
 
@@ -29,7 +29,7 @@ impl Side {
     fn as_str(self) -> &'static str {
         match self {
             Self::Pilotman => "pilotman",
-            Self::PilotmanEach => "pilotman-each",
+            Self::PilotmanPerTask => "pilotman-each",
             Self::List => "list",
         }
     }
@@ -45,7 +45,7 @@ pub(crate) fn run(arguments: &[&str]) -> Result<(), Failure> {
 }
 
 async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
-    let sides = [Side::Pilotman, Side::PilotmanEach, Side::List];
+    let sides = [Side::Pilotman, Side::PilotmanPerTask, Side::List];
     let side = sides.into_iter().find(|side| side.as_str() == work.side).ok_or("unknown side")?;
     let first = work.ports.first().ok_or("no server port was given")?;
     let shared = match side {
@@ -55,7 +55,7 @@ async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let mut clients = Vec::new();
     for _ in 0..work.tasks {
         clients.push(match (side, &shared) {
-            (Side::List, _) => LockClient::List(Queue::new(bare::connect(*first).await?, LIST)),
+            (Side::List, _) => LockClient::List(ListLock::new(bare::connect(*first).await?, LIST)),
             (_, Some(locks)) => LockClient::Pilotman(locks.mutex(NAME), None),
             (_, None) => LockClient::Pilotman(ours::locks(&work.ports).await?.mutex(NAME), None),
         });
@@ -65,7 +65,7 @@ async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
 
 enum LockClient {
     Pilotman(Mutex, Option<Guard>),
-    List(Queue),
+    List(ListLock),
 }
 
 impl Contender for LockClient {
@@ -75,14 +75,14 @@ impl Contender for LockClient {
                 let guard = held.insert(mutex.acquire().await?);
                 Ok(guard.token().ok_or("the Redis guard has no fencing token")?)
             }
-            Self::List(queue) => queue.take().await.map(|()| 0),
+            Self::List(list) => list.take().await.map(|()| 0),
         }
     }
 
     async fn release(&mut self) -> Result<(), Failure> {
         match self {
             Self::Pilotman(_, held) => release(held.take().ok_or("there is nothing to release")?).await,
-            Self::List(queue) => queue.release().await,
+            Self::List(list) => list.release().await,
         }
     }
 }

@@ -10,8 +10,9 @@ use crate::bare::{self, BareLock};
 /// A minimal quorum lock. An acquire or release completes once a majority has confirmed it.
 pub(crate) struct BareQuorum {
     nodes: Vec<BareLock>,
-    // Stragglers stay here and are polled in the next round. Dropping them could keep them from being sent.
+    // Unanswered requests stay here and are polled in the next round. A dropped request might never be sent.
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<bool, Failure>)>>,
+    // Numbers each acquire and each release, so that a late reply doesn't count for the next one.
     round: u64,
 }
 
@@ -33,6 +34,7 @@ impl BareQuorum {
         Ok(locks)
     }
 
+    /// Acquires the lock without waiting, and releases it.
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
         self.round += 1;
         let round = self.round;
@@ -52,11 +54,11 @@ impl BareQuorum {
 
     /// Waits until a majority has confirmed the current round.
     async fn quorum(&mut self) -> Result<(), Failure> {
-        let mut yes = 0;
-        while yes <= self.nodes.len() / 2 {
+        let mut confirmations = 0;
+        while confirmations <= self.nodes.len() / 2 {
             let (round, reply) = self.in_flight.next().await.ok_or("the baseline's key is already in use")?;
             if reply? && round == self.round {
-                yes += 1;
+                confirmations += 1;
             }
         }
         Ok(())

@@ -9,15 +9,16 @@ use tokio::runtime::Runtime;
 use crate::ours;
 use crate::server::{self, Server};
 
-/// How many times to alternate between the two configurations being compared.
+/// How many times to alternate between a healthy quorum and one with a hung node.
 const TURNS: usize = 3;
+/// The number of acquire/release pairs in each sample.
 const PAIRS: usize = 250;
 /// The pause between pairs, which makes each hang outlast the library's request timeout.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Time for a resumed node to reconnect and catch up.
 const RECOVERY: Duration = Duration::from_secs(1);
 
-pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
+pub(crate) fn measure(nodes: usize, suffix: &str) -> Result<(), Failure> {
     let mut servers = server::start(nodes)?;
     let runtime = Runtime::new()?;
     let locks = runtime.block_on(ours::locks(&server::ports(&servers)))?;
@@ -27,28 +28,28 @@ pub(crate) fn measure(nodes: usize, end: &str) -> Result<(), Failure> {
     for turn in 0..TURNS {
         sample_latencies(&runtime, locks.mutex("hung"), &mut all_up)?;
         // Hang a different node each time.
-        let at = turn % nodes;
-        hang(&mut servers, at, true)?;
+        let node = turn % nodes;
+        set_frozen(&mut servers, node, true)?;
         sample_latencies(&runtime, locks.mutex("hung"), &mut one_hung)?;
-        hang(&mut servers, at, false)?;
+        set_frozen(&mut servers, node, false)?;
         std::thread::sleep(RECOVERY);
     }
-    for (what, up, hung) in
+    for (operation, up, hung) in
         [("", &all_up.acquires, &one_hung.acquires), ("-release", &all_up.releases, &one_hung.releases)]
     {
         let added = |share| quantile(hung, share) - quantile(up, share);
-        figure(&format!("hung{end}{what}-added"), added(0.5), "ms");
-        figure(&format!("hung{end}{what}-added-p99"), added(0.99), "ms");
-        figure(&format!("hung{end}{what}-p50"), quantile(hung, 0.5), "ms");
-        figure(&format!("hung{end}{what}-longest"), quantile(hung, 1.0), "ms");
-        figure(&format!("hung{end}{what}-all-up-longest"), quantile(up, 1.0), "ms");
+        figure(&format!("hung{suffix}{operation}-added"), added(0.5), "ms");
+        figure(&format!("hung{suffix}{operation}-added-p99"), added(0.99), "ms");
+        figure(&format!("hung{suffix}{operation}-p50"), quantile(hung, 0.5), "ms");
+        figure(&format!("hung{suffix}{operation}-longest"), quantile(hung, 1.0), "ms");
+        figure(&format!("hung{suffix}{operation}-all-up-longest"), quantile(up, 1.0), "ms");
     }
     runtime.block_on(locks.close());
     Ok(())
 }
 
-fn hang(servers: &mut [Server], at: usize, frozen: bool) -> Result<(), Failure> {
-    Ok(servers.get_mut(at).ok_or("server index out of range")?.freeze(frozen)?)
+fn set_frozen(servers: &mut [Server], node: usize, frozen: bool) -> Result<(), Failure> {
+    Ok(servers.get_mut(node).ok_or("server index out of range")?.freeze(frozen)?)
 }
 
 /// Latencies in milliseconds.
@@ -62,17 +63,17 @@ fn sample_latencies(runtime: &Runtime, mutex: Mutex, into: &mut Latencies) -> Re
     let measured = runtime.block_on(async {
         // Measure in a spawned task, like a real caller, and not on the `block_on` thread.
         tokio::spawn(async move {
-            let mut sides = Latencies::default();
+            let mut latencies = Latencies::default();
             for _ in 0..PAIRS {
                 let start = Instant::now();
                 let guard = mutex.acquire().await?;
-                sides.acquires.push(milliseconds(start.elapsed()));
+                latencies.acquires.push(milliseconds(start.elapsed()));
                 let start = Instant::now();
                 release(guard).await?;
-                sides.releases.push(milliseconds(start.elapsed()));
+                latencies.releases.push(milliseconds(start.elapsed()));
                 tokio::time::sleep(PAUSE).await;
             }
-            Ok::<_, Failure>(sides)
+            Ok::<_, Failure>(latencies)
         })
         .await?
     })?;

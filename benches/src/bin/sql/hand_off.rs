@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_bench::contend::{self, Contender, Turns, Work};
+use pilotman_bench::contend::{self, Contender, Runs, Work};
 use pilotman_bench::{Failure, release};
 use pilotman_core::{Guard, Mutex};
 
@@ -11,9 +11,9 @@ use crate::ours;
 
 const PROCESSES: usize = 4;
 const TASKS: usize = 4;
-/// How many times to alternate between the two configurations being compared.
-const TURNS: usize = 3;
-const TURN: Duration = Duration::from_millis(600);
+/// How many times pilotman and the baseline each run, in alternation.
+const RUNS: usize = 3;
+const RUN_DURATION: Duration = Duration::from_millis(600);
 const NAME: &str = "contended";
 const BARE: &str = "bare";
 const PILOTMAN: &str = "pilotman";
@@ -23,22 +23,22 @@ pub(crate) fn measure(port: u16) -> Result<(), Failure> {
     measure_with_hold_time("hand-off-1ms", port, Duration::from_millis(1))
 }
 
-fn measure_with_hold_time(what: &str, port: u16, hold: Duration) -> Result<(), Failure> {
+fn measure_with_hold_time(prefix: &str, port: u16, hold: Duration) -> Result<(), Failure> {
     let work = |side: &str| Work {
         side: side.to_owned(),
         ports: vec![port],
         tasks: TASKS,
         hold,
-        time: TURN,
+        time: RUN_DURATION,
         rounds: usize::MAX,
     };
-    let (mut bare, mut ours) = (Turns::default(), Turns::default());
+    let (mut bare, mut ours) = (Runs::default(), Runs::default());
     // Requests aren't counted, because the servers' statistics aren't comparable.
-    for _ in 0..TURNS {
-        bare.take(PROCESSES, &work(BARE), || Ok(0))?;
-        ours.take(PROCESSES, &work(PILOTMAN), || Ok(0))?;
+    for _ in 0..RUNS {
+        bare.run_once(PROCESSES, &work(BARE), || Ok(0))?;
+        ours.run_once(PROCESSES, &work(PILOTMAN), || Ok(0))?;
     }
-    contend::compare(what, &ours, &bare, BARE);
+    contend::compare(prefix, &ours, &bare, BARE);
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pilotman_bench::{Failure, Sides, figure, micros, release};
+use pilotman_bench::{Comparison, Failure, figure, micros_per_pair, release};
 use pilotman_core::Mutex;
 use tokio::runtime::{Handle, Runtime};
 
@@ -10,8 +10,8 @@ use crate::bare::Bare;
 use crate::ours;
 
 const ROUNDS: usize = 61;
-// Short, so that most rounds are not disturbed by other work on the machine.
-const PAIRS: u32 = 40;
+/// A *pair* is an acquire and its release. Rounds are short, so that other work on the machine disturbs few of them.
+const PAIRS_PER_ROUND: u32 = 40;
 /// The number of locks to hold while counting connections.
 const HELD: usize = 1000;
 
@@ -24,45 +24,46 @@ pub(crate) fn measure(port: u16) -> Result<(), Failure> {
 
 async fn measure_single_task(port: u16) -> Result<(), Failure> {
     let (locks, _) = ours::locks(port, None).await?;
-    let (locks_here, _) = ours::locks(port, Some(Handle::current())).await?;
-    let (mutex, here) = (locks.mutex("pair"), locks_here.mutex("pair"));
+    let (runtime_locks, _) = ours::locks(port, Some(Handle::current())).await?;
+    let (mutex, runtime_mutex) = (locks.mutex("pair"), runtime_locks.mutex("pair"));
     let mut bare = Bare::connect(port).await?;
-    let (mut once, mut waiting, mut on_runtime) = (Sides::default(), Sides::default(), Sides::default());
+    let (mut try_acquire_times, mut acquire_times, mut on_runtime) =
+        (Comparison::default(), Comparison::default(), Comparison::default());
     for round in 0..=ROUNDS {
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             bare.try_pair("bare").await?;
         }
-        let bare = micros(start, PAIRS);
+        let bare = micros_per_pair(start, PAIRS_PER_ROUND);
         let start = Instant::now();
-        for _ in 0..PAIRS {
+        for _ in 0..PAIRS_PER_ROUND {
             release(mutex.try_acquire().await?.ok_or("the lock was not free")?).await?;
         }
-        let tried = micros(start, PAIRS);
-        let acquired = pairs(&mutex).await?;
-        let acquired_here = pairs(&here).await?;
+        let tried = micros_per_pair(start, PAIRS_PER_ROUND);
+        let acquired = time_pairs(&mutex).await?;
+        let acquired_on_runtime = time_pairs(&runtime_mutex).await?;
         // The first round is a warm-up.
         if round > 0 {
-            once.add(tried, bare);
-            waiting.add(acquired, bare);
-            on_runtime.add(acquired_here, bare);
+            try_acquire_times.add(tried, bare);
+            acquire_times.add(acquired, bare);
+            on_runtime.add(acquired_on_runtime, bare);
         }
     }
-    once.report("try-pair");
-    waiting.report("pair");
+    try_acquire_times.report("try-pair");
+    acquire_times.report("pair");
     on_runtime.report("runtime-pair");
     locks.close().await;
-    locks_here.close().await;
+    runtime_locks.close().await;
     Ok(())
 }
 
 /// Returns the mean time of an acquire and release, in microseconds.
-async fn pairs(mutex: &Mutex) -> Result<f64, Failure> {
+async fn time_pairs(mutex: &Mutex) -> Result<f64, Failure> {
     let start = Instant::now();
-    for _ in 0..PAIRS {
+    for _ in 0..PAIRS_PER_ROUND {
         release(mutex.acquire().await?).await?;
     }
-    Ok(micros(start, PAIRS))
+    Ok(micros_per_pair(start, PAIRS_PER_ROUND))
 }
 
 async fn measure_held_locks(port: u16) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! Measures hand-offs among several sessions. The baseline is the client's built-in lock.
+//! Measures hand-offs among several sessions. The baseline is the lock built into `zookeeper_client`.
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -11,8 +11,8 @@ use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, LockOptions
 use crate::pair::{connect, locks};
 
 const SESSIONS: usize = 8;
-/// How many times to alternate between the two configurations being compared.
-const TURNS: usize = 3;
+/// How many times pilotman and the baseline each run, in alternation.
+const RUNS: usize = 3;
 const BASELINE_PATH: &str = "/theirs";
 
 /// Records the time from the start of each release to the next acquire.
@@ -31,7 +31,7 @@ impl Times {
         self.0.lock().expect("mutex poisoned").0 = Some(Instant::now());
     }
 
-    /// Takes the samples of one turn. The first few may predate full contention.
+    /// Takes the samples of one run. The first few may predate full contention.
     fn take(&self) -> Vec<f64> {
         let mut times = self.0.lock().expect("mutex poisoned");
         times.0 = None;
@@ -39,19 +39,23 @@ impl Times {
     }
 }
 
-pub(crate) async fn measure(address: &str, each: usize) -> Result<(), Failure> {
+pub(crate) async fn measure(address: &str, holds_per_session: usize) -> Result<(), Failure> {
     let setup_client = connect(address).await?;
     setup_client.create(BASELINE_PATH, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
     let clients: Vec<Client> = try_join_all((0..SESSIONS).map(|_| connect(address))).await?;
-    let everybody: Vec<Locks> = (0..SESSIONS).map(|_| locks(address)).collect::<Result<_, _>>()?;
+    let our_clients: Vec<Locks> = (0..SESSIONS).map(|_| locks(address)).collect::<Result<_, _>>()?;
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
     let times = Times::default();
-    for _ in 0..TURNS {
-        try_join_all(clients.iter().map(|client| tokio::spawn(run_baseline(client.clone(), times.clone(), each))))
-            .await?;
+    for _ in 0..RUNS {
+        try_join_all(
+            clients.iter().map(|client| tokio::spawn(run_baseline(client.clone(), times.clone(), holds_per_session))),
+        )
+        .await?;
         theirs.extend(times.take());
-        try_join_all(everybody.iter().map(|locks| tokio::spawn(run_pilotman(locks.clone(), times.clone(), each))))
-            .await?;
+        try_join_all(
+            our_clients.iter().map(|locks| tokio::spawn(run_pilotman(locks.clone(), times.clone(), holds_per_session))),
+        )
+        .await?;
         ours.extend(times.take());
     }
     figure("hand-off", median(&ours) / median(&theirs), "×");

@@ -1,4 +1,4 @@
-//! Compares an uncontended acquire and release with bare create, list and delete requests in sequence.
+//! Compares an uncontended acquire and release (a *pair*) with bare create, list and delete requests in sequence.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,20 @@ use pilotman_core::{Locks, Release};
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
-/// How many times to alternate between the two configurations being compared.
-const TURNS: usize = 5;
-const SESSION: Duration = Duration::from_secs(30);
-const BARE: &str = "/bare";
+/// How many times pilotman and the baseline each run, in alternation.
+const RUNS: usize = 5;
+const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+const BASELINE_PATH: &str = "/bare";
 
 pub(crate) async fn measure(address: &str, pairs: usize) -> Result<(), Failure> {
     let client = connect(address).await?;
-    client.create(BARE, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+    client.create(BASELINE_PATH, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
     let locks = locks(address)?;
     let (mut bare, mut ours) = (Vec::new(), Vec::new());
     // Warm up, which also creates any missing parent nodes.
     bare_pair(&client).await?;
     our_pair(&locks).await?;
-    for _ in 0..TURNS {
+    for _ in 0..RUNS {
         for _ in 0..pairs {
             let start = Instant::now();
             bare_pair(&client).await?;
@@ -40,18 +40,18 @@ pub(crate) async fn measure(address: &str, pairs: usize) -> Result<(), Failure> 
 }
 
 pub(crate) async fn connect(address: &str) -> Result<Client, Failure> {
-    Ok(Client::connector().with_session_timeout(SESSION).connect(address).await?)
+    Ok(Client::connector().with_session_timeout(SESSION_TIMEOUT).connect(address).await?)
 }
 
 pub(crate) fn locks(address: &str) -> Result<Locks, Failure> {
-    Ok(Locks::new(ZooKeeperBackend::new(ZooKeeper::host(address)?.session_timeout(SESSION))?))
+    Ok(Locks::new(ZooKeeperBackend::new(ZooKeeper::host(address)?.session_timeout(SESSION_TIMEOUT))?))
 }
 
 async fn bare_pair(client: &Client) -> Result<(), Failure> {
-    let prefix = format!("{BARE}/lock-");
+    let prefix = format!("{BASELINE_PATH}/lock-");
     let (_, number) =
         client.create(&prefix, b"", &CreateMode::EphemeralSequential.with_acls(Acls::anyone_all())).await?;
-    let children = client.list_children(BARE).await?;
+    let children = client.list_children(BASELINE_PATH).await?;
     if children.len() != 1 {
         return Err("the baseline's node is already in use".into());
     }
