@@ -28,17 +28,17 @@ fn main() -> io::Result<()> {
                 page.display(),
                 block.line,
                 block.line,
-                test(block)
+                test_source(block)
             );
         }
     }
     fs::write(Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).join("guide.rs"), tests)
 }
 
-fn test(block: &blocks::Block) -> String {
+fn test_source(block: &blocks::Block) -> String {
     // Like rustdoc, compile the hidden lines that start with `#`.
-    let shown = |line: &str| line.strip_prefix("# ").unwrap_or(if line == "#" { "" } else { line }).to_owned() + "\n";
-    let code: String = block.code.lines().map(shown).collect();
+    let unhide = |line: &str| line.strip_prefix("# ").unwrap_or(if line == "#" { "" } else { line }).to_owned() + "\n";
+    let code: String = block.code.lines().map(unhide).collect();
     let runs = !block.is("no_run");
     if code.contains("fn main()") {
         let test = if runs { "#[test]\nfn runs() -> impl std::process::Termination {\nmain()\n}\n" } else { "" };

@@ -6,7 +6,7 @@ use std::{env, io, process, thread};
 
 use pilotman_testkit::servers;
 
-/// Error handling shared by the examples.
+/// The error type of the examples.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Returns the URL in `PILOTMAN_BACKEND`. If that is unset, starts a temporary `redis` or `postgres` server on

@@ -51,12 +51,12 @@ fn threads_get_the_lock() {
 fn workers_share_three_permits_across_processes() {
     let program = env!("CARGO_BIN_EXE_workers");
     let output = run("sh", &["-c", "\"$0\" & \"$0\" && wait $!", program]);
-    let (mut sending, mut most) = (0, 0);
+    let (mut sending, mut max_sending) = (0, 0);
     for line in &output {
         sending += if line.ends_with(": sending") { 1 } else { -1 };
-        most = most.max(sending);
+        max_sending = max_sending.max(sending);
     }
-    assert_eq!((output.len(), sending, most), (32, 0, 3), "{output:?}");
+    assert_eq!((output.len(), sending, max_sending), (32, 0, 3), "{output:?}");
 }
 
 #[test]

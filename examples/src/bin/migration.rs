@@ -32,9 +32,9 @@ async fn start(instance: u32, url: String) -> Result<(), examples::Error> {
 
     let locks = Locks::connect(&url).await?;
     let guard = locks.mutex("migrations").acquire().await?;
-    let before = applied(&pool).await;
+    let before = applied_count(&pool).await;
     migrator.run(&pool).await?;
-    println!("instance {instance}: {} migrations applied", applied(&pool).await - before);
+    println!("instance {instance}: {} migrations applied", applied_count(&pool).await - before);
     guard.release().await?;
 
     println!("instance {instance}: started");
@@ -42,6 +42,6 @@ async fn start(instance: u32, url: String) -> Result<(), examples::Error> {
 }
 
 /// Returns the number of applied migrations. The table doesn't exist until the first one runs.
-async fn applied(pool: &PgPool) -> i64 {
+async fn applied_count(pool: &PgPool) -> i64 {
     sqlx::query_scalar("SELECT count(*) FROM _sqlx_migrations").fetch_one(pool).await.unwrap_or(0)
 }

@@ -1,6 +1,6 @@
 //! The code blocks of a Markdown page.
 
-/// A fenced block.
+/// A code block between two lines of backticks (Markdown's *fences*).
 #[derive(Debug)]
 pub(crate) struct Block {
     /// The 1-based line number of the opening fence.
@@ -12,7 +12,7 @@ pub(crate) struct Block {
 }
 
 impl Block {
-    /// Returns whether the block has this language or attribute. `no_run` blocks need the reader's own setup.
+    /// Returns whether the block has this language or attribute, such as `rust` or `no_run`.
     pub(crate) fn is(&self, mark: &str) -> bool {
         self.info.split(',').any(|word| word == mark)
     }
