@@ -80,6 +80,7 @@ fn invoice_numbers_are_sequential_across_instances() {
     let answers = BTreeSet::from(requests.map(|request| request.join().unwrap()));
     let expected = ["invoice 1 for ada\n", "invoice 1 for bob\n", "invoice 2 for ada\n", "invoice 3 for ada\n"];
     assert_eq!(answers, BTreeSet::from(expected.map(str::to_owned)));
+    assert!(post(&addresses[0], "/customers/..%2Fx/invoices").contains("must be alphanumeric"));
 }
 
 /// Sends a request and returns the response body.

@@ -51,6 +51,10 @@ async fn write_invoice(
     State(service): State<Service>,
     Path(customer): Path<String>,
 ) -> Result<String, (StatusCode, String)> {
+    // The name becomes part of a path.
+    if !customer.chars().all(char::is_alphanumeric) {
+        return Err((StatusCode::BAD_REQUEST, "a customer name must be alphanumeric\n".to_owned()));
+    }
     let unavailable = |message: String| (StatusCode::SERVICE_UNAVAILABLE, message);
     let mutex = service.locks.mutex(format!("customer:{customer}"));
     let guard = mutex.try_acquire_for(Duration::from_secs(10)).await.map_err(|error| unavailable(error.to_string()))?;

@@ -93,8 +93,8 @@ fn anchors(text: &str) -> Vec<String> {
         let title = line.trim_start_matches('#').trim().to_lowercase();
         let keep = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
         let slug: String = title.chars().filter(keep).map(|c| if c == ' ' { '-' } else { c }).collect();
-        let duplicates = found.iter().filter(|other| **other == slug).count();
-        found.push(if duplicates == 0 { slug } else { format!("{slug}-{duplicates}") });
+        let mut candidates = std::iter::once(slug.clone()).chain((1..=found.len()).map(|nth| format!("{slug}-{nth}")));
+        found.extend(candidates.find(|anchor| !found.contains(anchor)));
     }
     found
 }

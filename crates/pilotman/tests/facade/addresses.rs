@@ -165,7 +165,7 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
         ("redis://h?connect-timeout=s3cret".into(), "'connect-timeout' must be a duration"),
         ("redis://h?wait-replicas=s3cret".into(), "'wait-replicas' must be a number"),
         ("redis://h?wait-timeout=1s".into(), "wait-replicas=N"),
-        ("redis://h?client-name=s3cret%20x".into(), "no spaces"),
+        ("redis://h?client-name=s3cret%20x".into(), "without spaces"),
         ("redis://h?names=s3cret".into(), "must be dotnet, strict or exact"),
         ("redis://h?key-format=x".into(), "no placeholder"),
         ("redis://h?key-format={}&prefix=x".into(), "are both given"),
