@@ -158,3 +158,27 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
     drop(guard);
     next.release().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts an ensemble"]
+async fn lagging_member_does_not_show_a_resigned_leader() {
+    if is_skipped("zookeeper") {
+        return;
+    }
+    let (ensemble, proxies, leader, follower) = ensemble_with_proxies();
+    let [ours, others] = [follower, leader]
+        .map(|member| locks_with(options(ensemble.members[member].port()).session_timeout(WAIT_LIMIT)));
+    let first = others.election("e").campaign("first").await.unwrap();
+    ours.check().await.unwrap();
+    let link = &proxies[&(follower, leader)];
+    link.replies(Flow::Hold);
+    first.resign().await.unwrap();
+    let _second = others.election("e").campaign("second").await.unwrap();
+    let catch_up = async {
+        tokio::time::sleep(ms(300)).await;
+        link.pass().unwrap();
+    };
+    let election = ours.election("e");
+    let (shown, ()) = tokio::join!(election.leader(), catch_up);
+    assert_eq!(shown.unwrap().unwrap().value(), "second");
+}

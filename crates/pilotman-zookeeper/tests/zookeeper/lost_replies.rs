@@ -78,3 +78,14 @@ async fn release_succeeds_after_lost_reply() {
     assert_eq!(children(&client, &path).await.len(), 0);
     ours.close().await;
 }
+
+/// If the job didn't run, its recorded start would still make all clients skip it.
+#[tokio::test(flavor = "multi_thread")]
+async fn job_runs_after_lost_reply() {
+    let proxy = Proxy::before(zookeeper()).unwrap();
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
+    proxy.lose_reply(" running ", 0);
+    let job = ours.mutex(unique("job")).job().at_least(WAIT_LIMIT);
+    assert!(!job.run(|_| async {}).await.unwrap().is_skipped());
+    assert!(proxy.wait_lost_replies(1, WAIT_LIMIT), "the reply was lost");
+}

@@ -22,5 +22,7 @@ mod renewals;
 mod reused_names;
 mod stopped;
 mod sweep;
+mod throttled;
 mod tokens;
 mod versions;
+mod watches;

@@ -198,3 +198,33 @@ async fn records_are_not_containers() {
     assert!(client(zookeeper()).await.check_stat(&path).await.unwrap().is_some());
     assert_eq!(proxy.lost_replies(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_named_like_a_waiter_for_a_permit_is_an_error() {
+    let client = client(zookeeper()).await;
+    for (layout, queue, marker) in [(Layout::DotNet, "", "semaphore"), (Layout::Curator, "/leases", "lease")] {
+        let (locks, name) = (locks_with(options(zookeeper()).layout(layout)), unique("waiter"));
+        for number in 0..2 {
+            let path = format!("/{name}{queue}/{marker}-{number:010}");
+            client.mkdir(&path, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
+        }
+        let error = locks.semaphore(&name, 1).acquire_timeout(ms(20_000)).await.unwrap_err();
+        assert!(error.to_string().contains("not a lock"), "{error}");
+    }
+}
+
+/// The shared clock node gets the access control list of the first user.
+#[tokio::test(flavor = "multi_thread")]
+async fn users_with_private_nodes_can_all_run_jobs() {
+    let (client, chroot) = (client(zookeeper()).await, format!("/{}", unique("users")));
+    create_node(&client, &chroot).await;
+    create_node(&client, &format!("{chroot}/pilotman-records")).await;
+    for user in ["first", "second"] {
+        let ours = options(zookeeper()).chroot(&chroot).unwrap().digest(user, "hunter2");
+        let locks = locks_with(ours.acl([AccessControl::creator()]).unwrap());
+        let job = locks.mutex(user).job().at_least(ms(600_000));
+        for is_skipped in [false, true] {
+            assert_eq!(job.run(|_| async {}).await.unwrap().is_skipped(), is_skipped, "{user}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! An overloaded server may reject any request (`throttledOpWaitTime`). A relay simulates that for reads of data.
+
+use std::collections::HashSet;
+use std::io;
+use std::sync::Mutex;
+
+use pilotman_core::{HoldState, Primitive};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::common::{eventually, locks, ms, unique, zookeeper};
+
+const GET_DATA: [u8; 4] = 4_i32.to_be_bytes();
+const MULTI_READ: [u8; 4] = 22_i32.to_be_bytes();
+const THROTTLED: [u8; 4] = (-127_i32).to_be_bytes();
+
+/// Forwards packets, and calls `edit` for each one after the handshake.
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, edit: impl Fn(&mut [u8])) -> io::Result<()> {
+    let mut is_handshake = true;
+    // A larger "length" is really the text of a four-letter command.
+    while let length @ 0..0x100_0000 = from.read_u32().await? {
+        let mut packet = vec![0; length as usize];
+        from.read_exact(&mut packet).await?;
+        if !std::mem::take(&mut is_handshake) {
+            edit(&mut packet);
+        }
+        to.write_all(&[&length.to_be_bytes(), packet.as_slice()].concat()).await?;
+    }
+    Ok(())
+}
+
+async fn relay(mut client: TcpStream, port: u16) -> io::Result<()> {
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    let read_ids = Mutex::new(HashSet::<Vec<u8>>::new());
+    let requests = forward(from_client, to_server, |request| {
+        if request[4..8] == GET_DATA || request[4..8] == MULTI_READ {
+            read_ids.lock().unwrap().insert(request[..4].to_vec());
+        }
+    });
+    let replies = forward(from_server, to_client, |reply| {
+        if read_ids.lock().unwrap().remove(&reply[..4]) {
+            reply[12..16].copy_from_slice(&THROTTLED);
+        }
+    });
+    tokio::select! {
+        result = requests => result,
+        result = replies => result,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for a lease to end"]
+async fn throttled_read_renews_nothing() {
+    let (port, name, listener) = (zookeeper(), unique("throttled"), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let ours = locks(listener.local_addr().unwrap().port());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(relay(client, port));
+        }
+    });
+    let guard = ours.mutex(&name).lease(ms(3000)).acquire().await.unwrap();
+    locks(port).force_release(&name, Primitive::Mutex).await.unwrap();
+    eventually("the loss is reported", || async {
+        assert!(guard.renewals() < 8, "a deleted node is renewed");
+        guard.state() == HoldState::Lost
+    })
+    .await;
+}
