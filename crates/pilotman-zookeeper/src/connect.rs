@@ -16,6 +16,7 @@ use crate::options::ZooKeeper;
 use crate::session::Session;
 use crate::tls::Rules;
 use crate::tunnel::Tunnel;
+use crate::watch_budget::WatchBudget;
 use crate::{failure, four_letter, parents, reads, sasl, tasks, tcp, tls};
 
 /// The pause between attempts to connect.
@@ -34,7 +35,9 @@ pub(crate) async fn open(zookeeper: &ZooKeeper, environment: &Environment) -> Re
 
 fn timed_out(zookeeper: &ZooKeeper, limit: Duration) -> Error {
     Error::unavailable(format!("can't open a session within {limit:?} at {}", members(zookeeper)))
-        .with_advice("check that the servers are reachable and a majority is running")
+        .with_advice(
+            "check that the servers are reachable, a majority is running, and this host is within maxClientCnxns",
+        )
         .no_effect(true)
 }
 
@@ -54,7 +57,7 @@ async fn open_without_timeout(zookeeper: &ZooKeeper, environment: &Environment) 
         _ => Rules::Driver,
     };
     loop {
-        let mut connector = connector(zookeeper)?;
+        let mut connector = connector(zookeeper);
         let (mut addresses, mut tunnel) = (fallback_addresses.clone(), None);
         match (&zookeeper.tls, rules) {
             (None, _) => {}
@@ -65,9 +68,16 @@ async fn open_without_timeout(zookeeper: &ZooKeeper, environment: &Environment) 
                 addresses = tunnel.addresses.iter().copied().map(Some).collect();
             }
         }
+        let with_login = with_credentials(zookeeper, connector.clone())?;
         let (connection_string, opened) = (connection_string(zookeeper, &addresses), clock.now());
-        match tasks::on_this_runtime(connect(zookeeper, &connector, &connection_string, clock)).await {
-            Ok(client) => return init_session(zookeeper, environment, client, tunnel, opened).await,
+        match tasks::on_this_runtime(connect(zookeeper, &with_login, &connection_string, clock)).await {
+            Ok(client) => {
+                // Servers reveal that they require a login only by rejecting a session without one.
+                let may_require_sasl = zookeeper.sasl.is_some()
+                    && tasks::on_this_runtime(connect(zookeeper, &connector, &connection_string, clock)).await.is_err();
+                let watches = WatchBudget::new(client.path(), may_require_sasl);
+                return init_session(zookeeper, environment, client, tunnel, watches, opened).await;
+            }
             Err(DriverError::AuthFailed) => {
                 let advice = match zookeeper.sasl {
                     Some(_) => "check the credentials; ZooKeeper 3.9 may also need fips-mode=false for DIGEST-MD5",
@@ -129,13 +139,15 @@ fn connection_string(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) ->
     format!("{}{}", members.join(","), zookeeper.chroot.as_deref().unwrap_or_default())
 }
 
-fn connector(zookeeper: &ZooKeeper) -> Result<Connector> {
+fn connector(zookeeper: &ZooKeeper) -> Connector {
     let timeout = zookeeper.session_timeout;
     // The driver may try a silent member a second time before it moves on. Both waits must fit into half of the session
     // timeout, because a hold may have only that much time left.
     let silence_limit = timeout / if zookeeper.hosts.len() > 1 { 5 } else { 3 };
-    let mut connector =
-        Client::connector().with_session_timeout(timeout).with_connection_timeout(silence_limit).with_fail_eagerly();
+    Client::connector().with_session_timeout(timeout).with_connection_timeout(silence_limit).with_fail_eagerly()
+}
+
+fn with_credentials(zookeeper: &ZooKeeper, mut connector: Connector) -> Result<Connector> {
     for (scheme, secret) in &zookeeper.auth {
         connector = connector.with_auth(scheme, &secret.read()?);
     }
@@ -197,6 +209,7 @@ async fn init_session(
     environment: &Environment,
     client: Client,
     tunnel: Option<Tunnel>,
+    watches: WatchBudget,
     opened: Time,
 ) -> Result<Arc<Session>> {
     let (requested, granted) = (zookeeper.session_timeout, client.session_timeout());
@@ -225,5 +238,5 @@ async fn init_session(
         }
     }
     // Rely only on the requested timeout, even if the servers granted more.
-    Ok(Session::new(client, tunnel, lacks_multi_read, requested, environment.clone(), opened))
+    Ok(Session::new(client, tunnel, lacks_multi_read, watches, requested, environment.clone(), opened))
 }

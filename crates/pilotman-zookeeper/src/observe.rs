@@ -2,22 +2,26 @@
 
 use std::sync::{Arc, Weak};
 
+use tokio::sync::OwnedSemaphorePermit;
 use zookeeper_client::{Error as DriverError, EventType};
 
 use crate::attempt_node::AttemptNode;
 use crate::failure;
 use crate::session_manager::SessionManager;
 
-/// Starts watching the node, unless it is already watched.
+/// Starts watching the node, unless it is already watched. If the session can't have another watch, renewals check the
+/// node instead.
 pub(crate) fn observe(sessions: &Arc<SessionManager>, node: &Arc<AttemptNode>) {
     let (Some(runtime), Some(path)) = (sessions.runtime(), node.state.path()) else { return };
-    if node.state.begin_watch() {
-        runtime.spawn(watch(Arc::downgrade(node), path));
+    if let Some(reservation) = node.session.watches.reserve(&path)
+        && node.state.begin_watch()
+    {
+        runtime.spawn(watch(Arc::downgrade(node), path, reservation));
     }
 }
 
 /// Runs until the node is deleted or the session ends. The session reports its own end.
-async fn watch(observed: Weak<AttemptNode>, path: String) {
+async fn watch(observed: Weak<AttemptNode>, path: String, _reservation: OwnedSemaphorePermit) {
     loop {
         // A strong reference would keep the session open, so drop it before waiting.
         let Some(node) = observed.upgrade() else { return };

@@ -1,13 +1,20 @@
 //! Tracks the position of a node in its queue. A waiter watches only its predecessor.
 
+use std::time::Duration;
+
 use futures_util::future::{join_all, try_join};
 use pilotman_core::Result;
+use pilotman_core::clock::Sleep;
 use zookeeper_client::{Error as DriverError, EventType, OneshotWatcher};
 
 use crate::attempt_node::{AttemptNode, Listing, NewNode};
 use crate::grant::{ACQUIRED, GrantSource, node_deleted};
 use crate::queue::{self, QueuePosition, Sibling};
 use crate::{failure, layout, path};
+
+/// The first pause of a waiter that has no watch. Each further pause is twice as long.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node in the queue of its lock.
 pub(crate) struct QueueEntry<'a> {
@@ -41,11 +48,14 @@ impl<'a> QueueEntry<'a> {
     /// Waits until the node holds the lock.
     pub(crate) async fn wait(mut self) -> Result<GrantSource> {
         let AttemptNode { state, session } = self.node;
+        let mut poll_interval = MIN_POLL_INTERVAL;
         // List again after each event: Curator's downgrade inserts a reader ahead of existing waiters.
         loop {
             let (position, source) = self.check().await?;
+            let mut reservation = None;
             if !matches!(position, QueuePosition::Holder | QueuePosition::Missing) {
                 session.report_contended(state.id);
+                reservation = session.watches.reserve(&self.sibling_path(position.blocker().unwrap_or_default()));
             }
             match position {
                 QueuePosition::Holder => return Ok(source),
@@ -53,12 +63,17 @@ impl<'a> QueueEntry<'a> {
                     state.set_gone();
                     return Err(node_deleted());
                 }
+                _ if reservation.is_none() => {
+                    self.reject_if_persistent(position.blocker()).await.map_err(|error| error.no_effect(false))?;
+                    Sleep::new(session.clock().clone(), poll_interval).await;
+                    poll_interval = MAX_POLL_INTERVAL.min(poll_interval * 2);
+                }
                 QueuePosition::Behind { name } => self.wait_until_deleted(&name).await?,
                 // Only semaphores without a gate mark a node as acquired. Curator's have a gate, and use the next arm.
                 QueuePosition::BehindWaiter { name } if state.lock.gate.is_none() => {
                     self.wait_until_marked(&name).await?
                 }
-                QueuePosition::BehindWaiter { .. } => self.wait_for_change().await?,
+                QueuePosition::BehindWaiter { name } => self.wait_behind(Some(&name)).await?,
                 QueuePosition::First { oldest } => self.wait_behind(oldest.as_deref()).await?,
             }
         }
@@ -177,18 +192,17 @@ impl<'a> QueueEntry<'a> {
         let path = self.sibling_path(name);
         loop {
             match self.node.session.client.get_and_watch_data(&path).await {
-                Ok((data, ..)) if data == ACQUIRED => return Ok(()),
-                Ok((_, _, watcher)) => {
-                    if self.event(watcher).await? == EventType::NodeDeleted {
-                        return Ok(());
-                    }
+                Ok((data, stat, watcher)) if data != ACQUIRED && layout::is_ephemeral(&stat) => {
+                    return self.event(watcher).await.map(drop);
                 }
                 Err(DriverError::NoNode) => return Ok(()),
-                // The data may be unreadable, but the listing still shows the node.
-                Err(DriverError::NoAuth) => return self.wait_for_change().await,
+                Ok(_) | Err(DriverError::NoAuth) => break,
                 Err(error) => self.pause_or_fail(error).await?,
             }
         }
+        // No mark will come: the sibling is unreadable, persistent or already marked. If its client has a higher limit,
+        // it can hold a permit while this node is still not first in line.
+        self.wait_behind(Some(name)).await
     }
 
     /// Waits until a node is added or deleted.

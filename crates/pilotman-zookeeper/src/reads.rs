@@ -3,7 +3,6 @@
 use futures_util::future::{join_all, try_join_all};
 use zookeeper_client::{Client, Error as DriverError, MultiReadResult, Stat};
 
-use crate::failure;
 use crate::session::Session;
 
 /// The maximum number of nodes in one request.
@@ -45,7 +44,9 @@ pub(crate) async fn multi_read(client: &Client, paths: &[String]) -> Result<Vec<
 
 async fn read_each(client: &Client, paths: &[String]) -> Result<Vec<Node>, DriverError> {
     let nodes = join_all(paths.iter().map(|path| client.get_data(path))).await;
-    match nodes.iter().find_map(|node| node.as_ref().err().filter(|error| failure::is_uncertain(error))) {
+    // Other errors, such as throttling, don't show whether the node exists.
+    let is_failure = |error: &&DriverError| !matches!(error, DriverError::NoNode | DriverError::NoAuth);
+    match nodes.iter().find_map(|node| node.as_ref().err().filter(is_failure)) {
         Some(error) => Err(error.clone()),
         None => Ok(nodes),
     }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
-use pilotman_core::{Error, Primitive, Result, Target};
+use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
 use zookeeper_client::{Client, CreateMode, Error as DriverError};
 
 use crate::backend::ZooKeeperBackend;
@@ -61,11 +62,23 @@ impl ZooKeeperBackend {
         Err(contention_error(node))
     }
 
+    /// Returns the server's time. If the shared clock node belongs to another user, `record` gets one of its own.
+    async fn server_time(&self, client: &Client, record: &str) -> Result<i64> {
+        match self.touch(client, CLOCK_NODE).await {
+            Err(error) if error.kind() == ErrorKind::Misconfigured => {
+                self.touch(client, &format!("{CLOCK_NODE}-{}", path::name(record))).await
+            }
+            time => time,
+        }
+    }
+
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
         let node = self.record_path(key)?;
         let session = self.sessions.session().await?;
         let client = &session.client;
-        let (data, stat) = match client.get_data(&node).await {
+        // Without the sync, a lagging member would return the record of an earlier holder.
+        let (synced, read) = join(client.sync(&node), client.get_data(&node)).await;
+        let (data, stat) = match synced.and(read) {
             Ok(found) => found,
             Err(DriverError::NoNode) => return Ok(None),
             Err(error) => return Err(failure::map_request_error(error, &node).no_effect(true)),
@@ -77,7 +90,7 @@ impl ZooKeeperBackend {
         let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
         // Only jobs need the age, which costs a write.
         let age = match key.kind {
-            RecordKind::Job => u64::try_from(self.touch(client, CLOCK_NODE).await?).unwrap_or(0).saturating_sub(since),
+            RecordKind::Job => u64::try_from(self.server_time(client, &node).await?).unwrap_or(0).saturating_sub(since),
             _ => 0,
         };
         Ok(Some(Record { version, value, age: Duration::from_millis(age) }))
@@ -94,7 +107,10 @@ impl ZooKeeperBackend {
                     self.create_record(client, &node).await?;
                     continue;
                 }
-                Err(error) => return Err(failure::map_request_error(error, &node)),
+                Err(error) => {
+                    session.pause_or_fail(error, &node).await.map_err(failure::to_caller_error)?;
+                    continue;
+                }
             };
             let mut since = 0;
             if !data.is_empty() {
@@ -111,7 +127,8 @@ impl ZooKeeperBackend {
             match client.set_data(&node, data.as_bytes(), Some(stat.version)).await {
                 Ok(_) => return Ok(true),
                 Err(DriverError::BadVersion | DriverError::NoNode) => {}
-                Err(error) => return Err(failure::map_request_error(error, &node)),
+                // After a lost reply, writing the same version again is harmless.
+                Err(error) => session.pause_or_fail(error, &node).await.map_err(failure::to_caller_error)?,
             }
         }
         Err(contention_error(&node))
@@ -139,6 +156,8 @@ impl RecordStore for ZooKeeperBackend {
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let (node, session) = (self.record_path(key)?, self.sessions.session().await?);
+            // Without a watch, the engine polls.
+            let Some(_reservation) = session.watches.reserve(&node) else { return std::future::pending().await };
             loop {
                 let watch = session.client.check_and_watch_stat(&node).await;
                 let (_, watcher) = watch.map_err(|error| failure::map_request_error(error, &node))?;

@@ -19,6 +19,7 @@ use crate::node_state::NodeState;
 use crate::session_deadline::SessionDeadline;
 use crate::sync::lock;
 use crate::tunnel::Tunnel;
+use crate::watch_budget::WatchBudget;
 
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -34,6 +35,7 @@ pub(crate) struct Session {
     _tunnel: Option<Tunnel>,
     /// The servers don't support `multiRead`.
     pub(crate) lacks_multi_read: bool,
+    pub(crate) watches: WatchBudget,
     /// The requested session timeout.
     requested: Duration,
     /// The member with the lowest `maxSessionTimeout`, if that is below the requested timeout.
@@ -67,6 +69,7 @@ impl Session {
         client: Client,
         tunnel: Option<Tunnel>,
         lacks_multi_read: bool,
+        watches: WatchBudget,
         timeout: Duration,
         environment: Environment,
         opened: Time,
@@ -76,6 +79,7 @@ impl Session {
             client,
             _tunnel: tunnel,
             lacks_multi_read,
+            watches,
             requested: timeout,
             limiting_member: Mutex::default(),
             environment,

@@ -1,0 +1,32 @@
+//! Limits a session to the watches that the driver can restore on a new connection. Callers poll if they get no watch.
+//!
+//! A failed restore loses all holds of the session. It fails in two cases:
+//!
+//! - The driver sends the watches before its SASL login is complete, and the server requires that login.
+//! - The watches need several requests. The driver gives them all the same id, and then rejects the second reply.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The total size of the paths that the driver restores with one request.
+const MAX_PATH_BYTES: usize = 128 * 1024;
+
+/// The bytes that are left for watched paths.
+pub(crate) struct WatchBudget {
+    bytes: Arc<Semaphore>,
+    chroot_bytes: usize,
+}
+
+impl WatchBudget {
+    pub(crate) fn new(chroot: &str, may_require_sasl: bool) -> Self {
+        let bytes = if may_require_sasl { 0 } else { MAX_PATH_BYTES };
+        Self { bytes: Arc::new(Semaphore::new(bytes)), chroot_bytes: chroot.len() }
+    }
+
+    /// Reserves room for a watch on `path` or its parent. Keep the result for as long as the watch.
+    pub(crate) fn reserve(&self, path: &str) -> Option<OwnedSemaphorePermit> {
+        let bytes = u32::try_from(self.chroot_bytes + path.len()).ok()?;
+        self.bytes.clone().try_acquire_many_owned(bytes).ok()
+    }
+}
