@@ -20,7 +20,7 @@ pub(crate) struct NotFromService(StatusCode);
 
 impl fmt::Display for NotFromService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a proxy, gateway or login page responded in its place ({})", u16::from(self.0))
+        write!(f, "a proxy, gateway or login page responded instead of Azure Storage ({})", u16::from(self.0))
     }
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn not_from_service(status: StatusCode) -> SdkError {
 
 /// Returns the response if it is from the service, even if it is an error.
 pub(crate) fn require_service<T, F>(answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
-    let answer = answer.map_err(check_error)?;
+    let answer = answer.map_err(reclassify_proxy_error)?;
     match is_from_service(answer.headers()) {
         true => Ok(answer),
         false => Err(not_from_service(answer.status())),
@@ -53,11 +53,11 @@ pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> A
 /// Returns the ETag of an upload. A response without an ETag counts as not from the service, because the SDK hides the
 /// other headers that would identify the service.
 pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
-    etag.map_err(check_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
+    etag.map_err(reclassify_proxy_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
 }
 
 /// Converts an error response that didn't come from the service to [`NotFromService`].
-pub(crate) fn check_error(error: SdkError) -> SdkError {
+pub(crate) fn reclassify_proxy_error(error: SdkError) -> SdkError {
     match error.kind() {
         SdkKind::HttpResponse { status, raw_response: Some(raw), .. } if !is_from_service(raw.headers()) => {
             not_from_service(*status)
@@ -102,7 +102,7 @@ mod tests {
             assert!(failure::is_transient(&error) && failure::may_have_taken_effect(&error), "{given:?}: {error}");
             let error = failure::error("can't renew the lease", &error);
             assert!(error.is_retryable() && !error.has_no_effect(), "{error}");
-            assert!(error.to_string().contains("in its place (200)"), "{error}");
+            assert!(error.to_string().contains("instead of Azure Storage (200)"), "{error}");
         }
     }
 

@@ -140,8 +140,8 @@ impl Backend for AzureBackend {
         let mut capabilities = Capabilities::default();
         capabilities.mutex = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope =
-            "Deleted blobs and failovers to another region, unless the service's clock goes back.";
+        capabilities.fencing_scope = "Tokens keep increasing after a blob is deleted and after a failover to another \
+                                      region, unless the service's clock goes back.";
         capabilities.waiting = Waiting::Poll;
         let default = self.store.options.lease;
         capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));

@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_input_panics(text in "\\PC{0,60}", key in "(AccountName|AccountKey|BlobEndpoint|SharedAccessSignature)=\\PC{0,30}") {
+        fn parsing_never_panics(text in "\\PC{0,60}", key in "(AccountName|AccountKey|BlobEndpoint|SharedAccessSignature)=\\PC{0,30}") {
             let _ = AzureBlob::connection_string(&text, "locks");
             let _ = AzureBlob::connection_string(&format!("{key};{text}"), "locks");
         }

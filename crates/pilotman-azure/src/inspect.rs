@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, Result, Target};
 
-use crate::answer::{check_error, require_service};
+use crate::answer::{reclassify_proxy_error, require_service};
 use crate::blob::{Blob, OWNER_KEY, Properties};
 use crate::failure;
 use crate::retry::retry;
@@ -67,7 +67,7 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
 
 fn inspection(store: &Store, blob: &str, properties: &Properties) -> Inspection {
     let mut inspection = Inspection::default();
-    inspection.name = store.naming.lock(blob);
+    inspection.name = store.naming.lock_name(blob);
     blob.clone_into(&mut inspection.physical);
     inspection.token = tokens::last(properties);
     inspection.holders = properties.is_leased().then(|| holder(properties)).into_iter().collect();
@@ -78,7 +78,8 @@ fn holder(properties: &Properties) -> Holder {
     let mut holder = Holder::default();
     let lease = if properties.is_infinite { "a lease without an end" } else { "a lease" };
     holder.owner = match properties.value(OWNER_KEY) {
-        // Other libraries and earlier releases lease a blob without writing their name.
+        // The recorded owner may be stale: other libraries and older pilotman versions take the lease without
+        // updating it.
         Some(owner) => format!("{lease}; the blob was last written by {}", failure::printable(owner)),
         None if properties.size > 0 && !properties.is_lock() => {
             format!("{lease} on a blob with data, which may not be a lock; Azure doesn't report the holder")
@@ -89,8 +90,10 @@ fn holder(properties: &Properties) -> Holder {
     // content and not with the holder.
     holder.owner += &match (properties.records_owner(), tokens::last(properties)) {
         (true, _) => format!("; ETag {}", failure::printable(properties.etag.trim_matches('"'))),
-        (false, Some(token)) => format!("; last token {token}; a later holder without a token would look the same"),
-        (false, None) => "; a later holder would look the same".to_owned(),
+        (false, Some(token)) => {
+            format!("; last token {token}; this holder can't be told apart from a later one that has no token")
+        }
+        (false, None) => "; this holder can't be told apart from a later one".to_owned(),
     };
     holder.primitive = Some("mutex");
     holder
@@ -110,7 +113,7 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
     let failed = |error| store.request_error("can't list the locks", &error);
     let mut pages = container.list_blobs(Some(options)).map_err(failed)?.into_pages();
     let mut found = Vec::new();
-    while let Some(page) = pages.try_next().await.map_err(|error| failed(check_error(error)))? {
+    while let Some(page) = pages.try_next().await.map_err(|error| failed(reclassify_proxy_error(error)))? {
         let items = require_service(Ok(page)).and_then(|page| page.into_model()).map_err(failed)?.blob_items;
         found.extend(items.into_iter().filter_map(|item| inspect_item(store, item)));
     }

@@ -47,7 +47,7 @@ impl Naming {
     }
 
     /// Returns the name of the lock that a blob belongs to, unless the blob name contains a hash.
-    pub(crate) fn lock(&self, blob: &str) -> Option<String> {
+    pub(crate) fn lock_name(&self, blob: &str) -> Option<String> {
         let name = blob.strip_prefix(self.prefix.trim_start_matches('/'))?;
         let is_hashed = match self.rule {
             NameRule::Strict => name.contains('~'),
@@ -223,12 +223,12 @@ mod tests {
     #[test]
     fn lock_name_is_found_unless_blob_name_is_hashed() {
         let naming = Naming::new(NameRule::DotNet, "p/", "https://h/c");
-        assert_eq!(naming.lock("p/a b"), Some("a b".to_owned()));
-        assert_eq!(naming.lock("a"), None);
-        assert_eq!(naming.lock(&naming.blob("a.").unwrap()), None);
+        assert_eq!(naming.lock_name("p/a b"), Some("a b".to_owned()));
+        assert_eq!(naming.lock_name("a"), None);
+        assert_eq!(naming.lock_name(&naming.blob("a.").unwrap()), None);
         let naming = Naming::new(NameRule::Strict, "p/", "https://h/c");
-        assert_eq!(naming.lock(&naming.blob("a").unwrap()), Some("a".to_owned()));
-        assert_eq!(naming.lock(&naming.blob("a b").unwrap()), None);
+        assert_eq!(naming.lock_name(&naming.blob("a").unwrap()), Some("a".to_owned()));
+        assert_eq!(naming.lock_name(&naming.blob("a b").unwrap()), None);
     }
 
     #[test]

@@ -129,7 +129,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_input_panics(text in "\\PC{0,60}") {
+        fn parsing_never_panics(text in "\\PC{0,60}") {
             if let Ok(sas) = Sas::parse(&format!("sv=1&sig=x&{text}")) {
                 let _ = (sas.expires(), sas.starts(), sas.missing_permissions("rwdl"), sas.is_for_one_blob());
                 sas.sign(&mut Url::parse("https://h/").unwrap());

@@ -119,8 +119,8 @@ impl Backend for FileBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the lock's counter file is kept; across a power failure only \
-                                      with durable tokens.";
+        capabilities.fencing_scope = "Tokens keep increasing as long as the lock's counter file is kept. After a \
+                                      power failure, that is only guaranteed if durable tokens are enabled.";
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -149,11 +149,11 @@ fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
     let file = open::open_existing(lock_path, shared.trust, Access::Lock).ok()??;
     let mut content = vec![0; 8192];
     let length = rustix::io::pread(file.fd(), &mut content, 0).ok()?;
-    parse_note(&content[..length])
+    parse_stored_name(&content[..length])
 }
 
 /// Returns the logical name from a lock file's content: the line `pilotman <kind>`, then the name as a JSON string.
-fn parse_note(content: &[u8]) -> Option<String> {
+fn parse_stored_name(content: &[u8]) -> Option<String> {
     let mut lines = std::str::from_utf8(content).ok()?.lines();
     lines.next()?.strip_prefix("pilotman ")?;
     serde_json::from_str(lines.next()?).ok()
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn names_are_read_only_from_own_lock_files() {
-        assert_eq!(parse_note(b"pilotman mutex\n\"a \\n\\\"b\"\n").as_deref(), Some("a \n\"b"));
+        assert_eq!(parse_stored_name(b"pilotman mutex\n\"a \\n\\\"b\"\n").as_deref(), Some("a \n\"b"));
         for other in [&b""[..], b"pilotman mutex\n", b"4711\n", b"pilotman mutex\nname\n", b"\xff\xfe", b"\"a\"\n"] {
-            assert_eq!(parse_note(other), None);
+            assert_eq!(parse_stored_name(other), None);
         }
     }
 }

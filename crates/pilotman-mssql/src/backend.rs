@@ -75,7 +75,8 @@ impl Backend for MsSqlBackend {
         capabilities.writer_preference = true;
         capabilities.fifo = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "Restarts, crashes, failovers and restores, unless the server's clock goes back.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
+                                      backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -102,6 +102,7 @@ async fn sequence_finding(session: &mut MsSqlSession) -> Finding {
     let schema = session.mssql().sequence_schema().map_or(Value::Null, Value::from);
     let rights = session.rows(SEQUENCE_RIGHTS, &[schema, sequence.as_str().into()]).await.unwrap_or_default();
     let is_allowed = |column: usize| rights.first().and_then(|row| row.get(column)).and_then(Value::number) == Some(1);
+    // One more than the last token that this client issued. The 0 leaves the session's start time out of the bound.
     let min_next_token = session.tokens().floor(0).least();
     match tokens::settings(session, &sequence).await {
         Ok(Some(settings)) if !settings.is_increasing() => {
@@ -110,7 +111,7 @@ async fn sequence_finding(session: &mut MsSqlSession) -> Finding {
         }
         Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < min_next_token) => Finding::warning(
             "tokens",
-            format!("the sequence {sequence} went back; the next fencing token will advance it"),
+            format!("the sequence {sequence} is behind the last token issued; the next token request will advance it"),
         ),
         Ok(Some(settings)) if !settings.fits_clock && is_allowed(1) => Finding::warning(
             "tokens",

@@ -71,6 +71,7 @@ impl Session for MsSqlSession {
         let permit = match request.mode {
             Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
             // This session holds the lock for another request, and the server would grant it again.
+            // `Elsewhere` makes the pool retry on another session.
             _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
             mode => self.request_lock(name, mode.name(), Millis::ZERO).await?.then_some(0),
         };
@@ -87,9 +88,9 @@ impl Session for MsSqlSession {
         };
         match permit {
             Some(cookie) => {
-                let (clock, limit) = self.step_limit()?;
+                let (clock, limit) = self.statement_timeout()?;
                 let granted = within(&clock, limit, Box::pin(self.with_token(request, cookie))).await;
-                self.check_step(granted).map(Some)
+                self.fail_if_timed_out(granted).map(Some)
             }
             None => Ok(None),
         }
@@ -120,6 +121,7 @@ impl Session for MsSqlSession {
         Ok(vec![was_held])
     }
 
+    /// Returns the maximum number of holds to release in one batch.
     fn releases_at_once(&self) -> usize {
         MAX_RELEASES_PER_STATEMENT
     }
@@ -167,7 +169,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn wait_replaces_its_session_if_the_token_hangs() {
+    async fn waiter_reconnects_if_the_token_query_hangs() {
         let server = StandIn::start().unwrap();
         let (holder, waiter) = (locks(&server), locks(&server));
         let guard = holder.mutex("m").acquire().await.unwrap();

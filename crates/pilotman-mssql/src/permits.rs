@@ -72,9 +72,9 @@ pub(crate) async fn wait(
         return Ok(None);
     }
     let permit = wait_holding_gate(session, resource, permits, stop).await;
-    let (clock, limit) = session.step_limit()?;
+    let (clock, limit) = session.statement_timeout()?;
     let gate_released = within(&clock, limit, Box::pin(session.undo(gate))).await;
-    session.check_step(gate_released.map(Ok))?;
+    session.fail_if_timed_out(gate_released.map(Ok))?;
     permit
 }
 
@@ -86,12 +86,12 @@ async fn wait_holding_gate(
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let (sql, mut granted) = (any_permit(true), NO_PERMIT);
-    let (clock, limit) = session.step_limit()?;
+    let (clock, limit) = session.statement_timeout()?;
     let wait_limit = limit.saturating_add(Duration::from_millis(PERMIT_TIMEOUT.0.unsigned_abs().into()));
     while granted != NO_PERMIT || !stop.is_requested() {
         let attempt = acquire(session, &sql, resource, permits, std::mem::replace(&mut granted, NO_PERMIT));
         let answer = within(&clock, limit, Box::pin(attempt)).await;
-        match session.check_step(answer)? {
+        match session.fail_if_timed_out(answer)? {
             NO_PERMIT => {}
             // Sleep, because a wait on the server would be granted the free permit immediately and spin.
             TOO_MANY_HOLDERS => {
@@ -108,7 +108,7 @@ async fn wait_holding_gate(
             _ => {
                 let request = session.request_lock(&permit_resource, Mode::Exclusive.name(), PERMIT_TIMEOUT);
                 let answer = within(&clock, wait_limit, Box::pin(request)).await;
-                session.check_step(answer)?
+                session.fail_if_timed_out(answer)?
             }
         };
         if is_granted {

@@ -67,15 +67,15 @@ impl MsSqlSession {
         self.is_lost = true;
     }
 
-    /// Returns the clock and the time limit for a *step*: a short statement that runs as part of a wait. The session
-    /// pool sets no time limit during a wait.
-    pub(crate) fn step_limit(&self) -> Result<(Arc<dyn Clock>, Duration)> {
+    /// Returns the clock and the time limit for a short statement that runs as part of a wait. The session pool sets no
+    /// time limit during a wait.
+    pub(crate) fn statement_timeout(&self) -> Result<(Arc<dyn Clock>, Duration)> {
         Ok((self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat))
     }
 
-    /// Returns the result of a step that ran under [`Self::step_limit`]. Marks the session as lost if the step timed
-    /// out.
-    pub(crate) fn check_step<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
+    /// Returns the result of a statement that ran under [`Self::statement_timeout`]. If it timed out, marks the session
+    /// as lost and fails.
+    pub(crate) fn fail_if_timed_out<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
         answer.unwrap_or_else(|| {
             self.mark_lost();
             Err(Error::unavailable("a waiting session doesn't respond").may_have_taken_effect())
@@ -204,7 +204,7 @@ impl MsSqlSession {
     /// could lose the hold. An upgrade that is granted just as the wait is stopped is kept, because the server can't
     /// downgrade a lock.
     pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
-        let (clock, heartbeat) = self.step_limit()?;
+        let (clock, heartbeat) = self.statement_timeout()?;
         let slice = UPGRADE_SLICE.min(heartbeat / 4);
         let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {

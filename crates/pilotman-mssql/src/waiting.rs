@@ -43,13 +43,13 @@ fn batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String {
 impl MsSqlSession {
     /// Waits for a resource that this session doesn't hold. Returns `false` if `stop` ended the wait.
     pub(crate) async fn wait(&mut self, resource: &str, mode: Mode, stop: &mut Stop) -> Result<bool> {
-        let (clock, limit) = self.step_limit()?;
+        let (clock, limit) = self.statement_timeout()?;
         let mut missed_claims = 0;
         while !stop.is_requested() {
             let claim_seconds = (missed_claims < MAX_MISSED_CLAIMS).then(|| self.mssql().sessions.claim_seconds());
             let reply = self.client.rows_until(&batch(resource, mode, claim_seconds), stop).await;
             let granted = within(&clock, limit, Box::pin(self.finish_wait(resource, reply, stop))).await;
-            if self.check_step(granted)? {
+            if self.fail_if_timed_out(granted)? {
                 return Ok(true);
             }
             missed_claims += 1;

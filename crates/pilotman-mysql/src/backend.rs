@@ -79,8 +79,9 @@ impl Backend for MySqlBackend {
         capabilities.mutex = true;
         capabilities.fifo = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the server's clock is not set back: over restarts, crashes, failovers and \
-                                      restored backups, and when the table is dropped.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
+                                      backup, unless the server's clock goes back. The same applies if the token \
+                                      table is dropped.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "long: starts its own server"]
-    async fn wait_ends_its_session_if_the_token_hangs() {
+    async fn wait_ends_its_session_if_the_token_query_hangs() {
         let server = Server::start(Flavour::MariaDb, &[]).unwrap();
         let mysql = MySql::host(format!("127.0.0.1:{}", server.port()))
             .unwrap()

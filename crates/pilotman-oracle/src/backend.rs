@@ -117,11 +117,12 @@ impl Backend for OracleBackend {
         capabilities.rw_lock = true;
         capabilities.upgradeable = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "Among clients of the same sequence, which survives restarts and crashes. \
-                                      Each user has a default sequence, so name one with its owner for several \
-                                      users. After a failover, only if the new primary has the last writes of the \
-                                      old one. Not after a restore of a backup. In a cluster (RAC), only with a \
-                                      sequence with ORDER, as pilotman creates it.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts and crashes, among clients that use the \
+                                      same sequence. By default each user has a separate sequence; to share one, \
+                                      specify its owner and name. Tokens can go back after a restore from a backup, \
+                                      or after a failover if the new primary lacks the old one's last writes. A \
+                                      cluster (RAC) needs a sequence with ORDER, which pilotman sets when it creates \
+                                      one.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -82,7 +82,8 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
                 let step = now.max(floor.least()).saturating_sub(number).max(1);
                 session.run(statements::raise(&sequence, step)).await.map_err(|failure| {
                     session.error(failure).with_advice(format!(
-                        "the sequence {sequence} went back: grant ALTER on it, or ask its owner to raise it above {}",
+                        "the sequence {sequence} is behind the last token issued: grant ALTER on it, or ask its owner \
+                         to raise it above {}",
                         floor.least()
                     ))
                 })?;

@@ -109,8 +109,8 @@ impl Backend for PostgresBackend {
         capabilities.writer_preference = is_queued;
         capabilities.fifo = is_queued;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope =
-            "Restarts, crashes, failovers and restored backups, as long as the server's clock doesn't go back.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
+                                      backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -189,8 +189,8 @@ impl Backend for RedisBackend {
         // .NET's layouts have no queue.
         capabilities.fifo = !self.node.spec.dotnet_rw && !self.node.spec.dotnet_semaphore;
         capabilities.fencing = Fencing::Free;
-        capabilities.fencing_scope = "Restarts, failovers and loss of data included, as long as the servers' clocks \
-                                      agree to within the time between two grants.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts, failovers and data loss, as long as the \
+                                      servers' clocks differ by less than the time between two grants.";
         capabilities.waiting = Waiting::Queue;
         capabilities.lease =
             Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, Some(Self::DEFAULT_LEASE)));

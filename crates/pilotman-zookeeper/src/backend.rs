@@ -81,8 +81,9 @@ impl Backend for ZooKeeperBackend {
         capabilities.writer_preference = true;
         capabilities.fifo = true;
         capabilities.fencing = Fencing::Free;
-        capabilities.fencing_scope = "Restarts, elections and whatever else the ensemble survives: tokens are numbers of \
-                                      its transactions. Not after a restore of a backup, or in another ensemble.";
+        capabilities.fencing_scope = "Tokens are ZooKeeper transaction ids, so they keep increasing across restarts, \
+                                      leader elections and any other failure that the ensemble survives. They can go \
+                                      back after a restore from a backup or a move to another ensemble.";
         capabilities.waiting = Waiting::Queue;
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;

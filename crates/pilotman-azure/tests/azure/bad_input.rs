@@ -99,7 +99,7 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
     let (direct, container) = (&endpoint, &name);
     let cases = answers.map(|answer| async move {
         let shown = String::from_utf8_lossy(&answer).into_owned();
-        let front = StubProxy::before(port).await;
+        let front = StubProxy::in_front_of(port).await;
         let proxied = direct.replace(&format!(":{port}/"), &format!(":{}/", front.port));
         front.respond_with(answer);
         let locks = locks_with(key_options(&proxied, container));
@@ -140,7 +140,7 @@ async fn queries_of_silent_service_time_out() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);
-    let front = StubProxy::before(port).await;
+    let front = StubProxy::in_front_of(port).await;
     front.respond_with(Vec::new());
     let (clock, skip) = clock();
     let azure = key_options(&endpoint.replace(&format!(":{port}/"), &format!(":{}/", front.port)), &name);

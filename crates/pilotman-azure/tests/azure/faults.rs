@@ -24,7 +24,7 @@ pub(crate) fn port_of(endpoint: &str) -> u16 {
 }
 
 pub(crate) fn proxy_before(endpoint: &str) -> Proxy {
-    Proxy::before(port_of(endpoint)).unwrap()
+    Proxy::in_front_of(port_of(endpoint)).unwrap()
 }
 
 /// Returns the endpoint with another port.
@@ -143,7 +143,7 @@ async fn lost_responses_are_retried() {
 async fn hold_survives_errors_of_busy_service() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "storm").await;
-    let front = StubProxy::before(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
     let locks =
         locks_with(key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("held").acquire().await.unwrap();
@@ -157,7 +157,7 @@ async fn hold_survives_errors_of_busy_service() {
     }
     assert!(is_reported, "no error contains the code of the service");
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
-    // One request may have reached the service just before the proxy began to answer in its place.
+    // One request may have reached the service just before the proxy began to answer requests itself.
     assert!(front.answered() >= 8, "each request is tried three times: {}", front.answered());
     wait_until("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
     front.pass();
@@ -179,7 +179,7 @@ fn foreign_page() -> Vec<u8> {
 async fn foreign_response_renews_nothing() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "page").await;
-    let (front, clock) = (StubProxy::before(port_of(&endpoint)).await, ManualClock::new());
+    let (front, clock) = (StubProxy::in_front_of(port_of(&endpoint)).await, ManualClock::new());
     let azure = key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap();
     let locks = locks_with_clock(&clock, azure);
     let guard = locks.mutex("a").acquire().await.unwrap();
@@ -195,14 +195,14 @@ async fn foreign_response_renews_nothing() {
 async fn foreign_response_acquires_and_releases_nothing() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "page").await;
-    let front = StubProxy::before(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
     for keeps in [false, true] {
         let locks = locks_with(key_options(&with_port(&endpoint, front.port), &name).keep_blobs(keeps));
         let guard = locks.mutex("a").acquire().await.unwrap();
         front.respond_with(foreign_page());
         let error = locks.mutex("b").try_acquire().await.unwrap_err();
         assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
-        assert!(error.to_string().contains("in its place"), "{error}");
+        assert!(error.to_string().contains("instead of Azure Storage"), "{error}");
         let error = guard.release().await.unwrap_err();
         assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
         let blob = container.blob_client("a");
@@ -244,7 +244,7 @@ async fn hold_is_lost_when_sas_expires() {
 async fn denied_release_is_retried() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "refused").await;
-    let front = StubProxy::before(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
     for (status, code) in [("403 Forbidden", "AuthorizationFailure"), ("401 Unauthorized", "InvalidAuthenticationInfo")]
     {
         let locks = locks_with(

@@ -26,7 +26,7 @@ pub(crate) fn error_response(status: &str, code: &str) -> Vec<u8> {
 
 impl StubProxy {
     /// Starts a proxy for the service on this port of 127.0.0.1. It forwards everything.
-    pub(crate) async fn before(port: u16) -> Self {
+    pub(crate) async fn in_front_of(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let proxy_port = listener.local_addr().unwrap().port();
         let (answer, rule) = watch::channel(None);

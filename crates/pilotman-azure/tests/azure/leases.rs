@@ -252,7 +252,7 @@ async fn foreign_blob_is_not_written_and_its_holder_is_shown_as_uncertain() {
         let etag = blob.upload(RequestContent::from(content.as_bytes().to_vec()), None).await.unwrap().etag;
         let guard = locks.mutex("a").acquire().await.unwrap();
         let shown = locks.inspect("a", Primitive::Mutex).await.unwrap().holders;
-        assert!(shown[0].owner.contains("a later holder would look the same"), "{shown:?}");
+        assert!(shown[0].owner.contains("this holder can't be told apart from a later one"), "{shown:?}");
         guard.release().await.unwrap();
         assert_eq!(blob.get_properties(None).await.unwrap().etag().unwrap(), etag);
     }

@@ -29,7 +29,7 @@ impl Middlebox {
         Arc::new(Self { suffix, status, code, answered: AtomicUsize::new(0) })
     }
 
-    fn before(self: Arc<Self>, container: &BlobContainerClient) -> BlobContainerClient {
+    fn in_front_of(self: Arc<Self>, container: &BlobContainerClient) -> BlobContainerClient {
         let client_options =
             ClientOptions { per_try_policies: vec![self], retry: RetryOptions::none(), ..Default::default() };
         let options = BlobContainerClientOptions { client_options, ..Default::default() };
@@ -55,7 +55,7 @@ impl Policy for Middlebox {
 #[tokio::test]
 async fn foreign_response_confirms_no_fenced_upload() {
     let (container, _) = new_container(&azurite(), "upload").await;
-    let blob = Middlebox::new("/a", StatusCode::Created, "").before(&container).blob_client("a");
+    let blob = Middlebox::new("/a", StatusCode::Created, "").in_front_of(&container).blob_client("a");
     let error = fence::upload(&blob, &Fence::new("m", "redis/mutex", 1).unwrap(), "1", None).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
@@ -68,7 +68,7 @@ async fn force_release_with_unknown_outcome_is_not_repeated() {
     blob.upload(RequestContent::from(b"data".to_vec()), None).await.unwrap();
     blob.acquire_lease(-1, None).await.unwrap();
     let gateway = Middlebox::new("/a", StatusCode::GatewayTimeout, "");
-    let admin = locks_with(AzureBlob::container_client(gateway.clone().before(&container)));
+    let admin = locks_with(AzureBlob::container_client(gateway.clone().in_front_of(&container)));
     assert!(!admin.force_release("a", Primitive::Mutex).await.unwrap_err().has_no_effect());
     assert_eq!(gateway.answered.load(Ordering::SeqCst), 1);
 }
@@ -82,7 +82,8 @@ async fn failed_write_of_record_names_its_cause() {
         (StatusCode::Conflict, "BlobArchived", ErrorKind::Misconfigured),
         (StatusCode::ServiceUnavailable, "ServerBusy", ErrorKind::Unavailable),
     ] {
-        let locks = locks_with(AzureBlob::container_client(Middlebox::new(".pm-job", status, code).before(&container)));
+        let locks =
+            locks_with(AzureBlob::container_client(Middlebox::new(".pm-job", status, code).in_front_of(&container)));
         let job = locks.mutex(crate::common::unique("m")).job().at_least(Duration::from_secs(60));
         let error = job.run(async |_| Ok::<_, std::io::Error>(())).await.unwrap_err();
         assert!(error.kind() == kind && error.to_string().contains(code), "{error}");

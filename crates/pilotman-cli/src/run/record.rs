@@ -1,4 +1,4 @@
-//! Records on the backend when a run of a scheduled job, or a leader's term, starts and ends.
+//! Stores the start and end of a scheduled run or leadership term in the backend.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) enum Record {
     Term(Term),
 }
 
-/// The new record, or the recent run because of which the job is skipped.
+/// `Ok` holds the new record. `Err` holds the previous run, if it is so recent that the job is skipped.
 type Start = Result<Record, LastRun>;
 
 impl Record {
@@ -43,19 +43,19 @@ impl Record {
         wrapper: &Wrapper,
         wait_deadline: Option<Moment>,
     ) -> Result<Completion<(Start, Hold)>, Failure> {
-        let Run { at_least, retry_failed, .. } = *args;
+        let Run { at_least: min_interval, retry_failed, .. } = *args;
         let guard = match hold {
-            Hold::Fenced(guard) if leader_value.is_some() || at_least.is_some() => guard,
+            Hold::Fenced(guard) if leader_value.is_some() || min_interval.is_some() => guard,
             hold => return Ok(Completion::Done((Ok(Self::Nothing), hold))),
         };
         // Store the wrapper's pid: once the guardian has exited, readers can't map the guardian's pid to it.
         let pid = wrapper.pid().as_raw().cast_unsigned();
         let (is_local, locks, leader_value) = (is_local(locks), locks.clone(), leader_value.map(str::to_owned));
         let write = move || {
-            let start = match (leader_value, at_least) {
+            let start = match (leader_value, min_interval) {
                 (Some(leader_value), _) => Ok(Self::Term(locks.election(guard.name()).lead(&guard, leader_value)?)),
-                (None, Some(at_least)) => {
-                    let job = locks.mutex(guard.name()).job().at_least(at_least).owner_pid(pid);
+                (None, Some(min_interval)) => {
+                    let job = locks.mutex(guard.name()).job().at_least(min_interval).owner_pid(pid);
                     let job = if retry_failed { job.retry_failed() } else { job };
                     match job.start(&guard)? {
                         JobStart::Started(run) => Ok(Self::Job(run)),

@@ -54,7 +54,7 @@ struct Client {
 
 impl Client {
     fn start(scratch: &Scratch, backend: &Backend, arguments: &[&str], output: &str) -> Self {
-        let proxies: Vec<_> = backend.ports.iter().map(|port| Proxy::before(*port).unwrap()).collect();
+        let proxies: Vec<_> = backend.ports.iter().map(|port| Proxy::in_front_of(*port).unwrap()).collect();
         let mut url = backend.url.clone();
         for (port, proxy) in backend.ports.iter().zip(&proxies) {
             url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));

@@ -121,7 +121,7 @@ fn check_on_server(server: &str, options: &str) {
     let server = shared(server).unwrap();
     let (url, port) = (with_option(server.url(), options), server.ports()[0]);
     check_each_step("kill", &url, kill, || {});
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let cut = |_| {
         proxy.refuse();
         proxy.cut(Cut::Reset);

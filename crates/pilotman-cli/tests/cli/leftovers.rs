@@ -7,8 +7,8 @@ use nix::unistd::Pid;
 
 use crate::common::*;
 
-/// Starts a job with a worker in another session. The worker runs `on_term` when it gets `TERM`. The command exits at
-/// the end of its input.
+/// Starts a job with a worker in another session. The worker runs `on_term` when it gets `TERM`. The job's main
+/// process exits when its stdin closes.
 fn start_job(scratch: &Scratch, options: &[&str], on_term: &str) -> Running {
     let worker = format!("trap '{on_term}' TERM; echo worker $$; for i in $(seq 600); do sleep 0.05; done");
     scratch.write("worker", &worker);
@@ -67,7 +67,7 @@ fn second_signal_kills_workers_that_ignore_term() {
     assert_eq!(job.finish().0.code(), Some(143));
 }
 
-/// A guardian aborts when it runs out of memory. It dies the same way if it gets `ABRT` during `--hold-at-least`.
+/// A guardian aborts when it runs out of memory. The test simulates that with `SIGABRT` during `--hold-at-least`.
 #[test]
 fn aborted_guardian_ends_whole_tree() {
     let scratch = Scratch::new();
@@ -121,7 +121,7 @@ fn daemon_survives(sent: Signal, grace: &str, delay: &str) -> bool {
 }
 
 #[test]
-fn daemon_survives_exit_long_after_reload() {
+fn daemon_survives_if_job_exits_long_after_sighup() {
     assert!(daemon_survives(Signal::SIGHUP, "50ms", "0.2"));
     assert!(!daemon_survives(Signal::SIGTERM, "50ms", "0.2"));
 }

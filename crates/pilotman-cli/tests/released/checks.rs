@@ -132,7 +132,7 @@ fn forced_release_breaks_the_hold(first: &Version, second: &Version, url: &str, 
     holder.wait_with_stdin_open().expect(76);
 }
 
-/// Lets processes of both releases increment a number in a file. Overlapping holds would lose updates.
+/// Lets processes of both versions increment a number in a file. Overlapping holds would lose updates.
 fn no_update_is_lost(releases: [&Version; 2], url: &str, name: &str) {
     const PROCESSES: usize = 2;
     const ROUNDS: usize = 5;

@@ -136,7 +136,7 @@ impl Backend for MemoryBackend {
             writer_preference: true,
             fifo: true,
             fencing: Fencing::Free,
-            fencing_scope: "strictly increasing across all names, for the lifetime of the process",
+            fencing_scope: "Tokens increase strictly across all lock names, for the lifetime of the process.",
             waiting: Waiting::Queue,
             lease: Some(LeaseBounds::new(Duration::from_millis(10), Duration::MAX, self.default_lease)),
             loss: true,

@@ -88,7 +88,10 @@ async fn doctor_checks_the_token_sequence() {
     let rewind = "ALTER SEQUENCE [dbo].[pilotman_fencing_token] RESTART WITH 5";
     admin.simple_query(rewind).await.unwrap().into_results().await.unwrap();
     let finding = tokens().await;
-    assert!(finding.severity == Severity::Warning && finding.what.contains("went back"), "{finding:?}");
+    assert!(
+        finding.severity == Severity::Warning && finding.what.contains("is behind the last token issued"),
+        "{finding:?}"
+    );
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     assert!(tokens().await.what.contains("lost fencing tokens"), "this process remembers the loss");
     let findings = crate::common::locks(&server).diagnose().await.unwrap();

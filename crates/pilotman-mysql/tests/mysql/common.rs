@@ -8,7 +8,7 @@ use pilotman_core::{Error, ErrorKind, Locks};
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
-use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, PASSWORD, RELEASE_VARIABLE};
+use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, PASSWORD, VERSION_ENV_VAR};
 use pilotman_testkit::servers::{is_skipped, shared, shared_or_skip};
 
 /// How long tests wait for an expected event.
@@ -21,7 +21,7 @@ pub(crate) fn mariadb() -> u16 {
 
 /// Returns the port of the MySQL server that tests share, or `None` if its tests are skipped.
 pub(crate) fn mysql() -> Option<u16> {
-    shared_or_skip(std::env::var(RELEASE_VARIABLE).as_deref().unwrap_or("mysql")).map(|shared| shared.ports()[0])
+    shared_or_skip(std::env::var(VERSION_ENV_VAR).as_deref().unwrap_or("mysql")).map(|shared| shared.ports()[0])
 }
 
 /// Returns the ports of both servers.

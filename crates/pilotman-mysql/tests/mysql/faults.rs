@@ -64,7 +64,7 @@ async fn locks_work_again_after_a_server_crash() {
 async fn cut_connection_loses_its_hold() {
     let port = mariadb();
     for cut in [Cut::Close, Cut::Reset] {
-        let proxy = Proxy::before(port).unwrap();
+        let proxy = Proxy::in_front_of(port).unwrap();
         let (locks, name) = (locks_with(options(proxy.port()).tls(TlsMode::Disable)), unique("cut"));
         let guard = locks.mutex(&name).acquire().await.unwrap();
         proxy.cut(cut);
@@ -76,7 +76,7 @@ async fn cut_connection_loses_its_hold() {
 #[tokio::test]
 async fn grant_with_a_lost_reply_is_released() {
     let port = mariadb();
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let (one, other, name) =
         (locks_with(options(proxy.port()).tls(TlsMode::Disable)), locks(port), unique("lost-reply"));
     one.check().await.unwrap();

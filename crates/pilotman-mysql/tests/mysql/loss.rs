@@ -81,7 +81,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
     let port = mariadb();
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
-        let proxy = Proxy::before(port).unwrap();
+        let proxy = Proxy::in_front_of(port).unwrap();
         let locks = locks_with(with_short_heartbeat(options(proxy.port())).tls(TlsMode::Disable));
         let guard = locks.mutex(unique("cut")).acquire().await.unwrap();
         let start = Instant::now();
@@ -96,7 +96,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (port, name) = (mariadb(), unique("silent"));
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let (silent, others) = (locks_with(with_short_heartbeat(options(proxy.port()))), locks(port));
     let held = others.mutex(&name).acquire().await.unwrap();
     let wait = |locks: &pilotman_core::Locks| {

@@ -75,7 +75,7 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
     assert_error(&error, ErrorKind::Misconfigured, "proxy");
 }
 
-/// Some releases of MariaDB refuse `GET_LOCK` with error 1235 when Galera is on.
+/// Some versions of MariaDB refuse `GET_LOCK` with error 1235 when Galera is on.
 #[tokio::test]
 async fn server_that_refuses_get_lock_is_a_misconfiguration() {
     const REFUSAL: &str = "\x03SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO=1235, MESSAGE_TEXT='GET_LOCK in cluster'";

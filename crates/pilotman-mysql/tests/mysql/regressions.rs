@@ -18,7 +18,7 @@ use crate::common::{
 async fn waits_dropped_during_a_connect_free_their_session() {
     const SESSIONS: usize = 4;
     let port = mariadb();
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (SESSIONS, SESSIONS);
     let (locks, other) = (locks_with(options(proxy.port()).tls(TlsMode::Disable).sessions(sessions)), locks(port));

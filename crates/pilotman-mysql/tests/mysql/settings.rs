@@ -132,11 +132,12 @@ async fn wait_on_a_unix_socket_is_cancelled_with_kill() {
     }
 }
 
-/// A replica may refuse the user. That must not end an election while the primary restarts.
+/// A replica may refuse the user. While the primary is down, that error must be retryable, so that callers such as
+/// `Election` keep trying.
 #[tokio::test]
 async fn refusal_is_retryable_while_an_earlier_host_is_down() {
     for port in server_ports() {
-        let down = pilotman_testkit::proxy::Proxy::before(port).unwrap();
+        let down = pilotman_testkit::proxy::Proxy::in_front_of(port).unwrap();
         down.refuse();
         for (ports, is_retryable) in [([down.port(), port], true), ([port, down.port()], false)] {
             let both = MySql::hosts(ports.map(|port| format!("127.0.0.1:{port}"))).unwrap();

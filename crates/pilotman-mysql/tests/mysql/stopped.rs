@@ -18,7 +18,7 @@ const HEARTBEAT: Duration = Duration::from_secs(2);
 
 /// Starts a wait behind its own proxy, and returns when the waiter is in the server's queue.
 async fn queue_waiter(port: u16, name: &str) -> (Proxy, Locks, JoinHandle<Guard>) {
-    let (proxy, mut sessions) = (Proxy::before(port).unwrap(), SessionOptions::default());
+    let (proxy, mut sessions) = (Proxy::in_front_of(port).unwrap(), SessionOptions::default());
     sessions.heartbeat = HEARTBEAT;
     let locks = locks_with(options(proxy.port()).sessions(sessions).connect_timeout(2 * TIMEOUT));
     let mutex = locks.mutex(name);

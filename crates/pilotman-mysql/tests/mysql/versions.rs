@@ -3,11 +3,11 @@
 use std::process::Command;
 
 use pilotman_testkit::servers::is_skipped;
-use pilotman_testkit::servers::mysql::RELEASE_VARIABLE;
+use pilotman_testkit::servers::mysql::VERSION_ENV_VAR;
 
 #[test]
 #[ignore = "long: repeats tests on one more server"]
-fn oldest_release_behaves_alike() {
+fn oldest_version_behaves_alike() {
     if is_skipped("mysql-oldest") {
         return;
     }
@@ -15,6 +15,6 @@ fn oldest_release_behaves_alike() {
     tests.args(["fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
     tests.args(["doctor_finds_no_problem", "proxy_is_refused", "default_mode_connects", "--include-ignored"]);
     // The skipped test grants `CONNECTION_ADMIN`, which came with MySQL 8.
-    tests.args(["--skip", "documented_privileges"]).env(RELEASE_VARIABLE, "mysql-oldest");
+    tests.args(["--skip", "documented_privileges"]).env(VERSION_ENV_VAR, "mysql-oldest");
     assert!(tests.status().unwrap().success());
 }

@@ -170,8 +170,8 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     fn connect(&self, limit: Duration) -> Result<Box<dyn Connection>, Failure>;
 }
 
-/// A session with blocking calls. Once `limit` has passed, the caller abandons the session, so the call may either fail
-/// or keep running.
+/// A session with blocking calls. A call need not enforce its `limit` argument, because the caller abandons the session
+/// when that time is up.
 pub trait Connection: Send {
     /// Runs a PL/SQL block, and returns its output values in the order of the binds.
     ///

@@ -1,17 +1,17 @@
 //! Runs the conformance suite with the thin driver over a socket, on a stand-in that speaks Oracle's protocol. The
 //! stand-in has no system views, so the cases that inspect locks run only on the fake database.
 
-mod narrow;
+mod without_views;
 
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use narrow::BackendWithoutViews;
 use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::StandIn;
+use without_views::BackendWithoutViews;
 
 /// The stand-in of each running case, keyed by the case's `place`: `p` and the server's port. Empty in the suite's
 /// child processes.

@@ -77,8 +77,9 @@ impl Backend for OsBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::Free;
-        capabilities.fencing_scope = "As long as the system clock does not go backwards. A new table, such as after \
-                                      a boot, starts with the microseconds since 1970.";
+        capabilities.fencing_scope = "Tokens keep increasing unless the system clock goes back. A new lock table, \
+                                      such as after a reboot, starts counting at the current time in microseconds \
+                                      since 1970.";
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;
         capabilities.cross_process = true;

@@ -97,8 +97,8 @@ impl Backend for OsBackend {
         capabilities.mutex = true;
         capabilities.semaphore = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "As long as the system clock does not go backwards. A new counter starts with \
-                                      the microseconds since 1970.";
+        capabilities.fencing_scope = "Tokens keep increasing unless the system clock goes back. A new counter starts \
+                                      at the current time in microseconds since 1970.";
         capabilities.waiting = Waiting::Queue;
         capabilities.cross_process = true;
         capabilities.frees_dead_holder_within =

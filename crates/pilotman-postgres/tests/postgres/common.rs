@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{Error, ErrorKind, Locks};
 use pilotman_postgres::tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use pilotman_postgres::{Postgres, PostgresBackend, SessionOptions};
-use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, RELEASE_VARIABLE};
+use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, VERSION_ENV_VAR};
 use pilotman_testkit::servers::{Shared, shared};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ pub(crate) struct Server(pub(crate) Shared);
 
 impl Server {
     pub(crate) fn get() -> Self {
-        Self(shared(std::env::var(RELEASE_VARIABLE).as_deref().unwrap_or("postgres")).unwrap())
+        Self(shared(std::env::var(VERSION_ENV_VAR).as_deref().unwrap_or("postgres")).unwrap())
     }
 
     pub(crate) fn port(&self) -> u16 {

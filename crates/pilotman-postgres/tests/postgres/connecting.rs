@@ -222,7 +222,7 @@ async fn standby_does_not_hide_a_wrong_password() {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_is_down_does_not_hide_a_wrong_password() {
     let server = Server::get();
-    let down = pilotman_testkit::proxy::Proxy::before(server.port()).unwrap();
+    let down = pilotman_testkit::proxy::Proxy::in_front_of(server.port()).unwrap();
     down.refuse();
     let hosts = [down.port(), server.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = Postgres::hosts(hosts).unwrap().user(LOCKER).password("wrong").database(DATABASE);

@@ -60,7 +60,7 @@ async fn frozen_server_is_reported_within_twice_the_heartbeat() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_attempts_over_a_slow_link_lose_no_hold() {
     let (server, name) = (Server::get(), unique("far"));
-    let proxy = Proxy::before(server.port()).unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
     let locks = locks(with_short_heartbeat(options_for_port(proxy.port())));
     let held = locks.mutex(&name).acquire().await.unwrap();
     proxy.delay(ms(50), ms(50));
@@ -113,7 +113,7 @@ fn pause_of_the_process_loses_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_network_is_reported_and_its_session_ended() {
     let server = Cluster::start(&[]).unwrap();
-    let proxy = Proxy::before(server.port()).unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
     let (cut, other) =
         (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let guard = cut.mutex("m").acquire().await.unwrap();
@@ -272,7 +272,7 @@ async fn breaking_a_lock_lists_what_else_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_for_a_permit_replaces_its_silent_connection() {
     let (server, name) = (Server::get(), unique("gate"));
-    let (admin, proxy) = (server.admin().await, Proxy::before(server.port()).unwrap());
+    let (admin, proxy) = (server.admin().await, Proxy::in_front_of(server.port()).unwrap());
     let (holder, waiter) = (
         locks(server.options("holder")),
         locks(with_short_heartbeat(options_for_port(proxy.port()).application_name(&name))),
@@ -289,7 +289,7 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_ends_its_session_if_the_token_hangs() {
+async fn wait_ends_its_session_if_the_token_query_hangs() {
     let server = Cluster::start(&[]).unwrap();
     let (admin, blocker) = (client(server.port()).await, client(server.port()).await);
     let (holder, waiter) =

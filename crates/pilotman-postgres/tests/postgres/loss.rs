@@ -80,7 +80,7 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
     let server = Server::get();
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
-        let proxy = Proxy::before(server.port()).unwrap();
+        let proxy = Proxy::in_front_of(server.port()).unwrap();
         let locks = locks(with_short_heartbeat(options_for_port(proxy.port())));
         let guard = locks.mutex(unique("cut")).acquire().await.unwrap();
         let start = Instant::now();
@@ -95,7 +95,7 @@ async fn network_without_answers_is_reported_within_two_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (server, name) = (Cluster::start(&[]).unwrap(), "silent");
-    let proxy = Proxy::before(server.port()).unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
     let (silent, others) =
         (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let held = others.mutex(name).acquire().await.unwrap();

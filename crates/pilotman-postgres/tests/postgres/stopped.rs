@@ -28,7 +28,7 @@ async fn queue_waiter(
     name: &str,
     heartbeat_ms: u64,
 ) -> (Proxy, String, JoinHandle<Guard>) {
-    let (proxy, application) = (Proxy::before(server.port()).unwrap(), unique("stopped"));
+    let (proxy, application) = (Proxy::in_front_of(server.port()).unwrap(), unique("stopped"));
     let options = options_for_port(proxy.port()).application_name(&application).connect_timeout(2 * TIMEOUT);
     let wait = spawn_acquire(
         &locks(options.sessions(session_options(|options| options.heartbeat = ms(heartbeat_ms)))),

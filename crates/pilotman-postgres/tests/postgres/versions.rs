@@ -3,12 +3,12 @@
 use std::process::Command;
 
 use pilotman_testkit::servers::is_skipped;
-use pilotman_testkit::servers::postgres::RELEASE_VARIABLE;
+use pilotman_testkit::servers::postgres::VERSION_ENV_VAR;
 
 #[test]
 #[ignore = "long: repeats seven modules on two more servers"]
-fn oldest_and_newest_release_behave_alike() {
-    for release in ["postgres-oldest", "postgres-newest"].into_iter().filter(|release| !is_skipped(release)) {
+fn oldest_and_newest_version_behave_alike() {
+    for version in ["postgres-oldest", "postgres-newest"].into_iter().filter(|version| !is_skipped(version)) {
         let mut tests = Command::new(std::env::current_exe().unwrap());
         tests.args([
             "connecting::",
@@ -21,7 +21,7 @@ fn oldest_and_newest_release_behave_alike() {
             "--include-ignored",
         ]);
         // The skipped test needs a standby, which only Debian's programs can create.
-        tests.args(["--skip", "findings_appear_and_vanish"]).env(RELEASE_VARIABLE, release);
-        assert!(tests.status().unwrap().success(), "{release}");
+        tests.args(["--skip", "findings_appear_and_vanish"]).env(VERSION_ENV_VAR, version);
+        assert!(tests.status().unwrap().success(), "{version}");
     }
 }

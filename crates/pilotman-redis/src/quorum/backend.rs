@@ -123,9 +123,10 @@ impl Backend for RedlockBackend {
         // A waiting .NET writer overtakes our queue.
         capabilities.fifo = !self.quorum.options.nodes[0].dotnet_rw;
         capabilities.fencing = Fencing::Free;
-        capabilities.fencing_scope = "Restarts, failovers and any rotation of the quorum. After a loss of data on a \
-                                      majority of the nodes as long as the nodes' clocks agree, in their middle, to \
-                                      within the time between two grants.";
+        capabilities.fencing_scope = "Tokens keep increasing across restarts and failovers, whichever nodes form the \
+                                      quorum. If a majority of the nodes loses its data, tokens still increase unless \
+                                      the median of the nodes' clocks goes back by more than the time between two \
+                                      grants.";
         capabilities.waiting = Waiting::Queue;
         capabilities.lease = Some(LeaseBounds::new(
             RedisBackend::SHORTEST_LEASE,

@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, Guard, Locks, Release, Result};
 use pilotman_redis::{RedisBackend, RedlockBackend};
-use pilotman_testkit::servers::redis::{Node, ServerRelease};
+use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use tokio::runtime::Handle;
 
 use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, waiter};
@@ -15,8 +15,8 @@ const LOCK_COUNT: usize = 20;
 /// Runs a test on a single server and on a quorum. The locks use the test's thread, so batches are deterministic.
 #[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
 async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
-    for (release, is_quorum) in ServerRelease::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
-        let node = Node::start_release(release, &[]).unwrap();
+    for (version, is_quorum) in ServerVersion::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
+        let node = Node::start_version(version, &[]).unwrap();
         let connect = async || {
             let builder = match is_quorum {
                 true => Locks::builder(RedlockBackend::new(redlock([at(node.port())])).unwrap()),
@@ -47,7 +47,7 @@ fn keys_matching(node: &Node, pattern: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn concurrent_requests_share_scripts_and_the_fast_path() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -68,7 +68,7 @@ async fn concurrent_requests_share_scripts_and_the_fast_path() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn tokens_exceed_a_counter_that_is_ahead_of_the_clock() {
     on_both_backends(async |node, ours, _| {
         let mut last = 8_000_000_000_000_000;
@@ -86,7 +86,7 @@ async fn tokens_exceed_a_counter_that_is_ahead_of_the_clock() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn each_request_gets_its_own_outcome() {
     on_both_backends(async |node, ours, others| {
         node.cli(&["RPUSH", "m10", "data"]).unwrap();
@@ -103,7 +103,7 @@ async fn each_request_gets_its_own_outcome() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn batches_hand_off_and_overtake_no_waiter() {
     on_both_backends(async |node, ours, others| {
         let queued = || eventually("the waiter is queued", LONG, || !keys_matching(node, "*queue*").is_empty());
@@ -125,7 +125,7 @@ async fn batches_hand_off_and_overtake_no_waiter() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn batches_survive_flushed_scripts_and_missing_permissions() {
     on_both_backends(async |node, ours, _| {
         for command in [&["PING"][..], &["SCRIPT", "FLUSH"], &["ACL", "SETUSER", "default", "-mget"]] {
@@ -141,7 +141,7 @@ async fn batches_survive_flushed_scripts_and_missing_permissions() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn cancelled_batch_leaves_nothing_behind() {
     on_both_backends(async |node, ours, _| {
         assert!(try_all(&ours).now_or_never().is_none());
@@ -157,7 +157,7 @@ async fn cancelled_batch_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn batch_checks_the_membership_record() {
     on_both_backends(async |node, ours, _| {
         let Some(record) = get(node, "pilotman:quorum") else { return };
@@ -169,7 +169,7 @@ async fn batch_checks_the_membership_record() {
 
 /// The scripts for single requests are preloaded, so they only need `EVALSHA`.
 #[tokio::test]
-#[ignore = "long: it starts each server release"]
+#[ignore = "long: it starts each server version"]
 async fn concurrent_requests_work_without_eval() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();

@@ -8,7 +8,7 @@ use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
 use crate::common::{LONG, assert_error, eventually, granted, locks, locks_at, ms, waiter, within};
-use crate::redlock::quorum::Quorum;
+use crate::redlock::quorum::TestNodes;
 
 async fn wait_until_queued(locks: &Locks, name: &str) {
     let start = Instant::now();
@@ -43,14 +43,14 @@ async fn force_release_with_lost_reply(ours: &Locks, others: &Locks, breaker: &L
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_force_release_spares_the_next_holder() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others, breaker) = (locks_at(node.port()), locks_at(node.port()), locks_at(proxy.port()));
     force_release_with_lost_reply(&ours, &others, &breaker, &[proxy]).await;
 }
 
 /// Puts a proxy in front of each cluster node, and makes the node announce the proxy's port.
 fn announce_proxies(cluster: &Cluster) -> Vec<Proxy> {
-    let proxies: Vec<_> = cluster.nodes.iter().map(|node| Proxy::before(node.port()).unwrap()).collect();
+    let proxies: Vec<_> = cluster.nodes.iter().map(|node| Proxy::in_front_of(node.port()).unwrap()).collect();
     for (node, proxy) in cluster.nodes.iter().zip(&proxies) {
         node.cli(&["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]).unwrap();
     }
@@ -126,7 +126,7 @@ async fn inspection_takes_no_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, stopped, reading) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
     let read = ours.rw_lock("rw").read().await.unwrap();
     let write = waiter(stopped.rw_lock("rw").lease(ms(3000)).writer());
@@ -146,7 +146,7 @@ async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forced_release_breaks_only_the_holds_that_were_shown() {
     let node = Node::start(&[]).unwrap();
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     for (ours, others) in [(locks_at(node.port()), locks_at(node.port())), (quorum.ready().await, quorum.ready().await)]
     {
         let first = ours.mutex("m").acquire().await.unwrap();

@@ -1,15 +1,15 @@
 //! Tests `wait_replicas` and `wait_on_disk`, which confirm a grant before it counts.
 
 use pilotman_core::{ErrorKind, Release};
-use pilotman_testkit::servers::redis::{Node, Replicated, ServerRelease};
+use pilotman_testkit::servers::redis::{Node, Replicated, ServerVersion};
 
 use crate::common::{LONG, assert_error, at, eventually, get, granted, keys, locks, locks_at, ms, queued, waiter};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn frozen_replica_prevents_confirmation_on_all_versions() {
-    for release in ServerRelease::available() {
-        let mut set = Replicated::start_release(release, 1, &[]).unwrap();
+    for version in ServerVersion::available() {
+        let mut set = Replicated::start_version(version, 1, &[]).unwrap();
         let locks = locks(at(set.primary.port()).wait_replicas(1, ms(500)));
         // Use the confirmation connection once.
         drop(locks.mutex("first").acquire().await.unwrap());
@@ -20,7 +20,7 @@ async fn frozen_replica_prevents_confirmation_on_all_versions() {
         set.replicas[0].thaw().unwrap();
         eventually("the replica catches up", LONG, || set.primary.info("slave0").unwrap().contains("lag=0")).await;
         let guard = locks.mutex("m").acquire().await.unwrap();
-        assert!(get(&set.replicas[0], "m").is_some(), "{release:?}: the replica has it");
+        assert!(get(&set.replicas[0], "m").is_some(), "{version:?}: the replica has it");
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
 }
@@ -29,9 +29,9 @@ async fn frozen_replica_prevents_confirmation_on_all_versions() {
 #[ignore = "long: it starts the newest servers"]
 async fn unsynced_grant_is_not_confirmed() {
     // WAITAOF needs Redis 7.2.
-    let too_old = [ServerRelease::OldestRedis, ServerRelease::Debian];
-    for release in ServerRelease::available().into_iter().filter(|release| !too_old.contains(release)) {
-        let node = Node::start_release(release, &["--appendonly", "yes", "--appendfsync", "no"]).unwrap();
+    let too_old = [ServerVersion::OldestRedis, ServerVersion::Debian];
+    for version in ServerVersion::available().into_iter().filter(|version| !too_old.contains(version)) {
+        let node = Node::start_version(version, &["--appendonly", "yes", "--appendfsync", "no"]).unwrap();
         let locks = locks(at(node.port()).wait_on_disk(0, ms(500)));
         let error = locks.mutex("m").try_acquire().await.unwrap_err();
         assert_error(&error, ErrorKind::Unavailable, &["not on disk"]);

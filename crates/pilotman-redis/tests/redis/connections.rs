@@ -44,7 +44,7 @@ async fn error_quotes_a_server_in_protected_mode() {
 async fn silent_connection_to_a_cluster_node_is_replaced() {
     let cluster = Cluster::start(&[]).unwrap();
     let node = &cluster.nodes[cluster.owner(cluster.slot("m").unwrap()).unwrap()];
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     node.cli(&["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]).unwrap();
     let knows_proxy =
         |node: &Node| node.cli(&["CLUSTER", "NODES"]).unwrap().to_string().contains(&format!(":{}@", proxy.port()));
@@ -125,7 +125,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
 #[ignore = "long: each round trip takes 0.4 s"]
 async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     proxy.delay(ms(0), ms(400));
     let locks = locks(at(proxy.port()));
     locks.check().await.unwrap();
@@ -144,7 +144,7 @@ async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
 async fn silent_connection_is_killed_without_the_right_to_info() {
     let node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all", "-info"]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks(at(proxy.port()).username("job").password("secret"));
     locks.check().await.unwrap();
     proxy.stick();
@@ -163,7 +163,7 @@ async fn unlimited_connect_timeout_does_not_panic() {
 #[ignore = "long: a cluster has to form, and its seed is slow"]
 async fn slow_cluster_seed_gets_the_whole_connect_timeout() {
     let cluster = Cluster::start(&[]).unwrap();
-    let proxy = Proxy::before(cluster.nodes[0].port()).unwrap();
+    let proxy = Proxy::in_front_of(cluster.nodes[0].port()).unwrap();
     proxy.replies(Flow::Hold);
     let mutex = locks(cluster_at(proxy.port()).connect_timeout(ms(9000))).mutex("m");
     let (guard, ()) = tokio::join!(mutex.try_acquire(), async {

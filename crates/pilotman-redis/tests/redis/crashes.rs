@@ -49,7 +49,7 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
     node.cli(&["EVAL", noise, "0"]).unwrap();
     assert!(node.cli(&["DBSIZE"]).unwrap().integer().unwrap() >= 100_000);
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, others) = (locks_at(proxy.port()), locks_at(node.port()));
     let held = [
         dying.mutex("m").lease(LEASE).acquire().await.unwrap(),

@@ -81,7 +81,7 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
     hung.freeze().unwrap();
     monitor(&set.sentinels[0], "other", &good);
     monitor(&set.sentinels[1], "other", &hung);
-    let slow = Proxy::before(set.sentinels[0].port()).unwrap();
+    let slow = Proxy::in_front_of(set.sentinels[0].port()).unwrap();
     slow.delay(ms(100), ms(0));
     let locks = locks(sentinels_at(&[slow.port(), set.sentinels[1].port(), set.sentinels[2].port()], "other"));
     let _guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
@@ -95,7 +95,7 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
 #[ignore = "long: it starts Sentinels"]
 async fn new_primary_is_followed_without_a_message_from_the_sentinel() {
     let (set, old, new) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
-    let (sentinel, proxy) = (&set.sentinels[0], Proxy::before(set.sentinels[0].port()).unwrap());
+    let (sentinel, proxy) = (&set.sentinels[0], Proxy::in_front_of(set.sentinels[0].port()).unwrap());
     sentinel.cli(&["ACL", "SETUSER", "job", "on", ">secret", "+sentinel|get-master-addr-by-name"]).unwrap();
     monitor(sentinel, "other", &old);
     let locks = locks(sentinels_at(&[proxy.port()], "other").sentinel_credentials(Some("job".into()), "secret"));
@@ -132,6 +132,6 @@ async fn failover_renews_the_holds_of_an_idle_client() {
 #[ignore = "long: it starts a server"]
 async fn primary_that_is_listed_under_two_addresses_is_one_primary() {
     let node = Node::start(&[]).unwrap();
-    let alias = Proxy::before(node.port()).unwrap();
+    let alias = Proxy::in_front_of(node.port()).unwrap();
     locks(replica_set(&[node.port(), alias.port()])).check().await.unwrap();
 }

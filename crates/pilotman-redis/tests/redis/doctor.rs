@@ -5,11 +5,11 @@ use pilotman_core::backend::{Finding, Severity};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::findings::assert_all_made;
 use pilotman_testkit::servers::redis::{
-    Cluster, LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, SERVICE, Sentinels, ServerRelease, Tls,
+    Cluster, LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, SERVICE, Sentinels, ServerVersion, Tls,
 };
 
 use crate::common::{LONG, assert_error, at, eventually, locks, ms, replica_set};
-use crate::redlock::quorum::{Quorum, quorum_locks};
+use crate::redlock::quorum::{TestNodes, quorum_locks};
 
 use Severity::{Fine, Note, Problem, Warning};
 
@@ -129,23 +129,23 @@ fn user(node: &Node, rules: &[&str]) -> RedisNode {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_are_named_exactly() {
-    missing_rights(ServerRelease::Debian).await;
+    missing_rights(ServerVersion::Debian).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the oldest and the newest servers"]
 async fn missing_rights_are_named_exactly_by_all_releases() {
-    for release in ServerRelease::available() {
-        println!("{release:?}");
-        missing_rights(release).await;
+    for version in ServerVersion::available() {
+        println!("{version:?}");
+        missing_rights(version).await;
     }
 }
 
-async fn missing_rights(release: ServerRelease) {
+async fn missing_rights(version: ServerVersion) {
     // Redis 6 can't forbid a subcommand, or check the right to a write without running it. That gives a note.
-    let is_old = release == ServerRelease::OldestRedis;
+    let is_old = version == ServerVersion::OldestRedis;
     let is_supported = |rules: &[&str]| !is_old || !rules.iter().any(|rule| rule.contains('|') || *rule == "-getset");
-    let node = Node::start_release(release, &[]).unwrap();
+    let node = Node::start_version(version, &[]).unwrap();
     let enough = ["~app:*", "&app:*", "+@all"];
     let user_with = |rules: &[&'static str]| user(&node, &[&enough[..], rules].concat());
     let rights = |findings: &[Finding]| {
@@ -378,7 +378,7 @@ async fn missing_replicas_are_a_problem_without_the_right_to_config() {
 #[tokio::test]
 #[ignore = "long: it starts a server"]
 async fn node_that_would_refuse_its_vote_is_reported() {
-    let quorum = Quorum::enrolled(1).await;
+    let quorum = TestNodes::start_initialized(1).await;
     let membership = async |redlock| {
         let findings = quorum_locks(redlock).diagnose().await.unwrap();
         findings.iter().find(|finding| finding.about == "membership").map(|finding| finding.severity)

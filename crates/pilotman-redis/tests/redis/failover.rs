@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::{Guard, Held, Locks, Release};
 use pilotman_redis::RedisNode;
-use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerRelease};
+use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerVersion};
 
 use crate::common::{LONG, considers_held, eventually, locks, ms, run_isolated, within};
 
@@ -69,13 +69,13 @@ struct Outcome {
 }
 
 async fn fail_over(
-    release: ServerRelease,
+    version: ServerVersion,
     trigger: Trigger,
     count: usize,
     confirmed: bool,
     lease: Duration,
 ) -> Outcome {
-    let mut set = Sentinels::start_release(release, &[]).unwrap();
+    let mut set = Sentinels::start_version(version, &[]).unwrap();
     let ours = locks(node(&set, confirmed));
     let names: Vec<_> = (0..count).map(|nth| ours.mutex(format!("m{nth}")).lease(lease)).collect();
     let held: Vec<Guard> =
@@ -136,7 +136,7 @@ async fn fail_over(
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_failover_with_confirmed_locks_has_no_overlap() {
     let Outcome { kept, taken, overlaps } =
-        fail_over(ServerRelease::Debian, Trigger::Killed, RIVALS, true, LEASES[1]).await;
+        fail_over(ServerVersion::Debian, Trigger::Killed, RIVALS, true, LEASES[1]).await;
     assert_eq!(overlaps, 0);
     assert!(kept + taken <= RIVALS, "{kept} kept and {taken} taken");
 }
@@ -149,7 +149,7 @@ async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
     }
     for lease in LEASES {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Killed, LOCKS, true, lease).await;
+            fail_over(ServerVersion::Debian, Trigger::Killed, LOCKS, true, lease).await;
         println!("failover with WAIT 1, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
         assert_eq!(overlaps, 0);
         assert!(kept + taken <= LOCKS, "{kept} kept and {taken} taken");
@@ -164,7 +164,7 @@ async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted
     }
     for lease in LEASES {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Killed, LOCKS, false, lease).await;
+            fail_over(ServerVersion::Debian, Trigger::Killed, LOCKS, false, lease).await;
         println!("failover without WAIT, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
     }
 }
@@ -172,10 +172,10 @@ async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: it starts the newest servers"]
 async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() {
-    for release in ServerRelease::available() {
-        let Outcome { kept, taken, overlaps } = fail_over(release, Trigger::Killed, RIVALS, true, LEASES[1]).await;
-        assert_eq!(overlaps, 0, "{release:?}");
-        assert!(kept + taken <= RIVALS, "{release:?}: {kept} kept and {taken} taken");
+    for version in ServerVersion::available() {
+        let Outcome { kept, taken, overlaps } = fail_over(version, Trigger::Killed, RIVALS, true, LEASES[1]).await;
+        assert_eq!(overlaps, 0, "{version:?}");
+        assert!(kept + taken <= RIVALS, "{version:?}: {kept} kept and {taken} taken");
     }
 }
 
@@ -184,7 +184,7 @@ async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() 
 async fn a_planned_failover_with_confirmed_locks_has_no_overlap() {
     for confirmed in [true, false] {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerRelease::Debian, Trigger::Planned, LOCKS, confirmed, LEASES[1]).await;
+            fail_over(ServerVersion::Debian, Trigger::Planned, LOCKS, confirmed, LEASES[1]).await;
         println!("planned failover, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
         if confirmed {
             assert_eq!(overlaps, 0);

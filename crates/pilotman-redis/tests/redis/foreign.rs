@@ -4,7 +4,7 @@ use pilotman_core::{Error, ErrorKind, Primitive};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, at, eventually, get, keys, locks, locks_at, nothing_left, within};
-use crate::redlock::quorum::{Quorum, quorum_locks};
+use crate::redlock::quorum::{TestNodes, quorum_locks};
 
 const DATA: &str = "important hunter2";
 const FOREIGN_LOCK_VALUES: [&str; 2] = ["0123456789abcdef0123456789abcdef", "3f2504e0-4f89-11d3-9a0c-0305e82c3301"];
@@ -81,7 +81,7 @@ async fn foreign_locks_are_respected_and_broken_without_showing_their_value() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_on_the_nodes_of_a_quorum_is_neither_shown_nor_touched() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     for node in &quorum.0 {
         node.cli(&["SET", "users", DATA]).unwrap();
@@ -125,7 +125,7 @@ async fn lock_of_another_program_is_named_by_its_key() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server"]
 async fn data_under_the_keys_of_dotnet_layouts_is_not_touched() {
-    let quorum = Quorum::enrolled(1).await;
+    let quorum = TestNodes::start_initialized(1).await;
     let node = &quorum.0[0];
     node.cli(&["ZADD", "scores", "7", DATA]).unwrap();
     node.cli(&["SADD", "blog.readers", DATA]).unwrap();

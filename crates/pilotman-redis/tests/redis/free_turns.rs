@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use crate::common::{
     LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
-use crate::redlock::quorum::{Quorum, quorum_locks};
+use crate::redlock::quorum::{TestNodes, quorum_locks};
 
 /// The `leave_free` percentage. A free turn is due after any hold that lasts a full period.
 const SHARE: u32 = 90;
@@ -94,14 +94,14 @@ async fn single_attempts_get_lock_during_free_turn_and_waiters_after_it() {
 }
 
 /// Returns whether the queue of `m` has `count` entries on every node.
-fn queued_everywhere(quorum: &Quorum, count: i64) -> bool {
+fn queued_everywhere(quorum: &TestNodes, count: i64) -> bool {
     let length = |node: &Node| node.cli(&["ZCARD", "pilotman:quorum:queue:mutex:{m}"]).unwrap();
     quorum.0.iter().all(|node| length(node) == Reply::Integer(count))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (ours, other) = (quorum_locks(quorum.redlock().leave_free(SHARE)), quorum.ready().await);
     let guard = ours.mutex("m").acquire().await.unwrap();
     let first = waiter(&other.mutex("m"));

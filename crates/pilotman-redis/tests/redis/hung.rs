@@ -99,7 +99,7 @@ async fn server_frozen_before_connect_does_not_block_callers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_reply_puts_hold_at_risk_without_losing_it() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     proxy.replies(Flow::Hold);
@@ -114,7 +114,7 @@ async fn slow_reply_puts_hold_at_risk_without_losing_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_falls_silent_is_replaced() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(proxy.port()), locks_at(node.port()));
     let held = ours.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();
     let awaited = others.mutex("awaited").acquire().await.unwrap();

@@ -58,7 +58,7 @@ async fn restart_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_connection_is_reported_only_as_a_disconnect() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let log = IncidentLog::default();
     let locks = log.listen(at(proxy.port()));
     let guard = locks.mutex("held").acquire().await.unwrap();

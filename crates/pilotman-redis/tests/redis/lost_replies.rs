@@ -11,7 +11,7 @@ use crate::common::{
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_is_retried_after_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
     locks.check().await.unwrap();
     let (rw, semaphore, mutex) = (locks.rw_lock("lost-rw"), locks.semaphore("lost-s", 1), locks.mutex("lost-m"));
@@ -29,7 +29,7 @@ async fn acquire_is_retried_after_a_lost_reply() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_acquire_leaves_nothing() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
     locks.check().await.unwrap();
     proxy.replies(Flow::Hold);
@@ -49,7 +49,7 @@ async fn cancelled_acquire_leaves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn release_survives_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (locks, others) = (locks_at(proxy.port()), locks_at(node.port()));
     for round in 0..2 {
         let guard = locks.mutex("m").acquire().await.unwrap();
@@ -73,7 +73,7 @@ async fn release_survives_a_lost_reply() {
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_survives_a_lost_reply() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for round in 0..2 {

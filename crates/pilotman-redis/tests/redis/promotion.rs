@@ -100,7 +100,7 @@ async fn client_leaves_a_demoted_primary() {
 /// Starts a primary and a replica that replicates through a proxy, so that it can be made to lag.
 async fn lagging() -> (Replicated, Proxy) {
     let set = Replicated::start(1, &[]).unwrap();
-    let proxy = Proxy::before(set.primary.port()).unwrap();
+    let proxy = Proxy::in_front_of(set.primary.port()).unwrap();
     set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &proxy.port().to_string()]).unwrap();
     eventually("the replica copies through the proxy", LONG, || {
         proxy.open_connections() == 1 && set.replicas[0].info("master_link_status").is_ok_and(|link| link == "up")

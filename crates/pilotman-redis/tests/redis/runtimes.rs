@@ -151,7 +151,7 @@ fn release_never_overtakes_the_acquire_that_it_undoes() {
 #[test]
 fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     run_task(&runtime(), async move {
         let locks = locks_at(proxy.port());
         borrow_connection(&locks).await;

@@ -5,17 +5,17 @@ use std::sync::{Arc, Mutex};
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind, HoldState, Lock, Locks, Primitive, Release};
 use pilotman_redis::RedisNode;
-use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, Sentinels, ServerRelease};
+use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, Sentinels, ServerVersion};
 
 use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, granted, locks, ms, replica_set, waiter};
-use crate::redlock::quorum::{Quorum, quorum_locks, redlock};
+use crate::redlock::quorum::{TestNodes, quorum_locks, redlock};
 
 async fn refused(node: RedisNode) -> Error {
     locks(node).mutex("m").try_acquire().await.unwrap_err()
 }
 
-async fn assert_permanent_errors_are_misconfigured(release: ServerRelease) {
-    let node = Node::start_release(release, &["--rename-command", "GETSET", ""]).unwrap();
+async fn assert_permanent_errors_are_misconfigured(version: ServerVersion) {
+    let node = Node::start_version(version, &["--rename-command", "GETSET", ""]).unwrap();
     let assert_misconfigured = |error: &Error, words: &[&str]| assert_error(error, ErrorKind::Misconfigured, words);
     assert_misconfigured(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
     assert_misconfigured(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
@@ -28,14 +28,14 @@ async fn assert_permanent_errors_are_misconfigured(release: ServerRelease) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_lacks_what_locks_need_is_misconfigured() {
-    assert_permanent_errors_are_misconfigured(ServerRelease::Debian).await;
+    assert_permanent_errors_are_misconfigured(ServerVersion::Debian).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn a_newer_server_that_lacks_what_locks_need_is_misconfigured() {
-    for release in ServerRelease::available() {
-        assert_permanent_errors_are_misconfigured(release).await;
+    for version in ServerVersion::available() {
+        assert_permanent_errors_are_misconfigured(version).await;
     }
 }
 
@@ -159,7 +159,7 @@ async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
 /// This client can't read the run id, and must not mistake that for a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_without_the_right_to_info_begins_no_quarantine() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     quorum.0.iter().for_each(|node| allow(node, RIGHTS));
     let user = |port| at(port).username("job").password("job-secret").key_format("app:{}").unwrap();
     let limited = || quorum_locks(redlock(quorum.ports().into_iter().map(user)));

@@ -18,7 +18,7 @@ async fn rw_queued(node: &Node, count: i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_does_not_extend_a_dead_reader() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, writing) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
     let dead = dying.rw_lock("rw").lease(ms(2000)).read().await.unwrap();
     let read = living.rw_lock("rw").lease(ms(9000)).read().await.unwrap();
@@ -43,7 +43,7 @@ async fn renewal_does_not_extend_a_dead_reader() {
 async fn a_writer_waits_for_the_lease_of_a_dead_reader_and_no_longer() {
     const LEASE: Duration = Duration::from_secs(2);
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, writing) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
     let dead = dying.rw_lock("rw").lease(LEASE).read().await.unwrap();
     let read = living.rw_lock("rw").read().await.unwrap();
@@ -91,7 +91,7 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
 async fn permits_stay_exact_when_holders_die() {
     const LEASE: Duration = Duration::from_secs(2);
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, waiting) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
     let dead = dying.semaphore("s", 3).lease(LEASE).acquire().await.unwrap();
     let semaphore = living.semaphore("s", 3);

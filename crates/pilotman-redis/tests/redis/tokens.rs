@@ -109,7 +109,7 @@ async fn mutex_without_token_respects_data_and_free_turns() {
 #[tokio::test]
 async fn mutex_without_token_survives_a_lost_reply_but_never_follows_a_repeated_release() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let mutex = locks_at(proxy.port()).mutex("lost-m").without_token();
     proxy.lose_reply("lost-m", 0);
     let guard = mutex.try_acquire().await.unwrap().expect("the lock is free");

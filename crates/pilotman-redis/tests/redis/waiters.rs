@@ -44,7 +44,7 @@ async fn processes_are_served_in_the_order_in_which_they_came() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiter_that_has_gone_is_passed_over_at_once() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, dying, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let dead = waiter(&dying.mutex("m"));
@@ -63,7 +63,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_late_grant() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, hanging, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let hung = waiter(&hanging.mutex("m").lease(ms(3000)));
@@ -87,7 +87,7 @@ async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_late_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn queue_position_survives_a_reconnect() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, cut_off, other) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let first = waiter(&cut_off.mutex("m"));
@@ -111,7 +111,7 @@ async fn queue_position_survives_a_reconnect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_lost_with_its_connection_is_recovered() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
@@ -129,7 +129,7 @@ async fn grant_lost_with_its_connection_is_recovered() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_notification_is_recovered_by_the_next_refresh() {
     let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::before(node.port()).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
@@ -207,7 +207,7 @@ async fn dead_waiters_do_not_block_a_free_lock() {
     let server = Node::start(&[]).unwrap();
     let (holder, other) = (locks_at(server.port()), locks_at(server.port()));
     let guard = holder.mutex("a").acquire().await.unwrap();
-    let dying = Proxy::before(server.port()).unwrap();
+    let dying = Proxy::in_front_of(server.port()).unwrap();
     let dead = locks_at(dying.port());
     let wait = waiter(&dead.mutex("a"));
     queued(&server, "a", 1).await;

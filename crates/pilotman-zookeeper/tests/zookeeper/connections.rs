@@ -50,7 +50,7 @@ async fn certificate_is_checked_for_server_name_and_revocation() {
     let mut params = CertificateParams::new(["zk.test".to_owned()]).unwrap();
     params.serial_number = Some(7.into());
     let server = server_with(&params.signed_by(&key, &ca).unwrap().pem(), &key);
-    let proxy = Proxy::before(server.secure_port().unwrap()).unwrap();
+    let proxy = Proxy::in_front_of(server.secure_port().unwrap()).unwrap();
     let trusting = || options(proxy.port()).session_timeout(ms(30_000)).ca(ca.pem());
     assert_misconfigured(trusting(), "NotValidForName").await;
     assert_misconfigured(trusting().server_name("other.test"), "NotValidForName").await;
@@ -161,7 +161,7 @@ async fn password_is_read_for_each_session() {
 
 /// Returns a proxy, and options that list it and its server as two members.
 fn two_members() -> (Proxy, ZooKeeper) {
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let hosts = [proxy.port(), zookeeper()].map(|port| format!("127.0.0.1:{port}"));
     (proxy, ZooKeeper::hosts(hosts).unwrap())
 }

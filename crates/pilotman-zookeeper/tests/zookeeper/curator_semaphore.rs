@@ -66,7 +66,7 @@ async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
     let (client, name, holder) = (client(zookeeper()).await, unique("cancel"), curator(zookeeper()));
     let _guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     for request in ["-lock-", "-lease-"] {
-        let proxy = Proxy::before(zookeeper()).unwrap();
+        let proxy = Proxy::in_front_of(zookeeper()).unwrap();
         // The session must stay open, so that its end can't delete the nodes.
         let locks = locks_with(options(proxy.port()).layout(Layout::Curator).idle_timeout(WAIT_LIMIT * 10));
         proxy.lose_reply(request, 0);
@@ -85,7 +85,7 @@ async fn wait_survives_its_session_and_the_deletion_of_its_node() {
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let leases = format!("/{name}/leases");
     let held = children(&client, &leases).await;
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = curator(proxy.port());
     let waiting = waiter(&locks.semaphore(&name, 1));
     wait_for_nodes(&client, &name, 1, 2).await;

@@ -89,7 +89,7 @@ async fn local_sessions_that_are_upgraded_hold_locks() {
 fn ensemble_with_proxies() -> (Ensemble, HashMap<(usize, usize), Proxy>, usize, usize) {
     let mut proxies: HashMap<(usize, usize), Proxy> = HashMap::new();
     let ensemble = Ensemble::start_with(|own, other, port| {
-        let proxy = Proxy::before(port).unwrap();
+        let proxy = Proxy::in_front_of(port).unwrap();
         let port = proxy.port();
         proxies.insert((own, other), proxy);
         port

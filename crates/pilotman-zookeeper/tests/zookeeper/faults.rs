@@ -25,7 +25,7 @@ async fn wait_for_state(guard: &Guard, state: HoldState) {
 async fn expiry_is_reported_before_next_grant() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cut"));
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let (ours, others) = (locks(proxy.port()), locks(port));
     let holds = [
         ours.mutex(&name).acquire().await.unwrap(),
@@ -62,7 +62,7 @@ async fn expiry_is_reported_before_next_grant() {
 async fn hold_survives_short_disconnection() {
     let port = zookeeper();
     let name = unique("short");
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let zookeeper = crate::common::options(proxy.port()).session_timeout(Duration::from_secs(20));
     let (ours, others) = (crate::common::locks_with(zookeeper), locks(port));
     let guard = ours.mutex(&name).acquire().await.unwrap();
@@ -89,7 +89,7 @@ async fn a_wait_outlives_cuts_and_sessions() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("wait"));
     let path = format!("/{name}");
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let (holder, contender) = (locks(port), locks(proxy.port()));
     let guard = holder.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&contender.mutex(&name));
@@ -176,7 +176,7 @@ async fn close_ends_while_server_is_frozen() {
 async fn silent_waiter_blocks_others_only_until_session_ends() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("silent"));
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let (silent, others) = (locks(proxy.port()), locks(port));
     let reader = others.rw_lock(&name).read().await.unwrap();
     let writer = waiter(silent.rw_lock(&name).writer());

@@ -76,7 +76,7 @@ async fn inject_faults(proxies: &[Proxy], end: Instant) {
 async fn holds_never_overlap_on_faulty_network() {
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("history"));
-    let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::before(port).unwrap()).collect();
+    let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::in_front_of(port).unwrap()).collect();
     let (end, history) = (Instant::now() + RUN_TIME, Arc::new(Mutex::new(Vec::new())));
     let clients: Vec<_> = proxies
         .iter()

@@ -19,7 +19,7 @@ async fn node_is_found_after_lost_reply() {
         let name = unique("reply");
         let path = format!("/{name}");
         crate::common::create_node(&client, &path).await;
-        let proxy = Proxy::before(port).unwrap();
+        let proxy = Proxy::in_front_of(port).unwrap();
         let ours = locks_with(options(proxy.port()).layout(layout).session_timeout(ms(20_000)));
         ours.check().await.unwrap();
         // The client must not mistake this node for its own.
@@ -47,7 +47,7 @@ async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
     let (client, name) = (client(port).await, unique("cancel"));
     let path = format!("/{name}");
     crate::common::create_node(&client, &path).await;
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     ours.check().await.unwrap();
     proxy.lose_reply("lock-", 0);
@@ -64,7 +64,7 @@ async fn release_succeeds_after_lost_reply() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("release"));
     let path = format!("/{name}");
-    let proxy = Proxy::before(port).unwrap();
+    let proxy = Proxy::in_front_of(port).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let node = format!("{path}/{}", children(&client, &path).await[0]);

@@ -185,7 +185,7 @@ async fn holder_is_shown_since_its_grant_and_not_its_wait() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_are_not_containers() {
     const CREATE_CONTAINER: u32 = 19;
-    let (proxy, name) = (Proxy::before(zookeeper()).unwrap(), unique("job"));
+    let (proxy, name) = (Proxy::in_front_of(zookeeper()).unwrap(), unique("job"));
     let path = format!("/pilotman-records/job%2F{name}");
     // Only the create request shows the type of a node. Detect a `createContainer` request by having the proxy drop,
     // and count, its reply.

@@ -34,7 +34,7 @@ async fn reads_of_long_paths_are_split() {
 #[ignore = "long: it waits for a session to expire, and restarts a server"]
 async fn server_restarts_after_a_full_session_expires() {
     let mut server = Server::start(&[]).unwrap();
-    let proxy = Proxy::before(server.port()).unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(30_000)));
     let (mut guards, mut errors) = (Vec::new(), Vec::new());
     for _ in 0..35 {

@@ -11,7 +11,7 @@ use crate::common::{locks, ms, unique, zookeeper};
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it holds a lock for longer than its lease"]
 async fn renewals_wait_for_heartbeats() {
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = locks(proxy.port());
     let guard = locks.mutex(unique("idle")).acquire().await.unwrap();
     let before = proxy.request_bytes();

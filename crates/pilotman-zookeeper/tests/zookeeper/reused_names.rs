@@ -49,7 +49,7 @@ async fn loss_is_reported_although_successor_has_same_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_release_spares_successor_with_same_path() {
-    let (proxy, others, name) = (Proxy::before(zookeeper()).unwrap(), locks(zookeeper()), unique("repeated"));
+    let (proxy, others, name) = (Proxy::in_front_of(zookeeper()).unwrap(), locks(zookeeper()), unique("repeated"));
     let ours = locks_with(options(proxy.port()).session_timeout(ms(40_000)));
     let first = ours.mutex(&name).acquire().await.unwrap();
     proxy.replies(Flow::Hold);

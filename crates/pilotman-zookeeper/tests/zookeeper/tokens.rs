@@ -12,7 +12,7 @@ async fn spare_permit_has_no_older_token_than_an_earlier_holder() {
     let (client, name) = (client(zookeeper()).await, unique("spare"));
     let path = format!("/{name}");
     create_node(&client, &path).await;
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let (slow, fast) = (locks_with(options(proxy.port()).session_timeout(ms(60_000))), locks(zookeeper()));
     slow.check().await.unwrap();
     fast.check().await.unwrap();

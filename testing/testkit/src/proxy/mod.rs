@@ -89,7 +89,7 @@ impl Proxy {
     /// # Errors
     ///
     /// Fails if no port can be bound.
-    pub fn before(port: u16) -> io::Result<Self> {
+    pub fn in_front_of(port: u16) -> io::Result<Self> {
         Self::start((Ipv4Addr::LOCALHOST, port).into())
     }
 

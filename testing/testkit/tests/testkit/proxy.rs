@@ -105,7 +105,7 @@ fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 
 fn server_and_proxy() -> (Server, Proxy) {
     let server = Server::start();
-    let proxy = Proxy::before(server.port).unwrap();
+    let proxy = Proxy::in_front_of(server.port).unwrap();
     (server, proxy)
 }
 

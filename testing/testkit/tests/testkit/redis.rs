@@ -243,7 +243,7 @@ fn the_clock_of_a_running_server_can_be_set() {
 }
 
 #[test]
-fn newest_releases_report_newer_versions() {
+fn newest_servers_report_newer_versions() {
     for (name, field, min_major) in [("redis-newest", "redis_version:", 8), ("valkey-newest", "valkey_version:", 8)] {
         if servers::is_skipped(name) {
             continue;

@@ -11,7 +11,7 @@ use pilotman_redis::{QuorumStatus, RedisBackend, RedisNode, Redlock, RedlockBack
 use pilotman_testkit::servers::redis::Node;
 
 use crate::common::{LONG, SHORT_TIMEOUT, assert_error, at, eventually, ms, waiter, within};
-use crate::redlock::quorum::{Quorum, queued, quorum_locks, redlock, vote_counts};
+use crate::redlock::quorum::{TestNodes, queued, quorum_locks, redlock, vote_counts};
 
 /// The longest lease. It is short because tests wait for it to pass.
 const LONGEST_LEASE: Duration = Duration::from_secs(3);
@@ -59,7 +59,7 @@ fn too_many_nodes_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_works() {
-    let quorum = Quorum::start(1);
+    let quorum = TestNodes::start(1);
     let (locks, other) = (quorum.locks(), quorum.locks());
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(vote_counts(guard.votes()), (1, 0, 0, Verdict::Acquired));
@@ -74,7 +74,7 @@ async fn one_node_works() {
 /// Four nodes tolerate only one failure, like three.
 #[tokio::test(flavor = "multi_thread")]
 async fn even_number_of_nodes_works() {
-    let mut quorum = Quorum::enrolled(4).await;
+    let mut quorum = TestNodes::start_initialized(4).await;
     let locks = quorum.ready().await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     quorum.0[0].kill().unwrap();
@@ -86,7 +86,7 @@ async fn even_number_of_nodes_works() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_server_under_two_addresses_is_refused() {
-    let quorum = Quorum::start(2);
+    let quorum = TestNodes::start(2);
     let [first, second] = [0, 1].map(|nth| quorum.0[nth].port());
     let twice = || {
         let other_name = RedisNode::endpoint(format!("localhost:{first}")).unwrap();
@@ -108,7 +108,7 @@ async fn one_server_under_two_addresses_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_over_the_agreed_maximum_is_refused() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     let agreed = quorum_locks(quorum.redlock().longest_lease(ms(20_000)));
     agreed.check().await.unwrap();
     let error = agreed.mutex("m").lease(ms(20_001)).try_acquire().await.unwrap_err();
@@ -132,7 +132,7 @@ async fn a_lease_over_the_agreed_maximum_is_refused() {
 /// Clients with different node lists could each get a majority of their own list.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_list_of_nodes_is_refused() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let error = quorum_locks(Redlock::new(quorum.ports().into_iter().take(2).map(at))).check().await.unwrap_err();
     assert_kind_and_text(&error, ErrorKind::Misconfigured, &["another set of nodes", "same list", "127.0.0.1"]);
 }
@@ -141,7 +141,7 @@ async fn another_list_of_nodes_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
-    let quorum = Quorum::start(5);
+    let quorum = TestNodes::start(5);
     let list = |nodes: &[usize]| {
         quorum_locks(Redlock::new(nodes.iter().map(|nth| at(quorum.0[*nth].port()))).longest_lease(LONGEST_LEASE))
     };
@@ -170,7 +170,7 @@ async fn another_list_of_nodes_is_refused_until_the_old_one_is_out_of_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_list_in_another_order_is_the_same_set() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     let list = |order: [usize; 3]| quorum_locks(Redlock::new(order.map(|nth| at(quorum.0[nth].port()))));
     let (one, other) = (list([0, 1, 2]), list([2, 0, 1]));
     let guard = one.mutex("m").acquire().await.unwrap();
@@ -181,7 +181,7 @@ async fn the_same_list_in_another_order_is_the_same_set() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_with_a_wrong_password_is_named_and_costs_its_vote_only() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let bad = quorum.0[1].port();
     let with_password = |password: &str| {
@@ -216,7 +216,7 @@ async fn one_node_with_a_wrong_password_is_named_and_costs_its_vote_only() {
 /// Adding the node's name must not drop the advice.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_of_one_node_keeps_its_advice() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     quorum.0[1].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let error = quorum.locks().check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["password", &quorum.0[1].port().to_string()]);
@@ -226,9 +226,9 @@ async fn an_error_of_one_node_keeps_its_advice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
     let durable = ["--appendonly", "yes", "--appendfsync", "always"];
-    let mut quorum = Quorum(crate::redlock::quorum::start(3, |_| Node::start(&durable).unwrap()));
+    let mut quorum = TestNodes(crate::redlock::quorum::start(3, |_| Node::start(&durable).unwrap()));
     let redlock = quorum.redlock().quarantine(false);
-    quorum.enroll_with(redlock.clone()).await;
+    quorum.initialize_with(redlock.clone()).await;
     let locks = quorum_locks(redlock.clone());
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -247,7 +247,7 @@ async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quorum_without_its_passwords_is_a_wrong_configuration() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     for node in &quorum.0 {
         node.cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     }
@@ -264,7 +264,7 @@ async fn a_quorum_without_its_passwords_is_a_wrong_configuration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn semaphores_are_refused_with_the_reason() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let error = quorum.locks().semaphore("s", 2).try_acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Unsupported, &["2 permits", "3 of 3 nodes", "Redlock::semaphores"]);
     let allowed = || quorum_locks(quorum.redlock().semaphores(true));
@@ -280,7 +280,7 @@ async fn semaphores_are_refused_with_the_reason() {
 /// Corresponds to RedLock.net's `ConfigurationChanged` event.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_changes_are_reported() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let reported: Arc<Mutex<Vec<QuorumStatus>>> = Arc::default();
     let reports = reported.clone();
     let redlock = quorum.redlock().longest_lease(ms(60_000)).on_change(move |status| {
@@ -329,7 +329,7 @@ async fn node_changes_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_reuse_their_connections_until_closed() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.locks();
     for nth in 0..20 {
         let guard = locks.mutex(format!("m{}", nth % 3)).acquire().await.unwrap();
@@ -361,7 +361,7 @@ async fn locks_reuse_their_connections_until_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_acquire_leaves_nothing_in_any_node() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     for nth in 0..30_u64 {
         let guard = holder.mutex("m").acquire().await.unwrap();
@@ -382,7 +382,7 @@ async fn a_dropped_acquire_leaves_nothing_in_any_node() {
 #[test]
 fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let quorum = runtime.block_on(Quorum::enrolled(3));
+    let quorum = runtime.block_on(TestNodes::start_initialized(3));
     let (holder, other) = (blocking::Locks::from(quorum.locks()), blocking::Locks::from(quorum.locks()));
     let guard = holder.mutex("m").acquire().unwrap();
     let cancel = CancelToken::new();
@@ -414,7 +414,7 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
 /// quarantine.
 #[tokio::test(flavor = "multi_thread")]
 async fn first_use_with_a_missing_node_reports_quarantine() {
-    let mut quorum = Quorum::start(3);
+    let mut quorum = TestNodes::start(3);
     quorum.0[2].kill().unwrap();
     let locks = quorum_locks(quorum.redlock().longest_lease(LONGEST_LEASE));
     let error = within("an answer", LONG, locks.mutex("m").lease(LONGEST_LEASE).try_acquire()).await.unwrap_err();
@@ -423,7 +423,7 @@ async fn first_use_with_a_missing_node_reports_quarantine() {
     drop(within("they vote again", LONG, locks.mutex("m").lease(LONGEST_LEASE).acquire()).await.unwrap());
     println!("after {:?}", start.elapsed());
     // Without quarantine, they vote at once.
-    let mut quorum = Quorum::start(3);
+    let mut quorum = TestNodes::start(3);
     quorum.0[2].kill().unwrap();
     let locks = quorum_locks(quorum.redlock().quarantine(false));
     assert!(within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap().is_some());

@@ -3,11 +3,11 @@
 use futures_util::future::join_all;
 
 use crate::common::{LONG, eventually, get, waiter, within};
-use crate::redlock::quorum::{Quorum, queued, scripts_run};
+use crate::redlock::quorum::{TestNodes, queued, scripts_run};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_acquires_share_the_checks_of_a_new_connection() {
-    let quorum = Quorum::enrolled(1).await;
+    let quorum = TestNodes::start_initialized(1).await;
     let (locks, before) = (quorum.locks(), scripts_run(&quorum.0[0]));
     let mutexes: Vec<_> = (0..50).map(|nth| locks.mutex(format!("m{nth}"))).collect();
     let guards = join_all(mutexes.iter().map(|mutex| mutex.try_acquire())).await;
@@ -18,7 +18,7 @@ async fn concurrent_acquires_share_the_checks_of_a_new_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_without_token_excludes_and_writes_no_counter() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (locks, other) = (quorum.ready().await, quorum.ready().await);
     let mutex = locks.mutex("m").without_token();
     let guard = mutex.try_acquire().await.unwrap().unwrap();
@@ -40,7 +40,7 @@ async fn lock_without_token_excludes_and_writes_no_counter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uncontended_acquire_and_release_take_the_fast_path() {
-    let quorum = Quorum::enrolled(1).await;
+    let quorum = TestNodes::start_initialized(1).await;
     let (mutex, node) = (quorum.ready().await.mutex("m"), &quorum.0[0]);
     let stats = || node.cli(&["INFO", "commandstats"]).unwrap().to_string();
     node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -56,7 +56,7 @@ async fn uncontended_acquire_and_release_take_the_fast_path() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server"]
 async fn first_acquire_of_a_client_takes_one_round() {
-    let quorum = Quorum::enrolled(1).await;
+    let quorum = TestNodes::start_initialized(1).await;
     quorum.0[0].cli(&["CONFIG", "RESETSTAT"]).unwrap();
     let _guard = quorum.locks().mutex("m").acquire().await.unwrap();
     let stats = quorum.0[0].cli(&["INFO", "commandstats"]).unwrap().to_string();

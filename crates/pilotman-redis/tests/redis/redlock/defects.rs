@@ -13,12 +13,12 @@ use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
 use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, run_isolated, waiter, within};
-use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, scripts_run};
+use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, scripts_run};
 
 /// A lease shorter than the library's internal 500 ms constant caused a panic, or was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_a_short_lease_underflows() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let mutex = locks.mutex("m").lease(ms(400));
     let start = Instant::now();
@@ -40,7 +40,7 @@ async fn rslock_a_short_lease_underflows() {
 /// The library kept a grant that arrived too late to use.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_a_grant_that_comes_too_late_is_kept() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     // The requests arrive at once, and the replies are delayed.
@@ -57,7 +57,7 @@ async fn rslock_a_grant_that_comes_too_late_is_kept() {
 #[test]
 fn rslock_a_dropped_guard_does_nothing_or_blocks() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let quorum = runtime.block_on(Quorum::enrolled(3));
+    let quorum = runtime.block_on(TestNodes::start_initialized(3));
     let locks = quorum.locks();
     let acquire = |name: &str| runtime.block_on(locks.mutex(name).acquire()).unwrap();
     let (here, there, inside) = (acquire("here"), acquire("there"), acquire("inside"));
@@ -72,7 +72,7 @@ fn rslock_a_dropped_guard_does_nothing_or_blocks() {
 /// The first node to reply decided whether a lock was free.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_is_freed_trusts_the_first_node() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let holders = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders };
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
@@ -96,7 +96,7 @@ async fn rslock_is_freed_trusts_the_first_node() {
 /// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn rslock_work_pauses_during_an_extension() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let ticks = Arc::new(AtomicU64::new(0));
     let (ticking, mutex) = (ticks.clone(), locks.mutex("m").lease(SAFE_LEASE));
@@ -130,7 +130,7 @@ async fn rslock_work_pauses_during_an_extension() {
 /// With an even number of nodes, a tied vote left the attempt pending forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_a_tie_never_settles() {
-    let quorum = Quorum::enrolled(2).await;
+    let quorum = TestNodes::start_initialized(2).await;
     let locks = [quorum.ready().await, quorum.ready().await];
     for nth in 0..20 {
         let tries = locks.each_ref().map(|locks| {
@@ -151,7 +151,7 @@ async fn node_redlock_a_tie_never_settles() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let slow = proxies.ready().await;
     proxies.0.iter().for_each(|proxy| proxy.delay(ms(150), ms(150)));
@@ -166,7 +166,7 @@ async fn node_redlock_the_lease_begins_at_the_wrong_time() {
 #[ignore = "long: the wait has to last longer than a first lease"]
 async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
     const LEASE: Duration = Duration::from_secs(6);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (other, holder) = (quorum.ready().await, quorum.ready().await);
     let guard = within("the lock is free", LONG, holder.mutex("m").lease(LEASE).acquire()).await.unwrap();
     let next = waiter(&other.mutex("m").lease(LEASE));
@@ -180,7 +180,7 @@ async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
 /// Releasing an expired lock retried for seconds, and returned a generic error.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(ms(2000)).acquire().await.unwrap();
@@ -195,7 +195,7 @@ async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
 /// Unlock and extend had no timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn redsync_a_release_waits_for_ever() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -215,7 +215,7 @@ async fn redsync_a_release_waits_for_ever() {
 #[tokio::test(flavor = "multi_thread")]
 async fn redisson_waiters_run_out_of_subscriptions() {
     const NAMES: usize = 100;
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut guards = Vec::new();
     for nth in 0..NAMES {
@@ -246,7 +246,7 @@ async fn redisson_many_locks_overflow_the_stack() {
         return;
     }
     const LEASE: Duration = Duration::from_millis(1500);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
     // Acquire in batches, because the test is about renewals.
@@ -275,7 +275,7 @@ async fn redisson_many_locks_overflow_the_stack() {
 /// Waiters polled, and took up to 800 ms to notice a release.
 #[tokio::test(flavor = "multi_thread")]
 async fn medallion_waiters_poll() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut times = Vec::new();
     for _ in 0..10 {
@@ -308,7 +308,7 @@ async fn medallion_waiters_poll() {
 #[ignore = "long: a lease has to pass"]
 async fn medallion_an_old_renewal_counts_for_a_new_one() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();

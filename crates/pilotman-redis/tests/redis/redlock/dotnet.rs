@@ -4,7 +4,7 @@ use pilotman_core::{Locks, LossReason, Primitive, Release};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, SAFE_LEASE, eventually, get, waiter, within};
-use crate::redlock::quorum::{Quorum, quorum_locks};
+use crate::redlock::quorum::{TestNodes, quorum_locks};
 
 const DOTNET_ID: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
 const READ: &str = "if redis.call('EXISTS', KEYS[2]) == 1 then return 0 end
@@ -18,7 +18,7 @@ const RELEASE: &str = "if redis.call('GET', KEYS[2]) == ARGV[1] then return redi
     return redis.call('SREM', KEYS[1], ARGV[1])";
 
 /// Runs a step of the .NET client on all nodes. Without a majority, it releases and returns `false`.
-fn run_as_dotnet(quorum: &Quorum, script: &str) -> bool {
+fn run_as_dotnet(quorum: &TestNodes, script: &str) -> bool {
     let run = |script: &str| {
         let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", DOTNET_ID]).unwrap();
         quorum.0.iter().filter(|node| reply(node) == Reply::Integer(1)).count()
@@ -31,12 +31,12 @@ fn run_as_dotnet(quorum: &Quorum, script: &str) -> bool {
 }
 
 /// Returns the number of nodes on which a writer has marked itself as waiting.
-fn marks(quorum: &Quorum) -> usize {
+fn marks(quorum: &TestNodes) -> usize {
     quorum.0.iter().filter_map(|node| get(node, "c.writer")).filter(|id| id.ends_with("_WRITERWAITING")).count()
 }
 
-async fn start() -> (Quorum, Locks) {
-    let quorum = Quorum::enrolled(3).await;
+async fn start() -> (TestNodes, Locks) {
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum_locks(quorum.redlock().dotnet_rw(true));
     locks.check().await.unwrap();
     (quorum, locks)

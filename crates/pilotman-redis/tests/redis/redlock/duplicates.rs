@@ -6,11 +6,11 @@ use pilotman_redis::RedisNode;
 use pilotman_testkit::proxy::Proxy;
 
 use crate::common::{LONG, assert_error, at, ms, within};
-use crate::redlock::quorum::{Quorum, quorum_locks, redlock};
+use crate::redlock::quorum::{TestNodes, quorum_locks, redlock};
 
 /// Starts servers with a user who lacks `+info`.
-fn servers(count: usize) -> Quorum {
-    let quorum = Quorum::start(count);
+fn servers(count: usize) -> TestNodes {
+    let quorum = TestNodes::start(count);
     for node in &quorum.0 {
         node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&pilotman:*", "+@all", "-info"]).unwrap();
     }
@@ -30,7 +30,7 @@ async fn duplicate_findings(locks: &Locks) -> Vec<Severity> {
 async fn duplicate_server_is_refused_without_info() {
     let quorum = servers(1);
     let port = quorum.0[0].port();
-    let alias = Proxy::before(port).unwrap();
+    let alias = Proxy::in_front_of(port).unwrap();
     for second in [without_info(alias.port()), without_info(alias.port()).database(1), at(alias.port())] {
         let locks = || quorum_locks(redlock([without_info(port), second.clone()]).quarantine(false));
         assert_error(&locks().mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &["same server"]);
@@ -53,7 +53,7 @@ async fn distinct_servers_vote_without_info() {
 async fn duplicate_that_connects_after_the_grant_renews_nothing() {
     let mut quorum = servers(2);
     let ports = quorum.ports();
-    let alias = Proxy::before(ports[0]).unwrap();
+    let alias = Proxy::in_front_of(ports[0]).unwrap();
     alias.refuse();
     let locks = quorum_locks(redlock([ports[0], alias.port(), ports[1]].map(without_info)).quarantine(false));
     locks.check().await.unwrap();

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use crate::common::{LONG, SAFE_LEASE, eventually, ms, run_isolated, within};
 use crate::redlock::history::{History, HoldTracker};
-use crate::redlock::quorum::{Proxies, Quorum, quorum_locks, start};
+use crate::redlock::quorum::{Proxies, TestNodes, quorum_locks, start};
 
 /// The first renewal comes after a second. Until then, the holder learns nothing about its nodes.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ pub(crate) struct BareMajority {
     _proxies: Proxies,
 }
 
-pub(crate) async fn bare_majority(quorum: &Quorum, configure: fn(Redlock) -> Redlock) -> BareMajority {
+pub(crate) async fn bare_majority(quorum: &TestNodes, configure: fn(Redlock) -> Redlock) -> BareMajority {
     let proxies = quorum.proxies();
     let locks = quorum_locks(configure(proxies.redlock().longest_lease(LONGEST_LEASE)));
     locks.check().await.unwrap();
@@ -90,13 +90,13 @@ enum Rivals {
 
 /// Lets rivals compete with a holder while `inject_fault` damages node 1.
 async fn rivals_against_a_bare_majority(
-    mut quorum: Quorum,
+    mut quorum: TestNodes,
     configure: fn(Redlock) -> Redlock,
     who: Rivals,
     inject_fault: impl FnOnce(&mut Node),
 ) -> History {
     let redlock = configure(quorum.redlock().longest_lease(LONGEST_LEASE));
-    quorum.enroll_with(redlock.clone()).await;
+    quorum.initialize_with(redlock.clone()).await;
     let existing_client = quorum_locks(redlock.clone());
     existing_client.check().await.unwrap();
     // This makes the client read each node's clock.
@@ -130,7 +130,7 @@ fn unchanged(redlock: Redlock) -> Redlock {
 }
 
 async fn a_restart_lets_no_rival_in(who: Rivals) {
-    rivals_against_a_bare_majority(Quorum::start(3), unchanged, who, |node| node.restart().unwrap()).await.check();
+    rivals_against_a_bare_majority(TestNodes::start(3), unchanged, who, |node| node.restart().unwrap()).await.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,13 +150,13 @@ async fn a_node_restarted_empty_under_a_bare_majority_lets_no_newcomer_in() {
 async fn holders_overlap_without_quarantine() {
     let off = |redlock: Redlock| redlock.quarantine(false);
     let restart = |node: &mut Node| node.restart().unwrap();
-    let history = rivals_against_a_bare_majority(Quorum::start(3), off, Rivals::Both, restart).await;
+    let history = rivals_against_a_bare_majority(TestNodes::start(3), off, Rivals::Both, restart).await;
     assert!(history.violation().is_some_and(|wrong| wrong.contains("both held it")));
 }
 
 async fn a_flush_lets_no_rival_in(who: Rivals) {
     let flush = |node: &mut Node| assert_eq!(node.cli(&["FLUSHALL"]).unwrap(), Reply::Text("OK".to_owned()));
-    rivals_against_a_bare_majority(Quorum::start(3), unchanged, who, flush).await.check();
+    rivals_against_a_bare_majority(TestNodes::start(3), unchanged, who, flush).await.check();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -176,7 +176,7 @@ async fn a_step_lets_no_rival_in(who: Rivals) {
         node.step_clock(120).unwrap();
         assert_eq!(node.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0), "the key expires on that node");
     };
-    let quorum = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
+    let quorum = TestNodes(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     rivals_against_a_bare_majority(quorum, unchanged, who, step).await.check();
 }
 
@@ -196,7 +196,7 @@ async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_newcomer_in() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals, and a lease that has to pass"]
 async fn a_clock_stepped_back_under_a_holder_costs_nobody_anything() {
-    let quorum = Quorum::with_clocks(3).await;
+    let quorum = TestNodes::with_clocks(3).await;
     let proxies = quorum.proxies();
     let (locks, other) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
@@ -217,7 +217,7 @@ async fn a_clock_stepped_back_under_a_holder_costs_nobody_anything() {
 /// Four clients contend, and one node hangs partway through.
 async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
     for &count in counts {
-        let mut quorum = Quorum::enrolled(count).await;
+        let mut quorum = TestNodes::start_initialized(count).await;
         let history = History::default();
         let mut clients = Vec::new();
         for nth in 0..4 {
@@ -285,7 +285,7 @@ async fn renewed_or_lost(holds: &[(Guard, History, HoldTracker)]) {
 /// Kills two of five nodes under many contended holds. Each hold survives, or is reported lost before a rival gets it.
 async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
-    let mut quorum = Quorum::enrolled(5).await;
+    let mut quorum = TestNodes::start_initialized(5).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
     // `ready` only guarantees a majority, and an acquire skips the nodes that are still connecting.
     let probe = locks.mutex("probe").lease(LEASE).retry_unreachable().acquire_timeout(LONG).await.unwrap();

@@ -9,7 +9,7 @@ use pilotman_testkit::timing::Stalls;
 use crate::common::{LONG, eventually, granted, ms, run_isolated, waiter};
 use crate::redlock::faults::Rival;
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, queued};
+use crate::redlock::quorum::{TestNodes, queued};
 
 const LEASE: Duration = Duration::from_secs(6);
 /// A longer stall of this process may let a lease expire.
@@ -35,7 +35,7 @@ impl Random {
 /// Fails a minority of five nodes after the grant. Returns a description if the hold was lost.
 async fn trial(nth: u64) -> Option<String> {
     let mut random = Random(nth);
-    let mut quorum = Quorum::enrolled(5).await;
+    let mut quorum = TestNodes::start_initialized(5).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let is_contended = nth.is_multiple_of(2);

@@ -13,14 +13,14 @@ use tokio::runtime::Runtime;
 use crate::common::{
     LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, eventually, get, granted, ms, run_isolated, waiter, within,
 };
-use crate::redlock::quorum::{Quorum, checked, quorum_locks, redlock, start, vote_counts};
+use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock, start, vote_counts};
 
 /// Starts nodes for a blocking test.
-fn enrolled(count: usize) -> Quorum {
-    Runtime::new().unwrap().block_on(Quorum::enrolled(count))
+fn start_initialized(count: usize) -> TestNodes {
+    Runtime::new().unwrap().block_on(TestNodes::start_initialized(count))
 }
 
-fn kill(quorum: &mut Quorum, nodes: impl IntoIterator<Item = usize>) {
+fn kill(quorum: &mut TestNodes, nodes: impl IntoIterator<Item = usize>) {
     for node in nodes {
         quorum.0[node].kill().unwrap();
     }
@@ -33,7 +33,7 @@ fn blocking(locks: Locks) -> blocking::Locks {
 /// `TestSingleLock`: three servers are up and two are down.
 #[test]
 fn test_single_lock() {
-    let mut quorum = enrolled(5);
+    let mut quorum = start_initialized(5);
     kill(&mut quorum, [3, 4]);
     let locks = blocking(quorum.locks());
     let guard = locks.mutex("testredislock").acquire_timeout(LONG).unwrap();
@@ -47,7 +47,7 @@ fn test_single_lock() {
 /// `TestSingleLockAsync`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_single_lock_async() {
-    let mut quorum = Quorum::enrolled(5).await;
+    let mut quorum = TestNodes::start_initialized(5).await;
     kill(&mut quorum, [3, 4]);
     let locks = quorum.locks();
     let guard = locks.mutex("testredislock").try_acquire().await.unwrap().expect("three of five are enough");
@@ -59,7 +59,7 @@ async fn test_single_lock_async() {
 /// `TestOverlappingLocks`.
 #[test]
 fn test_overlapping_locks() {
-    let quorum = enrolled(3);
+    let quorum = start_initialized(3);
     let (first, second) = (blocking(quorum.locks()), blocking(quorum.locks()));
     let guard = first.mutex("m").acquire().unwrap();
     assert!(second.mutex("m").try_acquire().unwrap().is_none());
@@ -72,7 +72,7 @@ fn test_overlapping_locks() {
 /// `TestOverlappingLocksAsync`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_overlapping_locks_async() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (first, second) = (quorum.ready().await, quorum.ready().await);
     let guard = first.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -89,7 +89,7 @@ async fn test_overlapping_locks_async() {
 #[test]
 #[ignore = "long: two leases have to pass"]
 fn test_blocking_concurrent_locks() {
-    let quorum = enrolled(3);
+    let quorum = start_initialized(3);
     let held = thread::scope(|scope| {
         let threads = [0, 1].map(|_| {
             let locks = blocking(quorum.locks());
@@ -112,7 +112,7 @@ fn test_blocking_concurrent_locks() {
 /// `TestSequentialLocks`: acquire, release, and acquire again at once.
 #[test]
 fn test_sequential_locks() {
-    let quorum = enrolled(3);
+    let quorum = start_initialized(3);
     let locks = [blocking(quorum.locks()), blocking(quorum.locks())];
     let mut last = 0;
     for locks in [&locks[0], &locks[1], &locks[0], &locks[0]] {
@@ -126,7 +126,7 @@ fn test_sequential_locks() {
 /// `TestRenewing`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_renewing() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let guard = quorum.locks().mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     assert_eq!(guard.renewals(), 0);
     eventually("the hold is renewed", LONG, || guard.renewals() > 2).await;
@@ -136,7 +136,7 @@ async fn test_renewing() {
 /// `TestContendedExtendCancellation`: a lock acquired after a wait is renewed too.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_contended_extend_cancellation() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (first, second) = (quorum.locks(), quorum.locks());
     let one = first.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&second.mutex("m").lease(SAFE_LEASE));
@@ -150,7 +150,7 @@ async fn test_contended_extend_cancellation() {
 /// `TestLockReleasedAfterTimeout`: the holder's process dies.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_released_after_timeout() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let guard = proxies.locks().mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     proxies.die();
@@ -162,7 +162,7 @@ async fn test_lock_released_after_timeout() {
 }
 
 async fn quorum_of(nodes: usize, killed: usize) -> pilotman_core::Result<Option<pilotman_core::Guard>> {
-    let mut quorum = Quorum::enrolled(nodes).await;
+    let mut quorum = TestNodes::start_initialized(nodes).await;
     kill(&mut quorum, 0..killed);
     let guard = within("an answer", SHORT_TIMEOUT, quorum.locks().mutex("m").try_acquire()).await;
     if let Ok(Some(guard)) = &guard {
@@ -204,7 +204,7 @@ async fn test_quorum_3_of_6_no_quorum() {
 
 /// Three clients race for each key in turn, and exactly one gets it.
 async fn race(nodes: usize, keys: usize) {
-    let quorum = Quorum::enrolled(nodes).await;
+    let quorum = TestNodes::start_initialized(nodes).await;
     let factories = [quorum.ready().await, quorum.ready().await, quorum.ready().await];
     for nth in 0..keys {
         let tries = factories.each_ref().map(|locks| {
@@ -241,7 +241,7 @@ async fn test_race_for_quorum_multiple_even() {
 /// `TestPasswordConnection`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_password_connection() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     for (nth, node) in quorum.0.iter().enumerate() {
         node.cli(&["CONFIG", "SET", "requirepass", &format!("secret-{nth}")]).unwrap();
     }
@@ -254,7 +254,7 @@ async fn test_password_connection() {
 /// `TestNonDefaultRedisDatabases`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_non_default_redis_databases() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     let locks = quorum_locks(redlock(quorum.ports().into_iter().map(|port| at(port).database(1))));
     let guard = locks.mutex("m").acquire().await.unwrap();
     assert_eq!(quorum.holding("m"), 0);
@@ -273,7 +273,7 @@ async fn test_non_default_redis_databases() {
 /// `TestNonDefaultRedisKeyFormat`.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_non_default_redis_key_format() {
-    let quorum = Quorum::start(3);
+    let quorum = TestNodes::start(3);
     let format = |port| at(port).key_format("{0}-redislock").unwrap();
     let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -323,7 +323,7 @@ async fn test_ssl_with_protocol_connection() {
 /// `TestCancelBlockingLock`.
 #[test]
 fn test_cancel_blocking_lock() {
-    let quorum = enrolled(3);
+    let quorum = start_initialized(3);
     let (holder, other) = (blocking(quorum.locks()), blocking(quorum.locks()));
     let guard = holder.mutex("m").acquire().unwrap();
     let cancel = CancelToken::new();
@@ -344,7 +344,7 @@ fn test_cancel_blocking_lock() {
 /// `TestCancelBlockingLock` in async form: the wait is dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_cancel_blocking_lock_async() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.locks(), quorum.locks());
     let guard = holder.mutex("m").acquire().await.unwrap();
     let waited = tokio::time::timeout(ms(300), other.mutex("m").acquire()).await;
@@ -368,7 +368,7 @@ async fn test_existing_multiplexers() {
     if !run_isolated(module_path!(), "test_existing_multiplexers") {
         return;
     }
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let client = |port| RedisNode::client(redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap());
     let locks = checked(quorum_locks(redlock(quorum.ports().into_iter().map(client)))).await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
@@ -385,7 +385,7 @@ async fn test_existing_multiplexers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn time_lock() {
     const ROUNDS: u32 = 50;
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let start = Instant::now();
     for _ in 0..ROUNDS {
@@ -399,7 +399,7 @@ async fn time_lock() {
 /// RedLock.net's locks and ours exclude each other if they use the same key format.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_of_redlock_net_excludes_and_is_excluded() {
-    let quorum = Quorum(start(3, |_| Node::start(&[]).unwrap()));
+    let quorum = TestNodes(start(3, |_| Node::start(&[]).unwrap()));
     let format = |port| at(port).key_format("redlock:{0}").unwrap();
     let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
     let id = "3f2504e0-4f89-11d3-9a0c-0305e82c3301";

@@ -16,7 +16,7 @@ use crate::common::{LONG, at, eventually, ms};
 pub(crate) const FAST_LIMIT: Duration = Duration::from_secs(1);
 
 /// Nodes that a test may break.
-pub(crate) struct Quorum(pub(crate) Vec<Node>);
+pub(crate) struct TestNodes(pub(crate) Vec<Node>);
 
 /// Proxies between one client and the nodes.
 pub(crate) struct Proxies(pub(crate) Vec<Proxy>);
@@ -48,30 +48,30 @@ pub(crate) async fn checked(locks: Locks) -> Locks {
     locks
 }
 
-impl Quorum {
+impl TestNodes {
     /// Starts nodes that belong to no set yet.
     pub(crate) fn start(count: usize) -> Self {
         Self(start(count, |_| Node::start(&[]).unwrap()))
     }
 
-    /// Starts nodes and *enrolls* them: a first client joins them into a node set while all are up, which avoids a
+    /// Starts nodes and initializes them: a first client joins them into a node set while all are up, which avoids a
     /// quarantine.
-    pub(crate) async fn enrolled(count: usize) -> Self {
-        Self::start(count).enroll().await
+    pub(crate) async fn start_initialized(count: usize) -> Self {
+        Self::start(count).initialize().await
     }
 
-    /// Starts enrolled nodes whose clocks can be stepped.
+    /// Starts initialized nodes whose clocks can be stepped.
     pub(crate) async fn with_clocks(count: usize) -> Self {
-        Self(start(count, |_| Node::start_with_clock(&[]).unwrap())).enroll().await
+        Self(start(count, |_| Node::start_with_clock(&[]).unwrap())).initialize().await
     }
 
-    pub(crate) async fn enroll(self) -> Self {
-        self.enroll_with(self.redlock()).await;
+    pub(crate) async fn initialize(self) -> Self {
+        self.initialize_with(self.redlock()).await;
         self
     }
 
-    /// Enrolls the nodes in a set with these options.
-    pub(crate) async fn enroll_with(&self, redlock: Redlock) {
+    /// Joins the nodes into a node set with these options.
+    pub(crate) async fn initialize_with(&self, redlock: Redlock) {
         let start = Instant::now();
         loop {
             let backend = RedlockBackend::new(redlock.clone()).unwrap();
@@ -107,7 +107,7 @@ impl Quorum {
     }
 
     pub(crate) fn proxies(&self) -> Proxies {
-        Proxies(self.ports().into_iter().map(|port| Proxy::before(port).unwrap()).collect())
+        Proxies(self.ports().into_iter().map(|port| Proxy::in_front_of(port).unwrap()).collect())
     }
 
     /// Returns the number of nodes on which a mutex is held.

@@ -9,14 +9,14 @@ use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{Cluster, Node, Reply};
 
 use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, ms, run_isolated, within};
-use crate::redlock::quorum::{Quorum, quorum_locks, redlock, start};
+use crate::redlock::quorum::{TestNodes, quorum_locks, redlock, start};
 
 /// A clock that was always slow must not count as stepped or as the median, whichever nodes a client reaches.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_clock_causes_no_quarantine() {
-    let nodes = Quorum(start(3, |_| Node::start_with_clock(&[]).unwrap()));
+    let nodes = TestNodes(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     nodes.0[0].step_clock(-2).unwrap();
-    let quorum = nodes.enroll().await;
+    let quorum = nodes.initialize().await;
     let existing_client = quorum.ready().await;
     for _ in 0..3 {
         let proxies = quorum.proxies();
@@ -37,7 +37,7 @@ async fn load_with_a_node_down_loses_no_hold() {
         return;
     }
     const LEASE: Duration = Duration::from_millis(3000);
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     quorum.0[2].kill().unwrap();
     let held = locks.mutex("held").lease(LEASE).acquire().await.unwrap();
@@ -71,7 +71,7 @@ async fn load_with_a_node_down_loses_no_hold() {
 /// A client with quarantine disabled must not lift it for other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn disabling_quarantine_does_not_affect_other_clients() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     for node in &mut quorum.0[..2] {
         node.restart().unwrap();
     }
@@ -91,7 +91,7 @@ async fn disabling_quarantine_does_not_affect_other_clients() {
 /// An emptied node rejoins and gets the hold back, even without new acquires.
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_restore_hold_on_a_flushed_node() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -107,12 +107,12 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     let cluster = Cluster::start(&[]).unwrap();
     let url = cluster.url();
     let hosts = url.trim_start_matches("redis-cluster://").split(['/', '?']).next().unwrap_or_default();
-    let mut quorum = Quorum::start(2);
-    let nodes = |quorum: &Quorum| {
+    let mut quorum = TestNodes::start(2);
+    let nodes = |quorum: &TestNodes| {
         let cluster = RedisNode::cluster(hosts.split(',')).unwrap();
         redlock(std::iter::once(cluster).chain(quorum.ports().into_iter().map(at)))
     };
-    quorum.enroll_with(nodes(&quorum)).await;
+    quorum.initialize_with(nodes(&quorum)).await;
     quorum.0[1].kill().unwrap();
     let locks = quorum_locks(nodes(&quorum));
     let guard = within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
 /// A corrupt membership record counts as a loss of data, and the node recovers.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_membership_record_is_rewritten() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "pilotman:quorum", "garbage"]).unwrap();
     let record = || quorum.0[0].cli(&["GET", "pilotman:quorum"]).unwrap();
@@ -137,7 +137,7 @@ async fn corrupt_membership_record_is_rewritten() {
 /// An oversized counter fails only its own node.
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_counter_does_not_spread() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let key = "pilotman:quorum:token:mutex:{m}";
     assert_eq!(quorum.0[0].cli(&["SET", key, "9007199254740990"]).unwrap(), Reply::Text("OK".to_owned()));
@@ -154,7 +154,7 @@ async fn oversized_counter_does_not_spread() {
 /// New holds that a node lacks are renewed together. Each must keep its own lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn follow_up_keeps_the_lease_of_each_hold() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let leases = [20_000, 60_000].repeat(5);
     let name = |nth: usize| format!("m{nth}");
@@ -174,7 +174,7 @@ async fn follow_up_keeps_the_lease_of_each_hold() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts three servers"]
 async fn reading_a_record_reports_a_configuration_error() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum_locks(quorum.redlock().name("another"));
     let error = locks.election("e").leader().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["another set of nodes"]);

@@ -25,7 +25,7 @@ pub const ADMIN: &str = "root";
 /// The password of [`ADMIN`].
 pub const ADMIN_PASSWORD: &str = "pw-admin";
 /// Set this environment variable to `mysql-oldest` to make [`MySql`] start MySQL 5.7 for [`Flavour::MySql`].
-pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_MYSQL_RELEASE";
+pub const VERSION_ENV_VAR: &str = "PILOTMAN_TEST_MYSQL_RELEASE";
 
 const MARIADBD: Program =
     Program { command: "mariadbd", package: Package::Debian("mariadb-server-core"), also_in: &["/usr/sbin"] };
@@ -33,7 +33,7 @@ const MARIADB_INSTALL: Program =
     Program { command: "mariadb-install-db", package: Package::Debian("mariadb-server-core"), also_in: &[] };
 const MARIADB_CLIENT: Program =
     Program { command: "mariadb", package: Package::Debian("mariadb-client-core"), also_in: &[] };
-/// No release of Debian contains MySQL.
+/// No version of Debian contains MySQL.
 const MYSQLD: Program = Program::of_conda("mysql=9", "mysql-9/bin/mysqld");
 const MYSQL_CLIENT: Program = Program::of_conda("mysql=9", "mysql-9/bin/mysql");
 const OLDEST_MYSQLD: Program = Program::of_conda("mysql=5.7", "mysql-5.7/bin/mysqld");

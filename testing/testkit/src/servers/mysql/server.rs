@@ -61,7 +61,7 @@ impl MySql {
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(flavour: Flavour, encryption: Encryption, extra_args: &[&str]) -> io::Result<Self> {
         let temp_dir = servers::temp_dir("mysql")?;
-        let is_oldest = std::env::var(super::RELEASE_VARIABLE).is_ok_and(|release| release == super::OLDEST.name);
+        let is_oldest = std::env::var(super::VERSION_ENV_VAR).is_ok_and(|version| version == super::OLDEST.name);
         let programs = Programs::new(flavour, is_oldest, servers::program)?;
         Self::launch(programs, encryption, extra_args, temp_dir.path(), Some(temp_dir.clone()))
     }

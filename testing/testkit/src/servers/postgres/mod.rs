@@ -2,8 +2,8 @@
 //!
 //! If the tests run as root, the servers run as the user `nobody`, because PostgreSQL refuses to run as root.
 
+mod installation;
 mod pgbouncer;
-mod release;
 mod server;
 
 use std::io;
@@ -13,7 +13,7 @@ pub use server::{Encryption, Postgres};
 
 use super::{Scratch, ServerKind, Started};
 use crate::needs::{PGBOUNCER, Package, Program};
-use release::Release;
+use installation::Installation;
 
 /// The user in all URLs, which is the superuser of its server.
 pub const LOCKER: &str = "locker";
@@ -21,9 +21,9 @@ pub const LOCKER: &str = "locker";
 pub const PASSWORD: &str = "pw-locker";
 /// The database in all URLs.
 pub const DATABASE: &str = "postgres";
-/// Set this variable to `postgres-oldest` or `postgres-newest` to make [`Postgres`] start that release instead of
+/// Set this variable to `postgres-oldest` or `postgres-newest` to make [`Postgres`] start that version instead of
 /// Debian's.
-pub const RELEASE_VARIABLE: &str = "PILOTMAN_TEST_POSTGRES_RELEASE";
+pub const VERSION_ENV_VAR: &str = "PILOTMAN_TEST_POSTGRES_RELEASE";
 
 /// PostgreSQL's binary directories on Debian 12, followed by those on related distributions.
 const DEBIAN_BIN_DIRECTORIES: &[&str] = &[
@@ -45,17 +45,17 @@ const BASEBACKUP: Program = Program {
 const PSQL: Program =
     Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN_BIN_DIRECTORIES };
 
-/// The programs of another release, from conda-forge.
-struct ReleasePrograms {
+/// The programs of another version, from conda-forge.
+struct VersionPrograms {
     initdb: Program,
     server: Program,
 }
 
-const OLDEST_RELEASE: ReleasePrograms = ReleasePrograms {
+const OLDEST_VERSION: VersionPrograms = VersionPrograms {
     initdb: Program::of_conda("postgresql=12", "postgresql-12/bin/initdb"),
     server: Program::of_conda("postgresql=12", "postgresql-12/bin/postgres"),
 };
-const NEWEST_RELEASE: ReleasePrograms = ReleasePrograms {
+const NEWEST_VERSION: VersionPrograms = VersionPrograms {
     initdb: Program::of_conda("postgresql=18", "postgresql-18/bin/initdb"),
     server: Program::of_conda("postgresql=18", "postgresql-18/bin/postgres"),
 };
@@ -69,14 +69,14 @@ pub(super) const DEFAULT: ServerKind = ServerKind {
 pub(super) const OLDEST: ServerKind = ServerKind {
     name: "postgres-oldest",
     about: "PostgreSQL 12, one server",
-    programs: &[OLDEST_RELEASE.initdb, OLDEST_RELEASE.server, PSQL],
-    start: |scratch| start_one(scratch, &OLDEST_RELEASE.initdb, &OLDEST_RELEASE.server),
+    programs: &[OLDEST_VERSION.initdb, OLDEST_VERSION.server, PSQL],
+    start: |scratch| start_one(scratch, &OLDEST_VERSION.initdb, &OLDEST_VERSION.server),
 };
 pub(super) const NEWEST: ServerKind = ServerKind {
     name: "postgres-newest",
     about: "PostgreSQL 18, one server",
-    programs: &[NEWEST_RELEASE.initdb, NEWEST_RELEASE.server, PSQL],
-    start: |scratch| start_one(scratch, &NEWEST_RELEASE.initdb, &NEWEST_RELEASE.server),
+    programs: &[NEWEST_VERSION.initdb, NEWEST_VERSION.server, PSQL],
+    start: |scratch| start_one(scratch, &NEWEST_VERSION.initdb, &NEWEST_VERSION.server),
 };
 pub(super) const WITH_PGBOUNCER: ServerKind = ServerKind {
     name: "pgbouncer",
@@ -86,8 +86,8 @@ pub(super) const WITH_PGBOUNCER: ServerKind = ServerKind {
 };
 
 fn start_one(scratch: &Scratch, initdb: &Program, server: &Program) -> io::Result<Started> {
-    let release = Release::new(|program| scratch.program(program), initdb, server)?;
-    let server = Postgres::launch(release, Encryption::Off, &[], scratch.path(), None)?;
+    let installation = Installation::new(|program| scratch.program(program), initdb, server)?;
+    let server = Postgres::launch(installation, Encryption::Off, &[], scratch.path(), None)?;
     Ok(Started { urls: vec![server.url()], processes: vec![server.into_process()] })
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::release::Release;
+use super::installation::Installation;
 use super::server::STARTUP_TIMEOUT;
 use super::{Encryption, LOCKER, PASSWORD, Postgres};
 use crate::needs::PGBOUNCER;
@@ -131,8 +131,8 @@ impl PgBouncer {
 /// Starts PgBouncer and its server. PgBouncer's URL and process come first in the result.
 pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     user::make_directory(scratch.path())?;
-    let release = Release::new(|program| scratch.program(program), &super::INITDB, &super::SERVER)?;
-    let server = Postgres::launch(release, Encryption::Off, &[], &scratch.path().join("postgres"), None)?;
+    let installation = Installation::new(|program| scratch.program(program), &super::INITDB, &super::SERVER)?;
+    let server = Postgres::launch(installation, Encryption::Off, &[], &scratch.path().join("postgres"), None)?;
     let program = scratch.program(&PGBOUNCER)?;
     let directory = scratch.path().join("pgbouncer");
     let pool = PgBouncer::launch(program, Pooling::Transaction, server.port(), &directory, None)?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::release::{self, Release};
+use super::installation::{self, Installation};
 use crate::certificates::{self, Certificates};
 use crate::process::{self, Process};
 use crate::servers::port;
@@ -42,7 +42,7 @@ pub enum Encryption {
 pub struct Postgres {
     // Drop order matters: the process must exit before its directory is removed.
     process: Process,
-    release: Release,
+    installation: Installation,
     settings: Vec<String>,
     encryption: Encryption,
     directory: PathBuf,
@@ -67,24 +67,25 @@ impl Postgres {
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_with(encryption: Encryption, settings: &[&str]) -> io::Result<Self> {
         let temp_dir = servers::temp_dir("postgres")?;
-        let super::ReleasePrograms { initdb, server } = match std::env::var(super::RELEASE_VARIABLE).as_deref() {
-            Ok("postgres-oldest") => super::OLDEST_RELEASE,
-            Ok("postgres-newest") => super::NEWEST_RELEASE,
-            _ => super::ReleasePrograms { initdb: super::INITDB, server: super::SERVER },
+        let super::VersionPrograms { initdb, server } = match std::env::var(super::VERSION_ENV_VAR).as_deref() {
+            Ok("postgres-oldest") => super::OLDEST_VERSION,
+            Ok("postgres-newest") => super::NEWEST_VERSION,
+            _ => super::VersionPrograms { initdb: super::INITDB, server: super::SERVER },
         };
-        let release = Release::new(servers::program, &initdb, &server)?;
-        Self::launch(release, encryption, settings, temp_dir.path(), Some(temp_dir.clone()))
+        let installation = Installation::new(servers::program, &initdb, &server)?;
+        Self::launch(installation, encryption, settings, temp_dir.path(), Some(temp_dir.clone()))
     }
 
-    /// Starts the newest release that the tests support.
+    /// Starts the newest version that the tests support.
     ///
     /// # Errors
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start_newest(settings: &[&str]) -> io::Result<Self> {
         let temp_dir = servers::temp_dir("postgres")?;
-        let release = Release::new(servers::program, &super::NEWEST_RELEASE.initdb, &super::NEWEST_RELEASE.server)?;
-        Self::launch(release, Encryption::Off, settings, temp_dir.path(), Some(temp_dir.clone()))
+        let installation =
+            Installation::new(servers::program, &super::NEWEST_VERSION.initdb, &super::NEWEST_VERSION.server)?;
+        Self::launch(installation, Encryption::Off, settings, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Starts a read-only replica of this server. It has the same TLS mode and certificates, and keeps running if this
@@ -100,7 +101,7 @@ impl Postgres {
         let mut copy = Command::new(servers::program(&super::BASEBACKUP)?);
         user::drop_privileges(&mut copy, directory);
         copy.arg("-D").arg(data_directory(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
-        release::connection(&mut copy, &self.directory, self.port);
+        installation::connection(&mut copy, &self.directory, self.port);
         process::output(&mut copy)?;
         if self.encryption != Encryption::Off {
             let (from, to) = (Certificates::of(&self.directory), Certificates::of(directory));
@@ -110,37 +111,37 @@ impl Postgres {
             user::restrict_to_server_user(&Certificates::of(directory).server_key)?;
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
-        let release = self.release.clone();
-        Self::run_in(directory.to_owned(), release, self.encryption, settings, Some(temp_dir.clone()))
+        let installation = self.installation.clone();
+        Self::run_in(directory.to_owned(), installation, self.encryption, settings, Some(temp_dir.clone()))
     }
 
     /// Starts a server with its files in `directory`, on a free port.
     pub(super) fn launch(
-        release: Release,
+        installation: Installation,
         encryption: Encryption,
         settings: &[&str],
         directory: &Path,
         temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
-        release.initialize(directory, &data_directory(directory))?;
+        installation.initialize(directory, &data_directory(directory))?;
         fs::write(data_directory(directory).join("pg_hba.conf"), hba_rules(encryption))?;
         if encryption != Encryption::Off {
             user::restrict_to_server_user(&Certificates::make(directory)?.server_key)?;
         }
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
-        Self::run_in(directory.to_owned(), release, encryption, settings, temp_dir)
+        Self::run_in(directory.to_owned(), installation, encryption, settings, temp_dir)
     }
 
     fn run_in(
         directory: PathBuf,
-        release: Release,
+        installation: Installation,
         encryption: Encryption,
         settings: Vec<String>,
         temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
-        let (process, port) = port::start_on_free(|port| run(&release, encryption, &settings, &directory, port))?;
-        Ok(Self { process, release, settings, encryption, directory, port, _temp_dir: temp_dir })
+        let (process, port) = port::start_on_free(|port| run(&installation, encryption, &settings, &directory, port))?;
+        Ok(Self { process, installation, settings, encryption, directory, port, _temp_dir: temp_dir })
     }
 
     /// Returns `postgres://locker:pw-locker@127.0.0.1:PORT/postgres`.
@@ -180,7 +181,7 @@ impl Postgres {
     ///
     /// Fails if the server is unreachable or rejects the command. The error contains its message.
     pub fn sql(&self, text: &str) -> io::Result<String> {
-        process::output(&mut self.release.psql(&self.directory, self.port, text))
+        process::output(&mut self.installation.psql(&self.directory, self.port, text))
     }
 
     /// Freezes the server and all its connections with `SIGSTOP`: the sockets stay open, but it doesn't respond.
@@ -228,8 +229,9 @@ impl Postgres {
     /// Fails if the server doesn't start, or another process holds the port.
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
-        let (release, directory) = (&self.release, &self.directory);
-        self.process = port::start_on_same(|| run(release, self.encryption, &self.settings, directory, self.port))?;
+        let (installation, directory) = (&self.installation, &self.directory);
+        self.process =
+            port::start_on_same(|| run(installation, self.encryption, &self.settings, directory, self.port))?;
         Ok(())
     }
 
@@ -262,13 +264,13 @@ fn hba_rules(encryption: Encryption) -> String {
 }
 
 fn run(
-    release: &Release,
+    installation: &Installation,
     encryption: Encryption,
     settings: &[String],
     directory: &Path,
     port: u16,
 ) -> io::Result<Process> {
-    let mut command = release.server(directory);
+    let mut command = installation.server(directory);
     command.arg("-D").arg(data_directory(directory)).args([
         "-p",
         &port.to_string(),
@@ -305,7 +307,7 @@ fn run(
     // Probe the Unix socket, which only this server can own. The TCP port could belong to another process.
     process.wait_ready(STARTUP_TIMEOUT, || {
         directory.join(format!(".s.PGSQL.{port}")).exists()
-            && process::output(&mut release.psql(directory, port, "SELECT 1")).is_ok()
+            && process::output(&mut installation.psql(directory, port, "SELECT 1")).is_ok()
     })?;
     Ok(process)
 }

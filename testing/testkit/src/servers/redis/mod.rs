@@ -33,9 +33,9 @@ const OLDEST_REDIS: Program = Program::of_conda("redis-server=6.2", "redis-serve
 const NEWEST_REDIS: Program = Program::of_conda("redis-server=8", "redis-server-8/bin/redis-server");
 const NEWEST_VALKEY: Program = Program::of_conda("valkey-server=9", "valkey-server-9/bin/valkey-server");
 
-/// A release that a test can start.
+/// A version that a test can start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerRelease {
+pub enum ServerVersion {
     /// Debian's Redis.
     Debian,
     /// The oldest Redis that the tests support, 6.2.
@@ -46,10 +46,10 @@ pub enum ServerRelease {
     NewestValkey,
 }
 
-impl ServerRelease {
-    /// Returns all releases whose tests are not skipped.
+impl ServerVersion {
+    /// Returns all versions whose tests are not skipped.
     pub fn available() -> Vec<Self> {
-        let is_skipped = |release: &Self| match release {
+        let is_skipped = |version: &Self| match version {
             Self::Debian => false,
             Self::OldestRedis => super::is_skipped(OLDEST.name),
             Self::NewestRedis => super::is_skipped(NEWEST.name),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::ServerRelease;
+use super::ServerVersion;
 use super::clock::Clock;
 use super::resp::{Client, Reply};
 use crate::net;
@@ -70,17 +70,17 @@ impl Node {
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
-        Self::start_release(ServerRelease::Debian, extra)
+        Self::start_version(ServerVersion::Debian, extra)
     }
 
-    /// Starts a server of this release.
+    /// Starts a server of this version.
     ///
     /// # Errors
     ///
     /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
-    pub fn start_release(release: ServerRelease, extra: &[&str]) -> io::Result<Self> {
+    pub fn start_version(version: ServerVersion, extra: &[&str]) -> io::Result<Self> {
         let temp_dir = super::temp_dir()?;
-        Self::launch(release.setup(extra)?, &temp_dir.path().join("node"), Some(temp_dir.clone()))
+        Self::launch(version.setup(extra)?, &temp_dir.path().join("node"), Some(temp_dir.clone()))
     }
 
     /// Starts Debian's Redis with a wall clock that [`Self::step_clock`] can set. The clock starts with no offset.

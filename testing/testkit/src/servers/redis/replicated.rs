@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::{Node, ServerRelease, eventually, is_synced};
+use super::{Node, ServerVersion, eventually, is_synced};
 
 /// A primary and replicas without Sentinel. The test controls the failover.
 #[derive(Debug)]
@@ -25,17 +25,17 @@ impl Replicated {
     ///
     /// Fails if Redis is not installed or they don't start.
     pub fn start(replicas: usize, extra: &[&str]) -> io::Result<Self> {
-        Self::start_release(ServerRelease::Debian, replicas, extra)
+        Self::start_version(ServerVersion::Debian, replicas, extra)
     }
 
-    /// Starts servers of this release.
+    /// Starts servers of this version.
     ///
     /// # Errors
     ///
     /// Fails if the servers are not installed or don't start.
-    pub fn start_release(release: ServerRelease, replicas: usize, extra: &[&str]) -> io::Result<Self> {
+    pub fn start_version(version: ServerVersion, replicas: usize, extra: &[&str]) -> io::Result<Self> {
         let temp_dir = super::temp_dir()?;
-        let setup = release.setup(extra)?;
+        let setup = version.setup(extra)?;
         let primary = Node::launch(setup.clone(), &temp_dir.path().join("primary"), None)?;
         let replicas = (0..replicas)
             .map(|i| {

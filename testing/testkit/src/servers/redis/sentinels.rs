@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tempfile::TempDir;
 
-use super::{Node, Reply, ServerRelease, Setup, eventually, is_synced};
+use super::{Node, Reply, ServerVersion, Setup, eventually, is_synced};
 use crate::process::Process;
 use crate::servers::{Scratch, Started};
 
@@ -33,17 +33,17 @@ impl Sentinels {
     ///
     /// Fails if Redis is not installed or they don't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
-        Self::start_release(ServerRelease::Debian, extra)
+        Self::start_version(ServerVersion::Debian, extra)
     }
 
-    /// Starts servers of this release.
+    /// Starts servers of this version.
     ///
     /// # Errors
     ///
     /// Fails if the servers are not installed or don't start.
-    pub fn start_release(release: ServerRelease, extra: &[&str]) -> io::Result<Self> {
+    pub fn start_version(version: ServerVersion, extra: &[&str]) -> io::Result<Self> {
         let temp_dir = super::temp_dir()?;
-        launch(release.setup(&[])?, extra, temp_dir.path(), Some(temp_dir.clone()))
+        launch(version.setup(&[])?, extra, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Returns `redis-sentinel://h:p,h:p,h:p/SERVICE`.

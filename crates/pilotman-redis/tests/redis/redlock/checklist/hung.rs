@@ -12,7 +12,7 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, waiter, within};
-use crate::redlock::quorum::{FAST_LIMIT, Quorum, queued, quorum_locks, redlock, scripts_run};
+use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, quorum_locks, redlock, scripts_run};
 
 /// Returns the shortest time of several runs. A hung node would delay all of them, and a busy machine only some.
 async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
@@ -26,7 +26,7 @@ async fn best<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut()
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_node_does_not_delay_acquire_or_release() {
     for count in [3, 5] {
-        let mut quorum = Quorum::enrolled(count).await;
+        let mut quorum = TestNodes::start_initialized(count).await;
         let locks = quorum.ready().await;
         let held = hold(&locks, LONG, 3).await;
         // These acquires don't wait for all nodes.
@@ -77,8 +77,8 @@ impl Clock for NoTimeouts {
 }
 
 /// Returns five nodes of which the first hangs, and options whose connect timeout outlasts the test.
-async fn five_with_one_hung() -> (Quorum, Redlock) {
-    let mut quorum = Quorum::enrolled(5).await;
+async fn five_with_one_hung() -> (TestNodes, Redlock) {
+    let mut quorum = TestNodes::start_initialized(5).await;
     quorum.0[0].freeze().unwrap();
     let options = redlock(quorum.ports().into_iter().map(|port| at(port).connect_timeout(LONG * 100)));
     (quorum, options)
@@ -113,7 +113,7 @@ async fn inspection_and_force_release_do_not_wait_for_a_hung_node_to_time_out() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_hung_node_costs_a_new_client_nothing() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[2].freeze().unwrap();
     let took = best(3, || async {
         let start = Instant::now();
@@ -128,7 +128,7 @@ async fn one_hung_node_costs_a_new_client_nothing() {
 /// Two of five nodes hang, leaving a bare quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_nodes_do_not_delay_hand_off() {
-    let mut quorum = Quorum::enrolled(5).await;
+    let mut quorum = TestNodes::start_initialized(5).await;
     let (first, second) = (quorum.ready().await, quorum.ready().await);
     for nth in [0, 3] {
         quorum.0[nth].freeze().unwrap();
@@ -151,7 +151,7 @@ async fn hung_nodes_do_not_delay_hand_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_survive_a_hung_node() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guards = hold(&locks, SAFE_LEASE, 50).await;
     eventually("all are renewed", LONG, || guards.iter().all(|guard| guard.renewals() >= 1)).await;
@@ -169,7 +169,7 @@ async fn renewals_survive_a_hung_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_survives_node_hanging_right_after_acquire() {
     let lost = join_all((0..3).map(|nth| async move {
-        let mut quorum = Quorum::enrolled(3).await;
+        let mut quorum = TestNodes::start_initialized(3).await;
         let locks = quorum.ready().await;
         let guards = hold(&locks, SAFE_LEASE, 10).await;
         for at in 0..10 {
@@ -200,8 +200,8 @@ async fn hold(locks: &Locks, lease: Duration, count: usize) -> Vec<Guard> {
 /// The node replies, but late.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
-    let quorum = Quorum::enrolled(3).await;
-    let slow = Proxy::before(quorum.0[2].port()).unwrap();
+    let quorum = TestNodes::start_initialized(3).await;
+    let slow = Proxy::in_front_of(quorum.0[2].port()).unwrap();
     let ports = quorum.ports();
     let nodes = [ports[0], ports[1], slow.port()];
     let locks = quorum_locks(redlock(nodes.map(at)));
@@ -225,7 +225,7 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
 /// The connections to a majority stay open but fall silent. New connections work.
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_fall_silent_are_replaced() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     let held = locks.mutex("held").lease(SAFE_LEASE).acquire().await.unwrap();
@@ -243,7 +243,7 @@ async fn connections_that_fall_silent_are_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts three servers"]
 async fn hung_membership_check_does_not_block_other_nodes() {
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let locks =
         Locks::builder(RedlockBackend::new(quorum.redlock()).unwrap()).clock(Arc::new(NoTimeouts::default())).build();
     locks.check().await.unwrap();

@@ -10,13 +10,13 @@ use pilotman_testkit::servers::redis::Replicated;
 use crate::common::{LONG, at, eventually, ms, replica_set, waiter, within};
 use crate::redlock::faults::{LEASE, LONGEST_LEASE, Rival};
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, detach, quorum_locks};
+use crate::redlock::quorum::{TestNodes, detach, quorum_locks};
 
 /// The holder is cut off from all nodes, as if it were stopped, while others wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
     let history = History::default();
@@ -41,7 +41,7 @@ async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
 #[ignore = "long: several leases have to pass"]
 async fn hold_stays_lost_after_hung_nodes_resume() {
     const LEASE: Duration = Duration::from_secs(2);
-    let mut quorum = Quorum::enrolled(3).await;
+    let mut quorum = TestNodes::start_initialized(3).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
@@ -68,7 +68,7 @@ async fn hold_stays_lost_after_hung_nodes_resume() {
 #[ignore = "long: each node forgets, and is filled up by renewals"]
 async fn hold_on_all_nodes_survives_one_emptied_node() {
     const LEASE: Duration = Duration::from_secs(6);
-    let mut quorum = Quorum::with_clocks(3).await;
+    let mut quorum = TestNodes::with_clocks(3).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
     let guard = locks.mutex("m").lease(LEASE).acquire().await.unwrap();
@@ -110,9 +110,9 @@ async fn hold_on_all_nodes_survives_one_emptied_node() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn emptied_majority_is_reported_before_the_next_grant() {
-    let mut quorum = Quorum::start(3);
+    let mut quorum = TestNodes::start(3);
     let redlock = quorum.redlock().longest_lease(LONGEST_LEASE);
-    quorum.enroll_with(redlock.clone()).await;
+    quorum.initialize_with(redlock.clone()).await;
     let (locks, existing_client) = (quorum_locks(redlock.clone()), quorum_locks(redlock.clone()));
     existing_client.check().await.unwrap();
     let history = History::default();
@@ -141,7 +141,7 @@ async fn emptied_majority_is_reported_before_the_next_grant() {
 #[ignore = "long: the longest lease has to pass"]
 async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    let quorum = Quorum::start(2);
+    let quorum = TestNodes::start(2);
     let proxies = quorum.proxies();
     let set_ports = [set.primary.port(), set.replicas[0].port()];
     let redlock = |ports: Vec<u16>| {
@@ -149,7 +149,7 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
             .name("test")
             .longest_lease(LONGEST_LEASE)
     };
-    quorum.enroll_with(redlock(quorum.ports())).await;
+    quorum.initialize_with(redlock(quorum.ports())).await;
     let existing_client = quorum_locks(redlock(quorum.ports()));
     existing_client.check().await.unwrap();
     let locks = quorum_locks(redlock(proxies.0.iter().map(pilotman_testkit::proxy::Proxy::port).collect()));

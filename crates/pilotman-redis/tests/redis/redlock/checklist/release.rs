@@ -6,14 +6,14 @@ use pilotman_core::{Guard, HoldState, LossReason, Release};
 use pilotman_testkit::proxy::Flow;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, ms, within};
-use crate::redlock::quorum::{FAST_LIMIT, Quorum, scripts_run};
+use crate::redlock::quorum::{FAST_LIMIT, TestNodes, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
 
 /// A lost reply makes the client release twice. The next holder keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn double_release_is_harmless() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
     for _ in 0..2 {
@@ -38,7 +38,7 @@ async fn double_release_is_harmless() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_an_expired_lock_reports_it_without_retries() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
@@ -67,7 +67,7 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
 /// The keys are gone, and only the release notices.
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_a_deleted_lock_reports_the_loss() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -83,7 +83,7 @@ async fn release_of_a_deleted_lock_reports_the_loss() {
 /// The lock is still held with two votes of three.
 #[tokio::test(flavor = "multi_thread")]
 async fn release_with_one_vote_gone_reports_no_loss() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     for nth in 0..3 {
         let guard = locks.mutex("m").acquire().await.unwrap();
@@ -95,8 +95,8 @@ async fn release_with_one_vote_gone_reports_no_loss() {
 }
 
 /// Returns a hold on the first two of three nodes. Another program has the lock on the third.
-async fn bare_majority() -> (Quorum, Guard) {
-    let quorum = Quorum::enrolled(3).await;
+async fn bare_majority() -> (TestNodes, Guard) {
+    let quorum = TestNodes::start_initialized(3).await;
     quorum.0[2].cli(&["SET", "m", "another holder", "PX", "600000"]).unwrap();
     let guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
     (quorum, guard)
@@ -137,7 +137,7 @@ async fn bare_majority_with_a_deleted_key_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for two renewals"]
 async fn fill_that_follows_the_release_is_undone() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (proxies, node) = (quorum.proxies(), &quorum.0[2]);
     let locks = proxies.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();

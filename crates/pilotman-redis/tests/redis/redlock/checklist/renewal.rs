@@ -11,14 +11,14 @@ use crate::common::{
     waiter, within,
 };
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, detach, queued, quorum_locks, scripts_run};
+use crate::redlock::quorum::{TestNodes, detach, queued, quorum_locks, scripts_run};
 
 /// RedLock.net #97: a lock acquired at the second attempt was never extended.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_then_renew() {
     /// Another program's lock value. It is set on two nodes, so that our client gets no quorum.
     const FOREIGN_VALUE: &str = "0123456789abcdef0123456789abcdef";
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let taken = |name: &str, nodes: &[Node]| {
         nodes.iter().for_each(|node| drop(node.cli(&["SET", name, FOREIGN_VALUE]).unwrap()));
@@ -53,7 +53,7 @@ async fn retry_then_renew() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass twice"]
 async fn extension_never_resurrects_after_another_holder() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
     let guard = hung.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
@@ -82,7 +82,7 @@ async fn extension_never_resurrects_after_another_holder() {
 /// A renewal doesn't recreate deleted keys, even if no other client held the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn extension_recreates_nothing() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -101,7 +101,7 @@ async fn extension_recreates_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals for each node"]
 async fn lost_vote_is_restored() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for node in &quorum.0 {
@@ -120,7 +120,7 @@ async fn lost_vote_is_restored() {
 /// The node loses the hold right after the acquire, which didn't wait for the third node.
 #[tokio::test(flavor = "multi_thread")]
 async fn vote_lost_before_the_first_renewal_is_restored() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::new();
     for nth in 0..12 {
@@ -149,7 +149,7 @@ fn set_maxmemory(node: &Node, bytes: &str) {
 /// rslock: an extension that failed for a moment released the lock everywhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_oom_in_renew_does_not_release() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (locks, other) = (quorum.ready().await, quorum.ready().await);
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -168,7 +168,7 @@ async fn transient_oom_in_renew_does_not_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_nodes_renew_a_reader_beside_one_with_a_longer_lease() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let _longer = locks.rw_lock("m").lease(3 * SAFE_LEASE).read().await.unwrap();
     let guard = locks.rw_lock("m").lease(SAFE_LEASE).read().await.unwrap();
@@ -184,7 +184,7 @@ async fn full_nodes_renew_a_reader_beside_one_with_a_longer_lease() {
 /// Two of three nodes briefly refuse writes, like a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_readonly_in_renew_does_not_release() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -202,7 +202,7 @@ async fn transient_readonly_in_renew_does_not_release() {
 /// The lease is shorter than any internal constant.
 #[tokio::test(flavor = "multi_thread")]
 async fn shortest_lease_is_kept_and_handed_off() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (ours, others) = (quorum.ready().await, quorum.ready().await);
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
     let history = History::default();
@@ -246,7 +246,7 @@ async fn ten_thousand_holds_are_renewed_in_batches() {
 }
 
 async fn renewed_in_batches(holds: usize, lease: Duration) {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let mut guards = Vec::with_capacity(holds);
     let start = Instant::now();
@@ -285,7 +285,7 @@ async fn renewed_in_batches(holds: usize, lease: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_guard_stops_renewal() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     eventually("the hold is renewed", LONG, || guard.renewals() >= 1).await;
@@ -301,7 +301,7 @@ async fn dropped_guard_stops_renewal() {
 /// it still holds the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_that_comes_late_extends_nothing() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
@@ -322,7 +322,7 @@ async fn a_renewal_that_comes_late_extends_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn promoted_replica_rejoins() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    let quorum = Quorum::start(2);
+    let quorum = TestNodes::start(2);
     let replica_set = crate::common::replica_set(&[set.primary.port(), set.replicas[0].port()]);
     let nodes = || quorum.ports().into_iter().map(at).chain([replica_set.clone()]);
     let locks = quorum_locks(Redlock::new(nodes()).name("test"));

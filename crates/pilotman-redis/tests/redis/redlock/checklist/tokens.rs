@@ -7,7 +7,7 @@ use pilotman_redis::Redlock;
 use pilotman_testkit::servers::redis::{Replicated, Reply};
 
 use crate::common::{LONG, at, ms, replica_set, within};
-use crate::redlock::quorum::{Quorum, detach, quorum_locks};
+use crate::redlock::quorum::{TestNodes, detach, quorum_locks};
 
 /// Short, because a node that lost its data is quarantined for this long.
 const LONGEST_LEASE: Duration = Duration::from_millis(600);
@@ -37,9 +37,9 @@ async fn assert_tokens_increase(locks: &Locks, last: &mut [u64; 3]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_restarts_without_persistence() {
-    let mut quorum = Quorum::start(3);
+    let mut quorum = TestNodes::start(3);
     let redlock = quorum.redlock().longest_lease(LONGEST_LEASE);
-    quorum.enroll_with(redlock.clone()).await;
+    quorum.initialize_with(redlock.clone()).await;
     let locks = quorum_locks(redlock.clone());
     let mut last = [0; 3];
     for nth in 0..3 {
@@ -57,7 +57,7 @@ async fn tokens_increase_across_restarts_without_persistence() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
     let mut set = Replicated::start(1, &[]).unwrap();
-    let quorum = Quorum::start(2);
+    let quorum = TestNodes::start(2);
     let ports = [set.primary.port(), set.replicas[0].port()];
     let nodes = || quorum.ports().into_iter().map(at).chain([replica_set(&ports)]);
     let redlock = || Redlock::new(nodes()).name("test").longest_lease(LONGEST_LEASE);
@@ -76,7 +76,7 @@ async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
 /// Each round uses another majority, and two clients alternate.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_quorum_rotation() {
-    let quorum = Quorum::enrolled(5).await;
+    let quorum = TestNodes::start_initialized(5).await;
     let proxies = [quorum.proxies(), quorum.proxies()];
     let clients = [proxies[0].ready().await, proxies[1].ready().await];
     let mut last = [0; 3];
@@ -97,7 +97,7 @@ async fn tokens_increase_across_quorum_rotation() {
 /// One node's counter is far ahead. Clients that can't reach that node still get larger tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_largest_token_of_one_node_is_not_undercut() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (all, without_node_0) = (quorum.ready().await, proxies.ready().await);
     let mut last = [0; 3];
@@ -125,7 +125,7 @@ async fn the_largest_token_of_one_node_is_not_undercut() {
 /// Each local hand-off gets a new token.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_within_a_process() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let (ours, other) = (quorum.ready().await, quorum.ready().await);
     let tokens = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();

@@ -7,14 +7,14 @@ use pilotman_core::Release;
 
 use crate::common::{LONG, SHORT_TIMEOUT, granted, ms, waiter, within};
 use crate::redlock::history::History;
-use crate::redlock::quorum::{Quorum, queued};
+use crate::redlock::quorum::{TestNodes, queued};
 
 /// The time between two waiters. It exceeds the error of a clock reading on a busy machine.
 const ARRIVAL_GAP: Duration = Duration::from_millis(100);
 
 /// Six clients get the lock in their order of arrival.
 async fn order_is_kept(count: usize, missing: usize, hung: bool) {
-    let mut quorum = Quorum::enrolled(count).await;
+    let mut quorum = TestNodes::start_initialized(count).await;
     let holder = quorum.ready().await;
     let mut others = Vec::new();
     for _ in 0..6 {
@@ -89,7 +89,7 @@ async fn fifo_order_over_5_nodes_with_two_missing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tied_votes_are_resolved() {
     for count in [2, 3, 4] {
-        let quorum = Quorum::enrolled(count).await;
+        let quorum = TestNodes::start_initialized(count).await;
         let history = History::default();
         let mut clients = Vec::new();
         for nth in 0..4 {
@@ -117,7 +117,7 @@ async fn tied_votes_are_resolved() {
 /// Another program holds one of two nodes. Nobody has a majority, and the attempt reports contention.
 #[tokio::test(flavor = "multi_thread")]
 async fn tie_with_another_program_is_contention() {
-    let quorum = Quorum::enrolled(2).await;
+    let quorum = TestNodes::start_initialized(2).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
     let tried = within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await;
@@ -139,7 +139,7 @@ async fn tie_with_another_program_is_contention() {
 #[ignore = "long: 300 000 keys"]
 async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
     const LEASE: Duration = Duration::from_secs(2);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
     for node in &quorum.0 {
         node.cli(&["EVAL", noise, "0"]).unwrap();
@@ -163,7 +163,7 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
 /// A dead waiter at the head of the queue keeps nobody out.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_waiter_is_passed_over_at_once() {
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (holder, dying, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let guard = holder.mutex("m").acquire().await.unwrap();
@@ -193,7 +193,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
 #[ignore = "long: a lease has to pass"]
 async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() {
     const LEASE: Duration = Duration::from_secs(3);
-    let quorum = Quorum::enrolled(3).await;
+    let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (holder, hanging, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
     let history = History::default();

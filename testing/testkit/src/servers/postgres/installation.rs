@@ -1,4 +1,4 @@
-//! Locates and runs the binaries of one PostgreSQL release.
+//! Locates and runs the binaries of one PostgreSQL version.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,15 +9,15 @@ use crate::needs::Program;
 use crate::servers::template;
 use crate::{process, user};
 
-/// The paths of one release's programs.
+/// The paths of one version's programs.
 #[derive(Debug, Clone)]
-pub(super) struct Release {
+pub(super) struct Installation {
     initdb: PathBuf,
     server: PathBuf,
     psql: PathBuf,
 }
 
-impl Release {
+impl Installation {
     pub(super) fn new(
         find: impl Fn(&Program) -> io::Result<PathBuf>,
         initdb: &Program,
