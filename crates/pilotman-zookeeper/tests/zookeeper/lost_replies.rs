@@ -82,7 +82,7 @@ async fn release_succeeds_after_lost_reply() {
 /// If the job didn't run, its recorded start would still make all clients skip it.
 #[tokio::test(flavor = "multi_thread")]
 async fn job_runs_after_lost_reply() {
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     proxy.lose_reply(" running ", 0);
     let job = ours.mutex(unique("job")).job().at_least(WAIT_LIMIT);

@@ -43,7 +43,7 @@ async fn assert_survives_cut(proxy: &Proxy, ours: &Locks, others: &Locks, prefix
 #[ignore = "long: it starts a server"]
 async fn holds_survive_a_cut_if_sasl_is_required() {
     let server = Server::start_with(Security::Sasl, &["fips-mode=false"]).unwrap();
-    let proxy = Proxy::before(server.port()).unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
     let [ours, others] = [proxy.port(), server.port()]
         .map(|port| locks_with(options(port).session_timeout(ms(20_000)).sasl_digest_md5(SASL_USER, SASL_PASSWORD)));
     assert_survives_cut(&proxy, &ours, &others, "sasl").await;
@@ -52,7 +52,7 @@ async fn holds_survive_a_cut_if_sasl_is_required() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: its waiters poll"]
 async fn holds_survive_a_cut_if_watches_exceed_one_request() {
-    let proxy = Proxy::before(zookeeper()).unwrap();
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     assert_survives_cut(&proxy, &ours, &locks(zookeeper()), &"x".repeat(50_000)).await;
 }
@@ -60,7 +60,7 @@ async fn holds_survive_a_cut_if_watches_exceed_one_request() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it counts requests for a second"]
 async fn waiter_with_lower_limit_does_not_spin() {
-    let (proxy, others, name) = (Proxy::before(zookeeper()).unwrap(), locks(zookeeper()), unique("limits"));
+    let (proxy, others, name) = (Proxy::in_front_of(zookeeper()).unwrap(), locks(zookeeper()), unique("limits"));
     let semaphore = others.semaphore(&name, 2);
     let guards = [semaphore.acquire().await.unwrap(), semaphore.acquire().await.unwrap()];
     let ours = locks(proxy.port());
