@@ -16,6 +16,8 @@ pub(crate) struct LockPath {
     pub(crate) raw: CString,
     /// Whether the user chose the path. Then the file may be a program or contain data, so it is never changed.
     pub(crate) is_user_chosen: bool,
+    /// Whether the path is, or derives from, one that the user chose. Then an existing file may be another program's.
+    pub(crate) may_be_foreign: bool,
 }
 
 impl LockPath {
@@ -23,14 +25,19 @@ impl LockPath {
         let path = directory.join(&name);
         let raw = CString::new(path.as_os_str().as_bytes())
             .map_err(|_| Error::misconfigured("the path of the lock directory contains a NUL"))?;
-        Ok(Self { directory: directory.to_owned(), name, path, raw, is_user_chosen: false })
+        Ok(Self { directory: directory.to_owned(), name, path, raw, is_user_chosen: false, may_be_foreign: false })
     }
 
     /// Returns this path with `ending` appended to the file name.
     pub(crate) fn beside(&self, ending: &str) -> Result<Self> {
         let mut name = self.name.clone();
         name.push(ending);
-        Self::new(&self.directory, name)
+        self.sibling(name)
+    }
+
+    /// Returns the path of another file of the same lock.
+    pub(crate) fn sibling(&self, name: OsString) -> Result<Self> {
+        Ok(Self { may_be_foreign: self.may_be_foreign, ..Self::new(&self.directory, name)? })
     }
 
     /// Returns the file's key in the table that records which locks have waiters. The key is never 0, and differs

@@ -1,7 +1,7 @@
 //! Opens lock files safely in directories where other users may have created files.
 
 use std::ffi::OsStr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -101,15 +101,22 @@ fn open_in(
     };
     let stat = rustix::fs::fstat(&fd).map_err(|errno| open_error(directory, lock_path, errno))?;
     check_file(&lock_path.path, &stat, trust)?;
-    if may_set_sticky_bit && !lock_path.is_user_chosen && stat.st_uid == trust.user && mode(&stat) & STICKY != STICKY {
-        // An older version created the file without the sticky bit. If it can't be set, the lock still works.
-        let _ = rustix::fs::fchmod(&fd, Mode::from_raw_mode((mode(&stat) | STICKY) as _));
+    if may_set_sticky_bit && !lock_path.may_be_foreign {
+        set_sticky_bit(&fd, &stat, trust);
     }
     // Add a missing note: the disk may have been full when this backend created the file.
     if stat.st_size == 0 && stat.st_nlink == 1 && mode(&stat) & STICKY != 0 {
         write_note(&fd, lock_path, note);
     }
     Ok((stat.st_nlink > 0).then(|| LockFile::new(fd, &stat, remote)))
+}
+
+/// Adds the sticky bit to a file that an older version created without it.
+pub(crate) fn set_sticky_bit(file: impl AsFd, stat: &Stat, trust: Trust) {
+    if stat.st_uid == trust.user && mode(stat) & STICKY != STICKY {
+        // If the bit can't be set, the lock still works.
+        let _ = rustix::fs::fchmod(file, Mode::from_raw_mode((mode(stat) | STICKY) as _));
+    }
 }
 
 /// Returns the error for a file that can't be opened. If a permission is missing, it names the owner and mode.

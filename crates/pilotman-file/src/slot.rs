@@ -48,6 +48,7 @@ pub(crate) fn lock_path(base: &Base, primitive: Primitive) -> Result<LockPath> {
     };
     let mut lock_path = LockPath::new(&base.directory, name)?;
     lock_path.is_user_chosen = base.is_exact && primitive == Primitive::Mutex;
+    lock_path.may_be_foreign = base.is_exact;
     Ok(lock_path)
 }
 
@@ -56,7 +57,7 @@ impl FileSlot {
         let name = target.name.as_str();
         let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
         let lock_path = lock_path(&base, target.primitive)?;
-        let gate = || LockPath::new(&base.directory, base.with(names::GATE));
+        let gate = |lock_path: &LockPath| lock_path.sibling(base.with(names::GATE));
         // A new lock file gets a note with the lock's name, unless the caller chose the path and so owns the file.
         let has_note = !base.is_exact && !target.name.is_physical();
         let note = |kind: &str| has_note.then(|| format!("pilotman {kind}\n{}\n", json!(name)));
@@ -70,9 +71,12 @@ impl FileSlot {
                 Files::Mutex(Exclusive::new(lock_path, note("mutex"), Some(turns)))
             }
             Primitive::Write => {
-                Files::Write { file: Exclusive::new(lock_path, note("rw"), None), gate: Gate::new(gate()?) }
+                Files::Write { gate: Gate::new(gate(&lock_path)?), file: Exclusive::new(lock_path, note("rw"), None) }
             }
-            Primitive::Read => Files::Read(Readers::new(lock_path, gate()?, note("rw"))),
+            Primitive::Read => {
+                let gate = gate(&lock_path)?;
+                Files::Read(Readers::new(lock_path, gate, note("rw")))
+            }
             Primitive::Permit(permits) => Files::Permit(Permits::new(lock_path, permits.get(), note("permit"))),
             Primitive::UpgradeableRead => {
                 return Err(pilotman_core::Error::unsupported("the file backend does not support upgradeable reads"));

@@ -232,3 +232,19 @@ fn process_limit_never_ends_running_job() {
     }
     assert!(codes.first() == Some(&69) && codes.last() == Some(&0), "{codes:?}");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn unrelated_files_next_to_physical_lock_keep_their_mode() {
+    let scratch = Scratch::new();
+    let mode = |name: &str| std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(scratch.path(name)).unwrap());
+    let names = ["api", "api.owner", "api.token"];
+    let [lock, ..] = names.map(|name| scratch.write(name, "data"));
+    let before = names.map(mode);
+    let run = |option: &str| code(&scratch.run(&["run", option, "--physical", lock.to_str().unwrap(), "true"]));
+    assert_eq!((run("--close"), run("--token")), (0, 78));
+    assert_eq!(names.map(mode), before);
+    // An older version's counter still gets the sticky bit.
+    scratch.write("api.token", "00000000000000000007\n");
+    assert_eq!((run("--token"), mode("api.token") & 0o1000), (0, 0o1000));
+}
