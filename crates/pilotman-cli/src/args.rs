@@ -184,7 +184,8 @@ pub(crate) struct Run {
     #[arg(long, visible_alias = "at-most", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) hold_at_most: Option<Duration>,
 
-    /// Skip COMMAND and exit with 0 if others hold the lock. A backend error is still an error
+    /// Skip COMMAND and exit with 0 if others hold the lock. An outage is an error, unless the backend
+    /// reported a holder and -w then ran out
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 

@@ -136,7 +136,7 @@ impl Backend {
 
     /// Returns the URL without secrets. Omits the options, unless the URL has no host or path to name the server.
     pub(crate) fn server(&self) -> String {
-        let shown = secret::scrub(&self.url, &self.url);
+        let shown = secret::redact(&self.url);
         match shown.split_once('?') {
             Some((server, _)) if !server.ends_with("//") => server.to_owned(),
             _ => shown,
@@ -151,7 +151,7 @@ impl Backend {
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may hide secrets
     /// anywhere.
     pub(crate) fn shown(&self) -> String {
-        format!("{} {}", secret::scrub(&self.url, &self.url), self.origin())
+        format!("{} {}", secret::redact(&self.url), self.origin())
     }
 
     fn origin(&self) -> &'static str {

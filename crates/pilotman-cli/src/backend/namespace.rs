@@ -14,6 +14,8 @@ pub(super) fn options(url: &str) -> BTreeMap<String, String> {
         let (key, value) = (decoded(key), decoded(value));
         match (key.as_str(), value.as_str()) {
             ("db", "0") | ("port", "5432") | ("emulator", "false" | "0" | "no" | "off") => None,
+            // All databases of a MySQL server share its locks.
+            ("db" | "database" | "dbname", _) if url.starts_with("mysql:") || url.starts_with("mariadb:") => None,
             ("db" | "database" | "dbname", _) => selected.insert("database".into(), value),
             ("host" | "port" | "socket" | "instance" | "account" | "endpoint", _)
             | ("connect-string" | "connection-string-env" | "connection-string-file", _) => selected.insert(key, value),

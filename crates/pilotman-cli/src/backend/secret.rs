@@ -14,6 +14,9 @@ const SECRET_WORDS: [&str; 10] = [
     "connectionstring",
 ];
 
+/// A secret of at most this many bytes occurs in a message by chance. Masking it there would reveal it.
+const MAX_SHORT_SECRET: usize = 3;
+
 /// Returns whether `url` contains a secret.
 pub(crate) fn contains_secret(url: &str) -> bool {
     !secrets(url).is_empty()
@@ -21,11 +24,29 @@ pub(crate) fn contains_secret(url: &str) -> bool {
 
 /// Masks the secrets of `url` in `text`, both literal and percent-decoded.
 pub(crate) fn scrub(url: &str, text: &str) -> String {
-    let secrets = secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]);
-    let mut secret_ranges: Vec<_> = secrets
-        .filter(|secret| !secret.is_empty())
-        .flat_map(|secret| text.match_indices(&secret).map(|(at, found)| (at, at + found.len())).collect::<Vec<_>>())
-        .collect();
+    mask(url, text, |secret| secret.len() > MAX_SHORT_SECRET)
+}
+
+/// Masks the secrets in a valid URL. Keeps a scheme, user or host that happens to equal the password.
+pub(crate) fn redact(url: &str) -> String {
+    mask(url, url, |_| false)
+}
+
+/// Returns whether the text between `before` and `after` is a whole value: quoted, or following `:` or `=`.
+fn is_value(before: &str, after: &str) -> bool {
+    let is_quoted = ['\'', '"', '`'].into_iter().any(|quote| before.ends_with(quote) && after.starts_with(quote));
+    is_quoted || before.ends_with([':', '=']) && !after.starts_with(char::is_alphanumeric)
+}
+
+/// Masks each secret of `url` where it is a value in `text`, or everywhere if `masks_everywhere` says so.
+fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> String {
+    let mut secret_ranges = Vec::new();
+    for secret in secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]) {
+        secret_ranges.extend(text.char_indices().filter_map(|(at, _)| {
+            let after = text[at..].strip_prefix(secret.as_str())?;
+            (masks_everywhere(&secret) || is_value(&text[..at], after)).then_some((at, at + secret.len()))
+        }));
+    }
     secret_ranges.sort_unstable();
     // The matches may overlap.
     let (mut shown, mut from) = (String::new(), 0);
@@ -142,7 +163,7 @@ mod tests {
             "redis://h?password=a@hunter2",
         ] {
             assert!(contains_secret(url), "{url}");
-            let shown = scrub(url, &format!("can't parse {url}, really: {url}"));
+            let shown = scrub(url, &format!("can't parse {url}, really: {url}")) + &redact(url);
             assert!(!shown.contains("hunter2") && !shown.contains("74er2"), "{shown}");
         }
         let url = "redlock://?node=h:1&node=redis%3A%2F%2Fu%3Ahunter2%40h&lease=5s";

@@ -7,14 +7,19 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use pilotman::blocking::{FencedGuard, Guard, MultiGuard};
-use pilotman::{HoldState, LossReason, Release, Result};
+use pilotman::backend::Holder;
+use pilotman::blocking::{FencedGuard, Guard, Locks, MultiGuard};
+use pilotman::{HoldState, LossReason, Primitive, Release, Result};
 
 use super::clock::Moment;
-use crate::connection::Connection;
+use crate::connection::{Connection, is_local, run_with_timeout};
+use crate::holder::holders_of_lock;
 
 /// How long a release may take. After that, the hold ends with its lease or connection.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long [`Hold::is_listed`] may take. Signals are not handled during that time.
+const LIST_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often a thread started by [`Hold::on_loss`] polls the hold. Polling is a fallback, in case the library couldn't
 /// start its own thread for reporting losses.
@@ -101,6 +106,28 @@ impl Hold {
     /// Returns why the hold was lost, if it was.
     pub(crate) fn loss(&self) -> Option<LossReason> {
         self.guards().iter().find_map(|guard| loss_of(guard.ensure_held()))
+    }
+
+    /// Asks the server whether it lists this hold among the holders. Returns `None` if that can't be determined.
+    pub(crate) fn is_listed(&self, locks: &Locks, primitive: Primitive) -> Option<bool> {
+        if is_local(locks) {
+            return None;
+        }
+        let holds: Vec<_> =
+            self.guards().iter().map(|guard| (guard.name().to_owned(), guard.owner_id(), guard.token())).collect();
+        let locks = locks.clone();
+        let query = move || {
+            for (name, id, token) in holds {
+                let holders = holders_of_lock(primitive, locks.inspect(&name, primitive).ok()?.holders);
+                let is_own = |holder: &Holder| holder.owner.contains(&id) || token.is_some() && holder.token == token;
+                if !holders.iter().any(is_own) {
+                    // Not all backends show owner ids, so only a different token rules a holder out.
+                    return holders.iter().all(|holder| token.is_some() && holder.token.is_some()).then_some(false);
+                }
+            }
+            Some(true)
+        };
+        run_with_timeout(LIST_TIMEOUT, query).flatten()
     }
 
     /// Returns the descriptors that a child can inherit, if the backend has any.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::{CancelToken, Locks};
-use pilotman::{Primitive, Result};
+use pilotman::{ErrorKind, Primitive, Result};
 
 use super::clock::Moment;
 use super::hold::Hold;
@@ -102,10 +102,15 @@ impl LockRequest {
     /// Waits for the lock, up to `limit`.
     pub(crate) fn wait(&self, locks: &Locks, limit: Duration) -> Result<Option<Hold>> {
         let until = Moment::now().checked_add(limit);
+        let time_left = || until.map_or(Duration::MAX, Moment::remaining);
         let (mut pause, mut failed_checks) = (MIN_POLL_INTERVAL, 0);
         loop {
             let outage = match self.is_free(locks) {
-                Ok(None) => return self.acquire_hold(locks, Some(limit)),
+                Ok(None) => match self.acquire_hold(locks, Some(time_left())) {
+                    // One lock was lost during the wait for another. All have been released, so start over.
+                    Err(error) if error.kind() == ErrorKind::Lost && matches!(self.lock_set, LockSet::All(_)) => None,
+                    result => return result,
+                },
                 Ok(Some(true)) => return Ok(Some(Hold::Free)),
                 Ok(Some(false)) => {
                     failed_checks = 0;
@@ -117,7 +122,7 @@ impl LockRequest {
                 }
                 Err(error) => return Err(error),
             };
-            let left = until.map_or(Duration::MAX, Moment::remaining);
+            let left = time_left();
             if left.is_zero() || self.cancel.as_ref().is_some_and(CancelToken::is_cancelled) {
                 return outage.map_or(Ok(None), Err);
             }

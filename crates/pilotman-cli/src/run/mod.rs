@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use pilotman::Release;
 use pilotman::blocking::Locks;
+use pilotman::{LossReason, Release};
 
 use crate::args::{Elect, Run, WaitOptions};
 use crate::backend::Backend;
@@ -379,12 +379,17 @@ impl Job<'_> {
         let Outcome { status, mut lost, wrapper_died, hold, .. } = outcome;
         let mut interrupted = None;
         let mut lost_after_exit = false;
-        if let (Some(least), false) = (self.args.hold_at_least, lost || wrapper_died) {
+        let mut was_held_at_exit = None;
+        if let (Some(least), Some(hold), false) = (self.args.hold_at_least, &hold, lost || wrapper_died) {
+            // A server's lock may be gone long before a renewal or the release notices. Ask now, to date such a loss.
+            if acquired.elapsed() < least {
+                was_held_at_exit = hold.is_listed(locks, self.args.kind.primitive());
+            }
             interrupted = self.sleep_until_elapsed(least, acquired, signals)?;
-            // The command ended before this loss, so its status stands.
-            if let Some(reason) = hold.as_ref().and_then(hold::Hold::loss) {
-                lost_after_exit = true;
-                reporter.report(&Event::Lost { reason: &reason, held: acquired.elapsed() });
+            if let Some(reason) = hold.loss() {
+                lost = was_held_at_exit == Some(false);
+                lost_after_exit = !lost;
+                self.handle_late_loss(&reason, lost, acquired, reporter);
             }
         }
         match hold {
@@ -397,13 +402,12 @@ impl Job<'_> {
             Some(hold) => match (hold.lease_left(), hold.release(locks)) {
                 // Report no release after a `lost` event.
                 (_, Some(_)) if lost_after_exit => {}
-                (_, Some(Ok(Release::Released))) if lost => {}
+                _ if lost => {}
                 (_, Some(Ok(Release::Released))) => reporter.report(&Event::Released { held: acquired.elapsed() }),
                 (_, Some(Ok(Release::AlreadyLost(reason)))) => {
-                    reporter.explain(|| reason.to_string());
-                    lost = true;
+                    lost = was_held_at_exit != Some(true);
+                    self.handle_late_loss(&reason, lost, acquired, reporter);
                 }
-                (_, Some(Err(_)) | None) if lost => {}
                 (left, refused) => {
                     let reason = match (refused, left) {
                         (Some(Err(error)), _) => error.to_string(),
@@ -428,6 +432,15 @@ impl Job<'_> {
             (.., Status::Exited(code)) => Ending::Child(code),
             (.., Status::Killed(signal)) => Ending::ChildSignal(signal),
         })
+    }
+
+    /// Reports a loss that was noticed after the command ended. If the command may have run without the lock, first
+    /// kills the processes that it left behind.
+    fn handle_late_loss(&self, reason: &LossReason, affects_job: bool, acquired: Moment, reporter: &mut Reporter) {
+        if affects_job && self.args.on_lost == loss::OnLost::Kill {
+            tree::kill_all();
+        }
+        reporter.report(&Event::Lost { reason, held: acquired.elapsed() });
     }
 
     /// Sleeps until `duration` has passed since `start`. Returns the terminating signal that cut the sleep short, if

@@ -23,6 +23,9 @@ pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 /// The wait limit for a read nested in a job that holds a read on the same lock. It allows for a slow server.
 const NESTED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The backends on which a mutex is the write side of the reader-writer lock with the same physical name.
+const MUTEX_IS_WRITER: [&str; 3] = ["mssql", "oracle", "postgres"];
+
 /// The message for a refused nested call.
 pub(crate) const DEADLOCK_WARNING: &str = "an outer job holds the lock, so waiting for it would deadlock";
 
@@ -52,9 +55,17 @@ impl OuterHolds {
     pub(crate) fn limit(&self, request: &LockRequest, locks: &Locks, backend: &Backend) -> Result<Option<Duration>> {
         let mut limits = Vec::new();
         if !self.0.is_empty() {
+            let mutex_is_writer = MUTEX_IS_WRITER.contains(&locks.backend_kind());
+            let normalize = |held: &OuterHold| match held.kind {
+                'm' if mutex_is_writer => OuterHold { kind: 'w', ..*held },
+                _ => *held,
+            };
+            let outer = Self(self.0.iter().map(normalize).collect());
             for (name, primitive) in request.locks() {
                 let all = identities(locks, backend, name, primitive)?;
-                limits.extend(all.into_iter().filter_map(|lock| self.limit_of(lock, namespace(backend), primitive)));
+                let primitive =
+                    if mutex_is_writer && primitive == Primitive::Mutex { Primitive::Write } else { primitive };
+                limits.extend(all.into_iter().filter_map(|lock| outer.limit_of(lock, namespace(backend), primitive)));
             }
         }
         Ok(limits.into_iter().min())
@@ -115,8 +126,28 @@ fn namespace(backend: &Backend) -> u64 {
     hasher.finish()
 }
 
-/// Returns hashes that identify a lock. Two invocations get a matching hash if they write the server address
-/// identically, apart from a trailing slash or Redis's default database.
+/// Normalizes a server's URL: replaces a scheme alias, and drops a path that doesn't select other locks.
+fn canonical(server: &str) -> String {
+    let Some((scheme, address)) = server.split_once("://") else { return server.to_owned() };
+    let scheme = match scheme {
+        "mariadb" => "mysql",
+        "postgresql" => "postgres",
+        "sqlserver" => "mssql",
+        "valkey" => "redis",
+        "valkeys" => "rediss",
+        other => other,
+    };
+    let address = match scheme {
+        // All databases of a MySQL server share its locks.
+        "mysql" => address.split(['/', '?']).next(),
+        _ => address.strip_suffix("/0").filter(|_| scheme.starts_with("redis")),
+    }
+    .unwrap_or(address);
+    format!("{scheme}://{address}").trim_end_matches('/').to_owned()
+}
+
+/// Returns hashes that identify a lock. Two invocations get a matching hash if their servers have the same
+/// [`canonical`] URL.
 fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
     let physical = locks.physical_name(name, primitive)?;
     let hash = |server: &str| {
@@ -129,9 +160,8 @@ fn identities(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive
         hasher.finish()
     };
     let server = backend.server();
-    let without_database = server.strip_suffix("/0").filter(|_| locks.backend_kind() == "redis");
     // Older versions hash only the address as it is written.
-    let mut all = vec![hash(&server), hash(without_database.unwrap_or(server.trim_end_matches('/')))];
+    let mut all = vec![hash(&server), hash(&canonical(&server))];
     all.dedup();
     if backend.origin == Origin::Default {
         // The default backend has two directories, and the other call may see only one.

@@ -40,7 +40,7 @@ pub(crate) struct Outcome {
     pub(crate) lost: bool,
     /// The wrapper was killed.
     pub(crate) wrapper_died: bool,
-    /// A terminating signal was forwarded to the child.
+    /// The job ended in response to a forwarded signal.
     pub(crate) was_asked_to_end: bool,
     /// The hold, unless it was released.
     pub(crate) hold: Option<Hold>,
@@ -74,12 +74,11 @@ pub(crate) struct Progress {
     lost: bool,
     /// The wrapper was killed.
     wrapper_died: bool,
-    was_asked_to_end: bool,
     /// The child got a signal that unambiguously asks it to end: `SIGTERM` or `SIGINT`.
     was_terminated: bool,
     /// When the child last got `SIGHUP` or `SIGQUIT`. Many programs only reload their configuration or print a thread
     /// dump, and continue.
-    last_ambiguous_signal: Option<Moment>,
+    last_ambiguous_signal: Option<(Signal, Moment)>,
     /// When the first `SIGKILL` was due.
     killing_since: Option<Moment>,
     /// Whether the child was reported as overdue.
@@ -130,7 +129,9 @@ impl Supervisor<'_> {
                 let _ = killpg(self.wrapper.group(), Signal::SIGINT);
             }
         }
-        let Progress { lost, wrapper_died, was_asked_to_end, .. } = self.progress;
+        let Progress { lost, wrapper_died, last_ambiguous_signal, .. } = self.progress;
+        let died_of_signal = last_ambiguous_signal.is_some_and(|(signal, _)| status == Status::Killed(signal as i32));
+        let was_asked_to_end = died_of_signal || self.was_asked_to_end();
         Ok(Outcome { status, lost, wrapper_died, was_asked_to_end, hold })
     }
 
@@ -170,13 +171,20 @@ impl Supervisor<'_> {
         }
     }
 
+    /// Returns whether a forwarded signal explains the child's end. `SIGHUP` and `SIGQUIT` don't if the child outlived
+    /// them by the grace period.
+    fn was_asked_to_end(&self) -> bool {
+        let Progress { was_terminated, last_ambiguous_signal, child_ended_at, .. } = self.progress;
+        let since_end = child_ended_at.map_or(Duration::ZERO, Moment::elapsed);
+        was_terminated
+            || last_ambiguous_signal.is_some_and(|(_, sent)| sent.elapsed().saturating_sub(since_end) <= self.grace)
+    }
+
     /// Returns whether the job continues although the child has ended. A shell dies of a signal at once, while the
     /// program that it started is still working.
     fn awaits_leftovers(&self, by_signal: bool) -> bool {
-        let Progress { lost, killing_since, child_ended_at, was_terminated, last_ambiguous_signal, .. } = self.progress;
-        let was_interrupted =
-            by_signal || was_terminated || last_ambiguous_signal.is_some_and(|sent| sent.elapsed() <= self.grace);
-        let must_end = child_ended_at.is_some() || was_interrupted || !self.allows_daemons;
+        let Progress { lost, killing_since, child_ended_at, .. } = self.progress;
+        let must_end = child_ended_at.is_some() || by_signal || self.was_asked_to_end() || !self.allows_daemons;
         must_end
             && self.on_lost == OnLost::Kill
             && !lost
@@ -190,7 +198,7 @@ impl Supervisor<'_> {
         let left = self.grace.checked_sub(child_ended_at.elapsed());
         if left.is_none() {
             self.progress.leftovers_signalled = true;
-            tree::signal_all(Signal::SIGTERM, None);
+            tree::terminate_all(None);
             tree::signal_all(Signal::SIGCONT, None);
             // The next Ctrl-C must reach the wrapper.
             self.terminal.take_back(self.child.pid());
@@ -218,9 +226,8 @@ impl Supervisor<'_> {
     fn forward(&mut self, signal: Signal) -> Result<(), Failure> {
         use Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
         if matches!(signal, SIGTERM | SIGINT | SIGQUIT | SIGHUP | Signal::SIGXCPU) {
-            self.progress.was_asked_to_end = true;
             match signal {
-                SIGHUP | SIGQUIT => self.progress.last_ambiguous_signal = Some(Moment::now()),
+                SIGHUP | SIGQUIT => self.progress.last_ambiguous_signal = Some((signal, Moment::now())),
                 _ => self.progress.was_terminated = true,
             }
             if self.progress.leftovers_signalled {
@@ -293,7 +300,7 @@ impl Supervisor<'_> {
                         self.resume()?;
                     }
                     if self.on_lost == OnLost::Kill {
-                        tree::signal_all(Signal::SIGTERM, Some(self.child.pid()));
+                        tree::terminate_all(Some(self.child.pid()));
                     }
                     self.reporter.report(&Event::Lost { reason: &reason, held: age });
                 }

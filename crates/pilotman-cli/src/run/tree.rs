@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use rustix::process::{WaitOptions, wait, waitpid};
+use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid, waitpid};
 
 /// The pause between rounds of `SIGKILL` starts here and doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_micros(200);
@@ -68,13 +68,21 @@ fn has_own_proc() -> bool {
         && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
 }
 
-/// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
-pub(super) fn kill_all() {
-    kill_all_except(None);
+/// Returns the children of this process. Costs one system call if there are none.
+pub(super) fn own_children() -> Vec<Pid> {
+    match waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT) {
+        Err(rustix::io::Errno::CHILD) => Vec::new(),
+        _ => children(Pid::this()),
+    }
 }
 
-/// Like [`kill_all`], but spares the processes in `group`.
-pub(super) fn kill_all_except(group: Option<Pid>) {
+/// Kills all descendants and waits for them to exit. Skips processes that this user may not signal.
+pub(super) fn kill_all() {
+    kill_all_except(&[], &[]);
+}
+
+/// Like [`kill_all`], but spares the processes in `groups`, and `subtrees` with their descendants.
+pub(super) fn kill_all_except(groups: &[Pid], subtrees: &[Pid]) {
     let mut pause = FIRST_PAUSE;
     let mut empty_searches = 0;
     while empty_searches < EMPTY_SEARCHES {
@@ -86,7 +94,7 @@ pub(super) fn kill_all_except(group: Option<Pid>) {
         }
         // A child exists. If /proc doesn't show it, keep waiting until it exits.
         let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
-        let is_empty = signal_all(Signal::SIGKILL, group) == 0 && !is_hidden();
+        let is_empty = signal_all_except(Signal::SIGKILL, groups, subtrees) == 0 && !is_hidden();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
         pause = (pause * 2).min(LONGEST_PAUSE);
@@ -105,22 +113,56 @@ impl Drop for KillOnPanic {
     }
 }
 
-/// Sends `signal` to all descendants but those in the group `except`. Returns how many were signalled.
+/// Sends `signal` to all descendants but those in the group `except`.
+pub(super) fn signal_all(signal: Signal, except: Option<Pid>) {
+    signal_all_except(signal, except.as_slice(), &[]);
+}
+
+/// Sends `SIGTERM` like [`signal_all`], but not to processes that a nested `pilotman run` forwards it to. Many programs
+/// skip their cleanup if they get it twice.
+pub(super) fn terminate_all(except: Option<Pid>) {
+    let groups = except.into_iter();
+    #[cfg(target_os = "linux")]
+    let groups = groups.chain(forwarded_groups());
+    signal_all_except(Signal::SIGTERM, &groups.collect::<Vec<_>>(), &[]);
+}
+
+/// Returns the process groups that get `SIGTERM` through a nested wrapper: those of its guardian and its command.
 #[cfg(target_os = "linux")]
-pub(super) fn signal_all(signal: Signal, except: Option<Pid>) -> usize {
+fn forwarded_groups() -> Vec<Pid> {
+    use nix::unistd::getsid;
+
+    let (mut found, mut groups) = (Vec::new(), Vec::new());
+    find_descendants(Pid::this(), &[], &mut found);
+    let forwards = |pid: Pid| kill(pid, None).is_ok() && stat(pid).is_some_and(|stat| stat.reacts_to_term);
+    for guardian in found.iter().filter(|process| process.stat.is_guardian).map(|process| process.pid) {
+        let wrapper = with_descriptor(|| super::wrapper::wrapper_of_guardian(guardian.as_raw()));
+        if wrapper.is_some_and(forwards) && forwards(guardian) {
+            // The command is the oldest child. A child in another session is a daemon that has outlived it.
+            let command = children(guardian).into_iter().min_by_key(|child| stat(*child).map(|stat| stat.started));
+            groups.push(guardian);
+            groups.extend(command.filter(|command| getsid(Some(*command)) == getsid(Some(guardian))));
+        }
+    }
+    groups
+}
+
+/// Sends `signal` to all descendants outside `groups` and `subtrees`. Returns how many were signalled.
+#[cfg(target_os = "linux")]
+fn signal_all_except(signal: Signal, groups: &[Pid], subtrees: &[Pid]) -> usize {
     let mut found = Vec::new();
-    find_descendants(Pid::this(), &mut found);
+    find_descendants(Pid::this(), subtrees, &mut found);
     // Signal parents first, or a shell would start its next command. Signal nested guardians last, because their death
     // frees their locks.
     found.sort_by_key(|process| process.stat.is_guardian);
     let is_target =
-        |process: &&Descendant| except.is_none_or(|group| nix::unistd::getpgid(Some(process.pid)) != Ok(group));
+        |process: &&Descendant| !nix::unistd::getpgid(Some(process.pid)).is_ok_and(|group| groups.contains(&group));
     found.iter().filter(is_target).filter(|process| process.signal(signal).is_ok()).count()
 }
 
 /// Does nothing: on this system, only the job's process group is reachable.
 #[cfg(not(target_os = "linux"))]
-pub(super) fn signal_all(_: Signal, _: Option<Pid>) -> usize {
+fn signal_all_except(_: Signal, _: &[Pid], _: &[Pid]) -> usize {
     0
 }
 
@@ -131,19 +173,27 @@ struct Descendant {
     stat: Stat,
 }
 
-/// Collects the live descendants of `parent`, parents before their children.
+/// Collects the live descendants of `parent`, parents before their children. Omits the subtrees of `skipped`.
 #[cfg(target_os = "linux")]
-fn find_descendants(parent: Pid, found: &mut Vec<Descendant>) {
-    for pid in children(parent) {
+fn find_descendants(parent: Pid, skipped: &[Pid], found: &mut Vec<Descendant>) {
+    for pid in children(parent).into_iter().filter(|pid| !skipped.contains(pid)) {
         let this = Pid::this();
         // The system may hide processes of other users, but a direct child is certainly a descendant.
-        let hidden = || (parent == this).then_some(Stat { parent, started: 0, is_alive: true, is_guardian: false });
+        let hidden = || {
+            (parent == this).then_some(Stat {
+                parent,
+                started: 0,
+                is_alive: true,
+                is_guardian: false,
+                reacts_to_term: false,
+            })
+        };
         // This process may have just adopted the descendant. Any other parent means that the pid was reused.
         if let Some(stat) = stat(pid).or_else(hidden).filter(|stat| stat.parent == parent || stat.parent == this) {
             if stat.is_alive {
                 found.push(Descendant { pid, stat });
             }
-            find_descendants(pid, found);
+            find_descendants(pid, skipped, found);
         }
     }
 }
@@ -245,6 +295,8 @@ struct Stat {
     is_alive: bool,
     /// Whether it is the guardian of a nested `pilotman run`.
     is_guardian: bool,
+    /// Whether it is neither stopped nor ignoring `SIGTERM`.
+    reacts_to_term: bool,
 }
 
 #[cfg(target_os = "linux")]
@@ -265,6 +317,8 @@ fn parse_stat(stat: &[u8]) -> Option<Stat> {
         // Other threads may still run after the main thread has ended.
         is_alive: *fields.first()? != "Z" || number(17)? > 1,
         is_guardian: stat.get(start..end)? == super::wrapper::GUARDIAN.to_bytes(),
+        reacts_to_term: *fields.first()? != "T"
+            && number(30).is_some_and(|ignored| ignored & (1 << (Signal::SIGTERM as u32 - 1)) == 0),
     })
 }
 

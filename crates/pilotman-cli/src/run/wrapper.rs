@@ -74,13 +74,14 @@ pub(crate) fn fork_guardian(blocked: BlockedSignals) -> Result<Role, Failure> {
         end.set_nonblocking(true).map_err(failed)?;
     }
     let (pid, group) = (getpid(), getpgrp());
+    let sidecars = tree::own_children();
     #[expect(unsafe_code, reason = "starting the guardian by exec would cost twice as much")]
     // SAFETY: this process has one thread, so the child inherits no locked mutex.
     let forked = unsafe { fork() }.map_err(|error| failed(error.into()))?;
     match forked {
         ForkResult::Parent { child } => {
             drop(guardian_end);
-            Ok(Role::Wrapper(Relay { guardian: child, blocked, link: wrapper_end }))
+            Ok(Role::Wrapper(Relay { guardian: child, sidecars, blocked, link: wrapper_end }))
         }
         ForkResult::Child => {
             drop(wrapper_end);
@@ -186,6 +187,8 @@ impl Wrapper {
 /// The wrapper's side: it forwards signals to the guardian.
 pub(crate) struct Relay {
     guardian: Pid,
+    /// The children that predate the guardian, as in `sidecar & exec pilotman run`. They don't belong to the job.
+    sidecars: Vec<Pid>,
     blocked: BlockedSignals,
     link: UnixStream,
 }
@@ -212,7 +215,7 @@ impl Relay {
     }
 
     /// Reaps ended children, including adopted orphans. Returns how the guardian ended, if it has.
-    fn ended(&self) -> Option<Ending> {
+    fn ended(&mut self) -> Option<Ending> {
         loop {
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some(ended)) => ended,
@@ -220,6 +223,8 @@ impl Relay {
                 Err(_) => return Some(Code::Internal.into()),
             };
             if pid.as_raw_nonzero().get() != self.guardian.as_raw() {
+                // A process of the job may reuse the pid.
+                self.sidecars.retain(|sidecar| sidecar.as_raw() != pid.as_raw_nonzero().get());
                 continue;
             }
             let Some(signal) = status.terminating_signal() else {
@@ -227,9 +232,10 @@ impl Relay {
             };
             if !Signal::try_from(signal).is_ok_and(|signal| Signals::is_ending(signal) && signal != Signal::SIGABRT) {
                 // The guardian was killed, or aborted for lack of memory. It dies of the other terminating signals only
-                // by raising them itself. Spare the wrapper's process group: the job has its own, so children in the
-                // wrapper's group predate the job, as in `sidecar & exec pilotman run`.
-                tree::kill_all_except(Some(getpgrp()));
+                // by raising them itself. Spare the process groups of the wrapper and the sidecars too: the job has its
+                // own, so orphans in those groups come from a sidecar.
+                let groups = [self.sidecars.as_slice(), &[getpgrp()]].concat();
+                tree::kill_all_except(&groups, &self.sidecars);
             }
             return Some(Ending::Signal(signal));
         }

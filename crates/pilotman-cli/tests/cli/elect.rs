@@ -71,3 +71,17 @@ fn leader_campaigns_again_after_failing_to_publish_its_value() {
     record.unlock().unwrap();
     leader.join().unwrap();
 }
+
+#[test]
+#[ignore = "long: waits for a restart"]
+fn only_unhandled_hangup_ends_restarts() {
+    let scratch = Scratch::new();
+    let script = "[ -e reloaded ] && echo again && exec sleep 30
+                  trap ': >reloaded' HUP; echo leads; until [ -e reloaded ]; do sleep 0.01; done; sleep 0.3";
+    let command = scratch.pilotman(&["elect", "--restart", "--grace", "50ms", "x", "--", "sh", "-c", script]);
+    let mut leader = Running::start(command, "leads");
+    signal(leader.wrapper_pid(), Signal::SIGHUP);
+    assert_eq!(leader.next_line().as_deref(), Some("again"));
+    signal(leader.wrapper_pid(), Signal::SIGHUP);
+    assert_eq!(leader.next_line(), None);
+}

@@ -131,3 +131,15 @@ fn daemon_survives_if_job_exits_long_after_sighup() {
 fn exit_soon_after_hangup_ends_daemon() {
     assert!(!daemon_survives(Signal::SIGHUP, "2s", "0"));
 }
+
+#[test]
+fn killed_guardian_spares_sidecar_in_another_session() {
+    let scratch = Scratch::new();
+    scratch.write("job", "setsid sleep 30 & echo $! >worker; until [ -s sidecar ]; do sleep 0.01; done; kill -9 $PPID");
+    let script = r#"setsid sh -c 'setsid sleep 30 & echo $! >sidecar; wait' & exec "$0" --backend "$1" run x sh job"#;
+    let arguments = ["-c", script, env!("CARGO_BIN_EXE_pilotman"), &scratch.url()];
+    assert!(!Command::new("sh").args(arguments).current_dir(scratch.path("")).status().unwrap().success());
+    let [sidecar, worker] = ["sidecar", "worker"].map(|file| scratch.read(file).trim().parse::<i32>().unwrap());
+    assert_dead(worker);
+    assert_eq!(kill(Pid::from_raw(sidecar), Signal::SIGKILL), Ok(()), "the sidecar was killed");
+}

@@ -150,3 +150,29 @@ fn lock_is_kept_at_least_as_long_as_asked() {
     assert_eq!(code(&scratch.run(&["run", "--hold-at-least", "500ms", "x", "--", "sh", "-c", "exit 3"])), 3);
     assert!(start.elapsed() >= Duration::from_millis(500));
 }
+
+/// Removes the lock file of `a` while `--all a,b` waits for `b`. Returns the exit status.
+fn lose_first_of_two(limit: &str, frees_second: bool) -> Option<i32> {
+    let scratch = Scratch::new();
+    let holder = scratch.hold("b", &[]);
+    let mut command = scratch.pilotman(&["run", "-v", "-w", limit, "--all", "a,b", "--", "true"]);
+    let mut waiter = command.stderr(std::fs::File::create(scratch.path("errors")).unwrap()).spawn().unwrap();
+    until("the wait", || scratch.read("errors").contains("waiting"));
+    until("the first lock", || out(&scratch.run(&["status", "--json", "a"])).contains(r#""held": true"#));
+    std::fs::remove_file(out(&scratch.run(&["name", "a"])).trim()).unwrap();
+    if frees_second {
+        drop(holder);
+    }
+    waiter.wait().unwrap().code()
+}
+
+#[test]
+fn wait_for_all_starts_over_after_loss() {
+    assert_eq!(lose_first_of_two("30s", true), Some(0));
+}
+
+#[test]
+#[ignore = "long: waits for the limit"]
+fn wait_for_all_times_out_after_loss() {
+    assert_eq!(lose_first_of_two("4s", false), Some(75));
+}

@@ -138,3 +138,44 @@ fn lock_in_another_database_is_waited_for() {
         assert_eq!(err(&output).contains("an outer job holds the lock"), is_same, "{output:?}");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "long: waits for time limits"]
+fn nested_job_gets_one_term_at_outer_limit() {
+    // Signals that arrive together merge, so one round can miss a duplicate.
+    for inner in ["ME run y", "setsid ME run y", "ME run y ME run z"] {
+        let scratch = Scratch::new();
+        scratch.write("count", "trap '' TERM; sleep 30 & trap 'echo $1' TERM; until wait; do :; done");
+        let script = format!("trap : TERM; {inner} sh -c 'setsid sh count daemon & exec sh count job'; true");
+        let output = out(&nested(&scratch, &["--at-most", "3s", "--grace", "1s", "x"], &script));
+        assert_eq!(["job", "daemon"].map(|name| output.matches(name).count()), [1, 1], "{inner}");
+    }
+}
+
+#[cfg(all(feature = "mysql", feature = "postgres", feature = "redis"))]
+#[test]
+fn outer_lock_is_recognized_under_other_spellings() {
+    let scratch = Scratch::new();
+    let servers = ["postgres", "mariadb", "redis"].map(|name| pilotman_testkit::servers::shared(name).unwrap());
+    let [postgres, mysql, redis] = servers.each_ref().map(|server| server.url());
+    let name = format!("7{}", std::process::id());
+    let mut missed = Vec::new();
+    for (url, outer, other_url, inner) in [
+        (postgres, &[][..], postgres.replace("postgres://", "postgresql://"), ""),
+        (postgres, &["--physical"], postgres.to_owned(), "-x --physical"),
+        (postgres, &["--physical"], postgres.to_owned(), "-s --physical"),
+        (postgres, &["-s", "--physical"], postgres.to_owned(), "--physical"),
+        (mysql, &[], mysql.replace("mysql://", "mariadb://"), ""),
+        (mysql, &[], mysql.replace("/locks", "/information_schema"), ""),
+        (redis, &[], redis.replace("redis://", "valkey://"), ""),
+    ] {
+        let inner = format!("ME --backend '{other_url}' run -n {inner} {name} true");
+        let output = nested(&scratch, &[outer, &["--backend", url, name.as_str()]].concat(), &inner);
+        assert_eq!(code(&output), 75, "{inner}: {output:?}");
+        if !err(&output).contains("an outer job holds the lock") {
+            missed.push(inner);
+        }
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}

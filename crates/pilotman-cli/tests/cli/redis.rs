@@ -327,3 +327,59 @@ fn failed_acquire_of_several_locks_releases_them_before_exit() {
         assert_eq!(code(&command_for(&server.url(), &["run", "-n", "a", "--", "true"]).output().unwrap()), 0);
     }
 }
+
+/// Runs a job that exits with 3 and leaves a daemon. Deletes its key during or after the job, long before a renewal.
+#[cfg(target_os = "linux")]
+fn assert_late_loss(url_options: &str, options: &[&str], is_during_job: bool) {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
+    let (scratch, server) = (Scratch::new(), Node::start(&[]).unwrap());
+    let job = ["x", "sh", "-c", "setsid sleep 30 & echo daemon $!; read -r _; exit 3"];
+    let url = format!("{}?lease=5m{url_options}", server.url());
+    let mut command = command_for(&url, &[&["run", "--json"], options, &job].concat());
+    command.stdin(Stdio::piped()).stderr(std::fs::File::create(scratch.path("events")).unwrap());
+    let mut job = Running::start(command, "daemon ");
+    if !is_during_job {
+        drop(job.wrapper.stdin.take());
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    server.cli(&["DEL", "x"]).unwrap();
+    drop(job.wrapper.stdin.take());
+    let status = job.wrapper.wait().unwrap().code().unwrap();
+    let daemon_survived = kill(Pid::from_raw(job.child_pid()), nix::sys::signal::Signal::SIGKILL).is_ok();
+    assert_eq!((status, daemon_survived), if is_during_job { (76, false) } else { (3, true) }, "{url} {options:?}");
+    assert_eq!(kinds(&events(&scratch.read("events"))), ["acquired", "lost", "exit"]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "long: starts servers"]
+fn loss_noticed_at_release_is_reported_and_kills_leftovers() {
+    assert_late_loss("", &[], true);
+    assert_late_loss("", &["--hold-at-least", "2s"], true);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "long: starts servers, and waits for --hold-at-least"]
+fn key_deleted_after_job_keeps_status() {
+    for url_options in ["", "&tokens=false"] {
+        assert_late_loss(url_options, &["--hold-at-least", "4s"], false);
+    }
+}
+
+#[test]
+fn redaction_does_not_reveal_password_that_occurs_elsewhere() {
+    let message = |password: &str| {
+        err(&command_for(&format!("127.0.0.1:1,password={password},x"), &["name", "x"]).output().unwrap())
+    };
+    for password in ["a", "v", "the"] {
+        assert_eq!(message(password), message("hunter2"));
+    }
+    for password in ["e", "redis"] {
+        let url = format!("redis://redis:{password}@127.0.0.1:1");
+        let output = command_for(&url, &["run", "-v", "-n", "x", "true"]).output().unwrap();
+        assert!(err(&output).contains("redis://redis:***@127.0.0.1:1"), "{output:?}");
+    }
+}

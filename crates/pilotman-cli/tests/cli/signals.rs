@@ -237,3 +237,14 @@ fn suspended_waiter_starts_no_job_without_its_lock() {
     assert_eq!(scratch.read("log"), "", "{events}");
     assert!(status.code() == Some(76) && events.contains(r#""event":"error""#), "{events}");
 }
+
+#[test]
+fn signal_during_job_does_not_shorten_hold_at_least() {
+    let scratch = Scratch::new();
+    let start = std::time::Instant::now();
+    let holder = scratch.hold("x", &["--hold-at-least", "700ms"]);
+    signal(holder.wrapper_pid(), Signal::SIGTERM);
+    assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);
+    assert!(start.elapsed().as_millis() >= 700);
+    assert_eq!(holder.finish().0.code(), Some(143));
+}
