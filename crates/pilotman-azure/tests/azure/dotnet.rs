@@ -271,7 +271,7 @@ async fn options_of_the_lease() {
     for seconds in [0, 10, 14, 61, 3600] {
         let error = locks.mutex("bad").lease(Duration::from_secs(seconds)).acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured);
-        assert!(error.to_string().contains("15s … 60s") && error.has_no_effect(), "{error}");
+        assert!(error.to_string().contains("15s to 60s") && error.has_no_effect(), "{error}");
     }
 }
 

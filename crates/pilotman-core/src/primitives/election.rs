@@ -285,8 +285,8 @@ impl Election {
 
     /// Returns the current leader, if any.
     ///
-    /// The SQL backends don't know a holder's token. They may return the previous leader until a new one has proclaimed
-    /// its value, or a dead leader while a non-candidate holds the mutex.
+    /// The SQL backends and ZooKeeper don't know a holder's token. They may return the previous leader until a new one
+    /// has proclaimed its value, or a dead leader while a non-candidate holds the mutex.
     ///
     /// # Errors
     ///
