@@ -56,6 +56,11 @@ impl Installation {
         self.command(&self.server, directory)
     }
 
+    /// Returns this version's `pg_basebackup`. A newer one writes connection options that the standby rejects.
+    pub(super) fn base_backup(&self, directory: &Path) -> io::Result<Command> {
+        Ok(self.command(&self.server.canonicalize()?.with_file_name(super::BASEBACKUP.command), directory))
+    }
+
     /// Returns a command that runs statements as the superuser through the socket in `directory`.
     pub(super) fn psql(&self, directory: &Path, port: u16, sql: &str) -> Command {
         let mut command = Command::new(&self.psql);

@@ -98,8 +98,7 @@ impl Postgres {
         let temp_dir = servers::temp_dir("postgres")?;
         let directory = temp_dir.path();
         user::make_directory(directory)?;
-        let mut copy = Command::new(servers::program(&super::BASEBACKUP)?);
-        user::drop_privileges(&mut copy, directory);
+        let mut copy = self.installation.base_backup(directory)?;
         copy.arg("-D").arg(data_directory(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
         installation::connection(&mut copy, &self.directory, self.port);
         process::output(&mut copy)?;
