@@ -193,10 +193,6 @@ impl RedisLock {
     /// Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
-        // Joining a batched script call costs the server even less than these commands.
-        if live.is_batching() {
-            return Ok(None);
-        }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
         let value = [&format_id(attempt.id), ":0:0:", node.process()].concat();
         let mut commands = redis::Pipeline::with_capacity(2);
@@ -282,7 +278,9 @@ impl RedisLock {
     pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, queued: Option<&QueueEntry>) -> Result<bool> {
         let member = self.member(id);
         let entry = queued.map_or("", |queued| queued.entry.as_str());
-        let script = self.script(&scripts::MUTEX_RELEASE, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
+        // Without tokens the server isn't the bottleneck, and batching lowers the throughput.
+        let mutex_script = if self.needs_token { &scripts::MUTEX_RELEASE } else { &scripts::UNBATCHED_MUTEX_RELEASE };
+        let script = self.script(mutex_script, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
         let mut arguments = vec![&member, node.publish_command()];
         let mut turns = self.turns.arguments().peekable();
         if queued.is_some() || turns.peek().is_some() {

@@ -151,11 +151,6 @@ impl Live {
             Conn::Cluster(cluster) => Box::pin(cluster.send(slot, cmd)).await,
         }
     }
-
-    /// Returns whether a script call would probably be merged with those of other tasks.
-    pub(crate) fn is_batching(&self) -> bool {
-        matches!(&self.conn, Conn::SingleServer(dispatcher) if dispatcher.is_batching())
-    }
 }
 
 impl Node {

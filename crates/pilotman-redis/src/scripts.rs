@@ -94,6 +94,7 @@ mutex! {
         batch ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
     MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
         batch ["local IDS = 0\n", RELEASE_BATCH];
+    UNBATCHED_MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED;
     MUTEX_NEXT_TOKEN = "mutex_next_token";
     MUTEX_BREAK = "mutex_break";
     MUTEX_INSPECT = "mutex_inspect";

@@ -37,7 +37,7 @@ impl Dispatcher {
         Self { batcher: Batcher::start(connection.clone()), connection, lender, pending: AtomicUsize::new(0) }
     }
 
-    pub(super) fn is_batching(&self) -> bool {
+    fn is_batching(&self) -> bool {
         self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD && !self.lender.as_ref().is_some_and(Lender::is_lent)
     }
 
