@@ -170,3 +170,12 @@ async fn a_forced_release_breaks_only_the_holds_that_were_shown() {
         assert_eq!(other.release().await.unwrap(), Release::Released);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn work_fails_if_only_the_release_detects_the_loss() {
+    let node = Node::start(&[]).unwrap();
+    let mutex = locks_at(node.port()).mutex("m");
+    let delete_key = |_| async { drop(node.cli(&["DEL", "m"]).unwrap()) };
+    assert_eq!(mutex.run(delete_key).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(mutex.job().run(delete_key).await.unwrap_err().kind(), ErrorKind::Lost);
+}
