@@ -330,7 +330,8 @@ impl Locks {
         broken.map_err(|error| self.add_context(error, name))
     }
 
-    /// Breaks only the given holds, which come from [`Self::inspect`], and returns them. Later holders keep the lock.
+    /// Breaks only the given holds, which come from [`Self::inspect`], and returns them. Later holders keep the lock,
+    /// unless the backend can't tell them apart, or checks and breaks in separate steps.
     ///
     /// # Cancel safety
     ///
