@@ -125,7 +125,7 @@ pub type FingerprintHasher = BuildHasherDefault<FastHasher>;
 ///
 /// # Panics
 ///
-/// If there are more than `limit` states: a search that was cut off has proved nothing.
+/// Panics if there are more than `limit` states, because an incomplete search proves nothing.
 pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
     let started_at = Instant::now();
     let start = model.start();
@@ -134,6 +134,7 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
     // For each state, the index of its predecessor and the action that led from there.
     let mut origins: Vec<(u32, Option<M::Action>)> = vec![(0, None)];
     let mut explored = Exploration { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
+    // The violated invariant, the index of the last state reached, and the step from that state if the step failed.
     let mut first_violation = model.check(&start).err().map(|what| (what, 0, None));
     let mut frontier = VecDeque::from([(start, 0_u32, 0_u32)]);
     let mut actions = Vec::new();
@@ -158,13 +159,13 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
             }
             explored.states += 1;
             assert!(explored.states <= limit, "more than {limit} states");
-            let new = origins.len() as u32;
+            let next_index = origins.len() as u32;
             origins.push((state_index, Some(action)));
             if let Err(what) = model.check(&next) {
-                first_violation = Some((what, new, None));
+                first_violation = Some((what, next_index, None));
                 break 'search;
             }
-            frontier.push_back((next, new, depth + 1));
+            frontier.push_back((next, next_index, depth + 1));
         }
     }
     explored.violation = first_violation.map(|(what, state_index, last)| {

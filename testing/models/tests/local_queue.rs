@@ -29,7 +29,7 @@ struct Model {
     /// Whether the backend's lock is held. `freed` signals its release.
     taken: Mutex<bool>,
     freed: Condvar,
-    /// Holders inside the protected section.
+    /// The number of holders inside the protected section.
     inside: AtomicUsize,
     served: AtomicUsize,
     acquire_tasks: AtomicUsize,
@@ -62,7 +62,7 @@ impl Model {
     }
 
     fn free(&self) {
-        assert!(std::mem::replace(&mut *self.taken.lock().unwrap(), false), "released what was not held");
+        assert!(std::mem::replace(&mut *self.taken.lock().unwrap(), false), "released a lock that was not held");
         self.freed.notify_all();
     }
 
@@ -109,7 +109,8 @@ impl Model {
     fn run_acquire_task(&self) {
         assert_eq!(self.acquire_tasks.fetch_add(1, Ordering::SeqCst), 0, "two acquire tasks at once");
         loop {
-            // Once the queue needs no task, another one may start. So update the count under the queue's mutex.
+            // Once the queue no longer needs this task, a new task may start. So update the count under the queue's
+            // mutex, or the new task could find this one still counted.
             let is_needed = {
                 let mut queue = self.queue.lock().unwrap();
                 let is_needed = queue.needs_task();

@@ -100,7 +100,7 @@ fn renewal_never_creates_a_key() {
 }
 
 #[test]
-fn timer_covers_a_lost_push() {
+fn waiter_retries_after_a_lost_push() {
     assert_caught(Mutant::NoTimer, STARVED, PROMPT);
 }
 
@@ -138,8 +138,8 @@ fn attempt_ends_after_a_repeated_undo() {
     assert_caught(Mutant::ContinuesAfterRepeatedUndo, TWO_HOLDERS, setup);
 }
 
-/// Client A held the lock. C queued and died. The server's clock was set back. B queued after C and was handed the
-/// lock.
+/// Client A (index 0) holds the lock. C (2) queues and dies. The server's clock is set back. B (1) queues behind C. A
+/// releases, which hands the lock to B.
 const DEAD_WAITER_AHEAD: [Action; 12] = [
     Action { client: 0, act: Act::Begin },
     Action { client: 0, act: Act::Serve },

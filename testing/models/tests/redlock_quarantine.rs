@@ -94,7 +94,7 @@ fn nonce_from_an_earlier_data_loss_does_not_count() {
 
 /// A known limitation: if all nodes lose their data at about the same time, two clients can hold the lock.
 #[test]
-fn emptied_nodes_look_unused() {
+fn set_looks_unused_after_all_nodes_lose_data() {
     let explored = explore(&Quarantine::new(Setup { losses: 3, ..USED_NODES }), MAX_STATES);
     println!("used nodes, 3 losses at any time: {explored}");
     assert!(explored.violation.is_some_and(|violation| violation.what.contains(TWO_HOLDERS)));
@@ -102,7 +102,7 @@ fn emptied_nodes_look_unused() {
 
 #[test]
 fn votes_count_only_once_a_quorum_is_known_to_be_out_of_quarantine() {
-    assert_caught(Mutant::VotesBeforeOpened, NEW_NODES);
+    assert_caught(Mutant::CountsEarlyVotes, NEW_NODES);
 }
 
 #[test]

@@ -234,6 +234,7 @@ fn restored_key_does_not_count_toward_the_same_renewal() {
 fn hold_with_a_deleted_key_is_not_renewed_after_another_holder() {
     assert_safe("2 waiters, a key is deleted", 2, KEY_DELETED);
 }
+
 /// A known limit: a client that has never read a node's clock can't notice that the clock has jumped ahead.
 #[test]
 fn unnoticed_clock_step_breaks_a_bare_majority() {

@@ -71,7 +71,7 @@ fn proposals_alone_do_not_keep_tokens_increasing() {
 
 #[test]
 fn votes_that_expire_during_a_raise_do_not_count() {
-    assert_caught(Mutant::EntersLate, NO_DATA_LOSS);
+    assert_caught(Mutant::CountsExpiredVotes, NO_DATA_LOSS);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn local_hand_off_also_agrees_on_its_token() {
 }
 
 #[test]
-fn proposals_stand_in_for_a_lost_counter() {
+fn proposals_compensate_for_a_lost_counter() {
     assert_safe("data loss, equal proposals", DATA_LOSS);
 }
 

@@ -1,6 +1,6 @@
 //! Merges equivalent states. Clients are interchangeable, so they are sorted. Fencing tokens and tickets (the numbers
-//! that order the queue) are replaced by their ranks. Only their order matters, and whether two tickets are
-//! consecutive.
+//! that order the queue) are replaced by their ranks. The ranks preserve all that matters: the order of the values, and
+//! whether two tickets are consecutive.
 
 use std::hash::{Hash, Hasher};
 

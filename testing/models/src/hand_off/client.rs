@@ -3,7 +3,7 @@
 //! A *push* is a notification from the server that a waiter was handed the lock, or that the lock is free.
 
 use super::state::{Act, Action, Client, Message, PendingPushes, Phase, Request, RequestKind, State};
-use super::{HandOff, INITIAL_LEASE, LEASE, Mutant, RENEW, server};
+use super::{HandOff, INITIAL_LEASE, LEASE, Mutant, RENEWAL_THRESHOLD, server};
 use crate::list::List;
 
 impl Client {
@@ -130,7 +130,7 @@ impl HandOff {
             }
             Phase::Holding { left, renewing } => {
                 offer_if(true, Act::Release);
-                offer_if(renewing.is_none() && left <= RENEW, Act::Renew);
+                offer_if(renewing.is_none() && left <= RENEWAL_THRESHOLD, Act::Renew);
                 offer_if(renewing.is_some() && !client.awaits_reply(), Act::GiveUp);
             }
             Phase::Dead => return,
@@ -322,7 +322,7 @@ impl HandOff {
         Ok(())
     }
 
-    /// Reads a waiter's pushes. Returns the lease and the token of a valid grant.
+    /// Reads a waiter's pushes. Returns the remaining lease and the token of a valid grant.
     fn read_pushes(&self, client: &mut Client, request_age: u8, ticket: u8, pushes: PendingPushes) -> Option<(u8, u8)> {
         let granted = pushes
             .granted
@@ -335,8 +335,9 @@ impl HandOff {
         };
         match granted {
             Some((_, token)) if left > 0 => return Some((left, token)),
-            // The grant has expired or (next arm) the lock is free. Either way, the waiter sends another acquire.
+            // The grant has expired, so the waiter sends another acquire.
             Some(_) => {}
+            // The lock is free, so the waiter sends another acquire.
             None if pushes.free => {}
             None => return None,
         }
@@ -345,8 +346,9 @@ impl HandOff {
     }
 }
 
-fn lose_first_message(client: &mut Client, push: bool) {
-    let first = client.inbox.iter().position(|message| message.is_push() == push);
+/// Drops the first push in flight if `is_push` is set, and otherwise the first reply.
+fn lose_first_message(client: &mut Client, is_push: bool) {
+    let first = client.inbox.iter().position(|message| message.is_push() == is_push);
     if let Some(at) = first {
         client.inbox.remove(at);
     }

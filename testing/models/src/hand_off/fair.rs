@@ -10,7 +10,7 @@ const MAX_TICKS: u8 = 60;
 /// The maximum number of steps in one tick.
 const MAX_STEPS_PER_TICK: usize = 300;
 
-/// The number of ticks needed to serve all waiters, and to empty the server.
+/// The number of ticks needed to grant the lock to all waiters (`served`), and to empty the server (`quiet`).
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RecoveryTicks {
     pub(super) served: u8,

@@ -24,11 +24,11 @@ use state::{Client, Phase};
 pub const LEASE: u8 = 4;
 /// The shorter lease that a hand-off grants. A queue entry also lasts this long after its waiter's last request.
 pub const INITIAL_LEASE: u8 = 3;
-/// A holder renews when this many ticks are left.
-pub const RENEW: u8 = 2;
-/// How far the server's clock can step back.
-pub const STEP: u8 = 4;
-/// After this many hand-offs in a row, the lock is left free.
+/// A holder renews when this many ticks of its lease are left.
+pub const RENEWAL_THRESHOLD: u8 = 2;
+/// How far the server's clock can be set back, in ticks.
+pub const CLOCK_STEP: u8 = 4;
+/// The number of consecutive holds after which a release leaves the lock free instead of handing it off.
 pub const HAND_OFFS: u8 = 2;
 
 /// A deliberate defect in the protocol.
@@ -44,13 +44,13 @@ pub enum Mutant {
     AnyOwner,
     /// A renewal recreates a missing lock.
     RenewalCreates,
-    /// Waiters rely on pushes: they never refresh and never expire.
+    /// Waiters rely on pushes: they never refresh their queue entries, and the entries never expire.
     NoTimer,
     /// An abandoned attempt leaves the queue, but keeps a lock that it was handed.
     LeavesQueueOnly,
     /// Tokens are the server's time, without a counter.
     TokenByClock,
-    /// A ticket is the server's time, or the last ticket in the queue plus one.
+    /// A ticket is the server's time, or the last ticket in the queue plus one if that is larger.
     TicketByClock,
     /// A client keeps the lock that its plain `SET` took, even if there are waiters.
     IgnoresQueue,
@@ -92,7 +92,7 @@ impl Setup {
     /// Returns the deadline for serving all waiters once faults stop: one lease, plus an initial lease per attempt,
     /// plus the clock step if there can be one. The unit is ticks.
     pub fn bound(&self) -> u8 {
-        let clock_step = if self.faults.step_back > 0 { STEP } else { 0 };
+        let clock_step = if self.faults.step_back > 0 { CLOCK_STEP } else { 0 };
         LEASE + clock_step + INITIAL_LEASE * self.attempts[..self.clients].iter().sum::<u8>()
     }
 }

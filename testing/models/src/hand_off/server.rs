@@ -4,7 +4,7 @@
 //! A *ticket* is the number that orders a queue entry. A *push* is a notification to a waiter.
 
 use super::state::{Entry, Id, Lock, Message, Request, RequestKind, State};
-use super::{HAND_OFFS, HandOff, INITIAL_LEASE, LEASE, Mutant, STEP};
+use super::{CLOCK_STEP, HAND_OFFS, HandOff, INITIAL_LEASE, LEASE, Mutant};
 
 impl HandOff {
     /// Runs a script or a command.
@@ -110,13 +110,14 @@ impl HandOff {
         let ticket = if self.has_mutant(Mutant::TicketByClock) && state.is_clock_behind {
             state.queue.iter().last().map_or(0, |last| last.ticket + 1)
         } else {
-            // Leave a gap of one, because the branch above may issue that number as `last.ticket + 1`.
+            // Skip one number, because the branch above may later issue that number as `last.ticket + 1`.
             state.highest_ticket() + 2
         };
         state.queue.push(Entry { id, ticket, left: INITIAL_LEASE, is_overtaken: false });
         ticket
     }
 
+    /// Returns the first unexpired entry at or after index `at`, and removes the expired entries that it skips.
     fn next_live_entry(&self, state: &mut State, at: usize) -> Option<Entry> {
         while let Some(entry) = state.queue.get(at) {
             if entry.left > 0 || self.has_mutant(Mutant::NoTimer) {
@@ -127,6 +128,7 @@ impl HandOff {
         None
     }
 
+    /// Hands the lock to the first waiter that is still subscribed. `count` becomes the new key's `Lock::count`.
     fn hand_off(&self, state: &mut State, count: u8) {
         let mut at = 0;
         while let Some(Entry { id, ticket, .. }) = self.next_live_entry(state, at) {
@@ -198,9 +200,9 @@ pub(super) fn tick(state: &mut State) {
 pub(super) fn step_back(state: &mut State) {
     state.is_clock_behind = true;
     if let Some(lock) = &mut state.lock {
-        lock.left += STEP;
+        lock.left += CLOCK_STEP;
     }
     for entry in state.queue.iter_mut() {
-        entry.left += STEP;
+        entry.left += CLOCK_STEP;
     }
 }

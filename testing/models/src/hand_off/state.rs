@@ -37,12 +37,12 @@ pub(super) struct Entry {
     pub(super) is_overtaken: bool,
 }
 
-/// What a client sends.
+/// A request from a client to the server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
     pub(super) kind: RequestKind,
     pub(super) attempt: u8,
-    /// Whether the client still wants the answer.
+    /// Whether the client still waits for the reply.
     pub(super) awaited: bool,
 }
 
@@ -102,7 +102,7 @@ impl Message {
     }
 }
 
-/// Pushes that came while the client was waiting for an answer.
+/// Pushes that arrived while the client was waiting for a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct PendingPushes {
     /// The ticket and the token of each grant.
@@ -113,7 +113,7 @@ pub(super) struct PendingPushes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     Idle,
-    /// The client has sent `SET` and `EXISTS`. `succeeded` is the reply to the former.
+    /// The client has sent `SET` and `EXISTS`. `succeeded` is the reply to `SET`, once it has arrived.
     Setting {
         request_age: u8,
         succeeded: Option<bool>,
@@ -153,7 +153,7 @@ pub(super) struct Client {
     pub(super) half_open: bool,
     /// Requests in flight, in order.
     pub(super) outbox: List<Request, 6>,
-    /// Requests in flight on an abandoned connection.
+    /// Requests in flight on a broken connection.
     pub(super) stray: List<Request, 8>,
     /// Replies and pushes in flight, in order.
     pub(super) inbox: List<Message, 6>,
@@ -176,7 +176,7 @@ pub struct Faults {
     pub disconnect: u8,
     /// A push is lost.
     pub lose_push: u8,
-    /// An answer is lost.
+    /// A reply is lost.
     pub lose_reply: u8,
     /// A client retries a request that is merely slow.
     pub give_up: u8,
@@ -208,8 +208,9 @@ pub struct State {
     pub(super) clients: List<Client, 3>,
     /// The token of the last holder.
     pub(super) highest: u8,
-    /// An acquire arrived over an abandoned connection, so its grant stays until the lease ends.
+    /// An acquire arrived over a broken connection. Its attempt may have ended, so the key may stay until it expires.
     pub(super) had_stray_acquire: bool,
+    /// How many more faults of each kind may happen.
     pub(super) left: Faults,
     pub(super) total_faults_left: u8,
     pub(super) names: Names,
@@ -222,11 +223,11 @@ pub enum Act {
     Tick,
     /// An attempt begins.
     Begin,
-    /// A waiter requests the lock or refreshes its queue entry.
+    /// A waiter requests the lock, refreshes its queue entry, or undoes its plain `SET`.
     Ask,
-    /// The server runs the client's first script in flight.
+    /// The server runs the client's oldest request in flight.
     Serve,
-    /// The server runs a script from an abandoned connection.
+    /// The server runs a request from a broken connection.
     ServeStray,
     /// The client reads its next message.
     Receive,
@@ -240,13 +241,13 @@ pub enum Act {
     Release,
     /// The client reconnects, and sends the first of its unsent releases.
     SendPendingReleases,
-    /// The connection ends.
+    /// The connection breaks.
     Break,
-    /// The server finds that a connection has ended.
+    /// The server notices that a connection has broken.
     DetectDisconnect,
     /// The first push in flight is lost.
     LosePush,
-    /// The first answer in flight is lost.
+    /// The first reply in flight is lost.
     LoseReply,
     /// The client crashes.
     Crash,

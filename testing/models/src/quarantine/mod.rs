@@ -1,5 +1,5 @@
-//! How nodes join a quorum, and when a client may lift their quarantine. The model has three nodes, either all unused
-//! or all used.
+//! How nodes join a quorum, and when a client may lift their quarantine. The model has three nodes. At the start,
+//! either all of them are new (*unused*) or all of them have voted before (*used*).
 //!
 //! *Enrolling* clients create a membership record, with a quarantine and a nonce, on each node that lacks one. If no
 //! node has ever voted, they *claim* each node by replacing its nonce with their own, and then lift all quarantines.
@@ -9,9 +9,10 @@
 //!
 //! A known limit: if all nodes lose their data before any of them votes again, they look unused.
 //!
-//! Time passes in global ticks. Holds have a bare majority, because the model's renewals don't restore the key on nodes
-//! that lack it. The model also omits queues (see `quorum`), tokens, and the clients' own quarantine timers, which only
-//! add caution. A replaced nonce never returns, so the model only tracks whether a nonce has changed.
+//! Time passes in global ticks. A hold may rest on a bare majority, because the model's renewals don't restore the key
+//! on nodes that lack it. The model also omits queues (see `quorum`), tokens, and the clients' own quarantine timers,
+//! which can only make a client count fewer votes. A replaced nonce never returns, so the model only tracks whether a
+//! nonce has changed.
 
 mod enrolling;
 mod state;
@@ -43,7 +44,7 @@ pub enum Mutant {
     /// A node keeps its nonce after its quarantine expires, so it still looks unused after voting.
     NonceOutlivesQuarantine,
     /// Votes count even if they were requested before a quorum was known to be out of quarantine.
-    VotesBeforeOpened,
+    CountsEarlyVotes,
     /// A node that restarts from saved data is not quarantined.
     TrustsRestart,
 }
@@ -76,11 +77,11 @@ pub enum Act {
     Lose,
     /// A node restarts with its record but without the lock.
     Restart,
-    /// A client finds a node without a record, and starts enrolling.
+    /// A client starts enrolling, because some node's record is missing, predates a restart, or still has a nonce.
     Enroll,
-    /// The client performs its current step on this node.
+    /// An enrolling client performs its current step on this node.
     Advance,
-    /// The client gives up or has finished.
+    /// An enrolling client gives up or has finished.
     Stop,
     /// A locking client asks this node for the lock.
     Ask,
@@ -134,7 +135,7 @@ impl Quarantine {
             Act::Advance => self.advance(state, client, node_index),
             Act::Stop => state.stop(client),
             Act::Ask => {
-                let has_seen_quorum = state.has_seen_quorum[client] || self.has_mutant(Mutant::VotesBeforeOpened);
+                let has_seen_quorum = state.has_seen_quorum[client] || self.has_mutant(Mutant::CountsEarlyVotes);
                 let node = &mut state.nodes[node_index];
                 node.lock = Some(state::Lock { owner: client as u8, left: self.setup.lease });
                 node.votes[client] = if has_seen_quorum { self.setup.lease } else { 0 };

@@ -61,11 +61,11 @@ impl EnrollPhase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum EnrollPhase {
     Idle,
-    /// Creates the missing records, and reads all nonces.
+    /// The client creates the missing records, and reads all nonces.
     Asking,
-    /// Replaces each nonce that it read with its own.
+    /// The client replaces each nonce that it read with its own.
     Claiming,
-    /// Ends the quarantine of each node that still has this client's nonce.
+    /// The client ends the quarantine of each node that still has the client's nonce.
     Lifting,
 }
 
@@ -124,6 +124,7 @@ pub struct State {
     pub(super) enrolling: [EnrollPhase; CLIENTS],
     /// Whether each locking client has seen a quorum of nodes out of quarantine.
     pub(super) has_seen_quorum: [bool; CLIENTS],
+    /// How many more data losses may happen. `restarts` counts down in the same way.
     pub(super) losses: u8,
     pub(super) restarts: u8,
     enrolling_clients: usize,
@@ -179,14 +180,14 @@ impl State {
         }
     }
 
-    pub(super) fn tick(&mut self, nonces_stay: bool) {
+    pub(super) fn tick(&mut self, keeps_nonces: bool) {
         for node in &mut self.nodes {
             node.lock = node.lock.filter(|lock| lock.left > 1).map(|lock| Lock { left: lock.left - 1, ..lock });
             node.votes.iter_mut().for_each(|left| *left = left.saturating_sub(1));
             if let Some(record) = node.record.as_mut().filter(|record| record.left > 0) {
                 record.left -= 1;
                 // From now on the node can vote, so it must no longer look unused.
-                if record.left == 0 && !nonces_stay {
+                if record.left == 0 && !keeps_nonces {
                     node.set_nonce(None);
                 }
             }

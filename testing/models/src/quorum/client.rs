@@ -11,7 +11,7 @@ use super::{Act, Action, INITIAL_LEASE, LEASE, Mode, Mutant, NODES, OFFER_TTL, P
 struct StepContext<'a> {
     model: &'a Quorum,
     state: &'a mut State,
-    /// Which message is delayed.
+    /// Which message is delayed or lost.
     mode: Mode,
     /// The node of the delayed message.
     node_index: usize,
@@ -33,9 +33,9 @@ impl Quorum {
             }
         };
         let dead = matches!(client.phase, Phase::Dead { .. });
-        let room = state.nodes.iter().all(|node| node.links[number].has_room());
+        let can_send = state.nodes.iter().all(|node| node.links[number].has_room());
         let can_renew = match client.phase {
-            Phase::Holding { round, .. } => round.is_none_or(|round| round.age > 0) && room,
+            Phase::Holding { round, .. } => round.is_none_or(|round| round.age > 0) && can_send,
             _ => false,
         };
         let holds = client.holds();
@@ -67,8 +67,8 @@ impl Quorum {
             add_if(!link.stray.is_empty(), node_index, Act::ServeStray, &[push_faults[0], push_faults[1]]);
             add_if(!link.answers.is_empty() && !dead, node_index, Act::ReceiveAnswer, &[]);
             add_if(!link.pushes.is_empty() && !dead, node_index, Act::ReceivePush, &[]);
-            let traffic = !link.outbox.is_empty() || !link.answers.is_empty();
-            add_if(traffic && state.can_inject(left.disconnect), node_index, Act::Break, &[]);
+            let has_traffic = !link.outbox.is_empty() || !link.answers.is_empty();
+            add_if(has_traffic && state.can_inject(left.disconnect), node_index, Act::Break, &[]);
         }
         for node_index in (0..NODES).filter(|node_index| slow && !state.nodes[*node_index].down) {
             let mut add_delayed = |when: bool, candidate: Act, mode: Mode| {
@@ -134,7 +134,7 @@ impl StepContext<'_> {
                     link.answers.iter_mut().for_each(|answer| answer.offers_expired = false);
                     link.vote = 0;
                 }
-                let seq = self.state.nodes[node_index].next_number(number);
+                let seq = self.state.nodes[node_index].next_seq(number);
                 return self.send(node_index, number, RequestKind::Ask { yields }, seq);
             }
             Act::Renew => {
@@ -290,7 +290,8 @@ impl StepContext<'_> {
             }
         }
         self.state.begun += 1;
-        // Ticket 0 is reserved for holders.
+        // Ticket 0 is reserved: a holder uses it to go to the front of the queue when it fills a node.
+        // Tickets are normally even, so that a skewed ticket fits just before the previous client's.
         let ticket = if skewed { 2 * self.state.begun - 3 } else { 2 * self.state.begun };
         let client = self.state.client(number);
         client.queued_earlier = queued_earlier;
@@ -317,14 +318,14 @@ impl StepContext<'_> {
             return Ok(());
         }
         let link = self.state.link(node, number);
-        let first = link.outbox.is_empty();
+        let is_first = link.outbox.is_empty();
         let offer_ticks_left = if kind == (RequestKind::Ask { yields: true }) { OFFER_TTL } else { 0 };
         link.outbox.push(Request { kind, seq, offer_ticks_left, age: 0 });
-        if first && node == self.node_index && self.mode == Mode::SlowRequest {
+        if is_first && node == self.node_index && self.mode == Mode::SlowRequest {
             self.injected_fault = true;
             return Ok(());
         }
-        if first { self.serve(node, number) } else { Ok(()) }
+        if is_first { self.serve(node, number) } else { Ok(()) }
     }
 
     fn serve(&mut self, node: usize, number: usize) -> Result<(), String> {
@@ -378,16 +379,16 @@ impl StepContext<'_> {
                 link.counted |= !answer.quarantine && (link.may_yield_for.is_none() || answer.offers_expired);
                 Ok(())
             }
-            (Reply::Renewed { mine }, Phase::Holding { left, round: Some(round) }) if round.age == answer.age => {
+            (Reply::Renewed { has_key }, Phase::Holding { left, round: Some(round) }) if round.age == answer.age => {
                 let link = self.state.link(node, number);
                 if answer.offers_expired {
                     link.may_yield_for = None;
                 }
                 // The node may still yield, so the grant doesn't count.
-                if mine && link.may_yield() {
+                if has_key && link.may_yield() {
                     return Ok(());
                 }
-                self.count_renewal(node, number, left, round, mine)
+                self.count_renewal(node, number, left, round, has_key)
             }
             (Reply::Granted | Reply::Refused { .. }, Phase::Acquiring) => {
                 let link = self.state.link(node, number);
@@ -452,7 +453,8 @@ impl StepContext<'_> {
         client.phase = Phase::Holding { left: vote_ticks[NODES - QUORUM], round: None };
         client.queued_earlier = 0;
         if self.model.setup.ordered
-            && (0..self.state.clients.len()).any(|o| queued_earlier >> o & 1 == 1 && self.state.get(o).waits())
+            && (0..self.state.clients.len())
+                .any(|other| queued_earlier >> other & 1 == 1 && self.state.get(other).waits())
         {
             return Err("a waiter was overtaken".to_owned());
         }
@@ -461,7 +463,7 @@ impl StepContext<'_> {
             if holders > 1 && self.state.clients.iter().any(|client| client.was_on_all_nodes && client.holds()) {
                 return Err("another client took the lock after only one of three keys was deleted".to_owned());
             }
-            // This overlap can't be prevented, but it must not survive a renewal.
+            // A deleted key can lead to two holders. That is unavoidable, but the earlier hold must not be renewed.
             for client in self.state.clients.iter_mut().filter(|client| holders > 1 && client.holds()) {
                 client.overlapped |= client.key_deleted;
             }
@@ -470,13 +472,13 @@ impl StepContext<'_> {
         if holders > 1 { Err(format!("{holders} clients hold the lock at the same time")) } else { Ok(()) }
     }
 
-    /// Ends a renewal in which some counted nodes stayed silent. If no counted node has reported the hold gone, no
-    /// other client can have had a quorum. So the nodes that the holder has filled count too.
+    /// Ends a renewal round in which some counted nodes have not replied. If no counted node has reported that the key
+    /// is gone, no other client can have had a quorum. The nodes that the holder has filled can therefore count too.
     fn close_round(&mut self, number: usize) -> Result<(), String> {
         let mut client = self.state.get(number);
         let Phase::Holding { left, round: Some(round) } = client.phase else { return Ok(()) };
-        let ours = self.state.nodes.iter().filter(|node| node.links[number].round == Some(true)).count();
-        if round.done || client.lost_counted_node || ours < QUORUM {
+        let nodes_with_key = self.state.nodes.iter().filter(|node| node.links[number].round == Some(true)).count();
+        if round.done || client.lost_counted_node || nodes_with_key < QUORUM {
             return Ok(());
         }
         if client.overlapped {
@@ -492,11 +494,18 @@ impl StepContext<'_> {
     }
 
     /// Counts a node's reply to a renewal.
-    fn count_renewal(&mut self, node: usize, number: usize, left: u8, round: Round, mine: bool) -> Result<(), String> {
+    fn count_renewal(
+        &mut self,
+        node: usize,
+        number: usize,
+        left: u8,
+        round: Round,
+        has_key: bool,
+    ) -> Result<(), String> {
         let lost_counted_node = self.state.get(number).lost_counted_node;
         let link = self.state.link(node, number);
-        link.round = Some(mine);
-        let lost_counted_node = lost_counted_node || link.counted && !mine;
+        link.round = Some(has_key);
+        let lost_counted_node = lost_counted_node || link.counted && !has_key;
         self.state.client(number).lost_counted_node = lost_counted_node;
         let (mut confirmed, mut not_refused) = (0, 0);
         for node in &self.state.nodes {
@@ -524,7 +533,7 @@ impl StepContext<'_> {
                 Some(false) if counts_filled => {
                     // With this defect, a filled node counts at once, whatever the other nodes replied.
                     link.round = None;
-                    let seq = self.state.nodes[node_index].next_number(number);
+                    let seq = self.state.nodes[node_index].next_seq(number);
                     self.send(node_index, number, RequestKind::Fill, seq)?;
                     let lock = self.state.nodes[node_index].lock;
                     if lock.is_some_and(|lock| usize::from(lock.owner) == number) {
@@ -537,7 +546,7 @@ impl StepContext<'_> {
                     link.counted = false;
                     let fresh = node_index == node || !round.done;
                     if (done || !lost_counted_node) && fresh && link.outbox.len() < 3 {
-                        let seq = self.state.nodes[node_index].next_number(number);
+                        let seq = self.state.nodes[node_index].next_seq(number);
                         self.send(node_index, number, RequestKind::Fill, seq)?;
                     }
                 }

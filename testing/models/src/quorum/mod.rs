@@ -4,9 +4,9 @@
 //! waiter, it notifies that waiter (a *push*).
 //!
 //! Time passes in global ticks. A client may act at any time or never, so pauses need not be modelled as a separate
-//! fault. Requests complete at once, unless a fault delays them indefinitely, along with later requests on that
-//! connection. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at any time,
-//! even after requests on the next connection.
+//! fault. A request completes at once, unless a fault delays it indefinitely. Later requests on the same connection
+//! then wait behind it. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at
+//! any time, even after requests on the next connection.
 //!
 //! A waiter can offer to *yield*: to give a node's grant up to an earlier waiter. The offer expires after [`OFFER_TTL`]
 //! ticks of the node's clock. While an offer is unanswered, the node's grants don't count. They count again once a
@@ -20,15 +20,15 @@
 //!
 //! A waiter that is queued on a quorum is not overtaken by a later one. This is true under any single fault, if waiters
 //! refresh their queue entries in every tick. The guarantee does not apply if the later waiter gets an earlier
-//! timestamp, or if the earlier waiter lets its entries expire. Even then, tickets increase with time, so every waiter
-//! is served.
+//! timestamp, or if the earlier waiter lets its entries expire. Even then, every waiter is served: tickets increase
+//! with time, so new waiters eventually queue behind it.
 //!
-//! A clock step or a deleted key can break a bare-majority hold before any client notices. A hold that all nodes have
-//! renewed survives both.
+//! If only two nodes have a hold's key, a clock step or a deleted key on one of them can break the hold before any
+//! client notices. A hold that all nodes have renewed survives either fault.
 //!
 //! The model omits tokens (see `tokens`), the detection of a quarantine (see `quarantine`), and clock drift, for which
 //! real clients shorten each lease. A renewal or a release reaches all nodes in one step, unless a fault delays it on
-//! one.
+//! one node.
 //!
 //! Clients with the same [`Plan`] are interchangeable, so they begin in order. States that differ only by a permutation
 //! of nodes are merged.
@@ -148,11 +148,11 @@ pub enum Act {
     Serve,
     /// A node runs a script from a closed connection.
     ServeStray,
-    /// A client reads a late answer.
+    /// A client reads a late reply.
     ReceiveAnswer,
     /// A client reads a late push.
     ReceivePush,
-    /// A connection ends.
+    /// A connection breaks.
     Break,
     /// A client crashes.
     Crash {
@@ -181,11 +181,11 @@ pub enum Act {
 pub enum Mode {
     /// No message is delayed.
     Prompt,
-    /// The request.
+    /// The request is delayed.
     SlowRequest,
-    /// The answer.
+    /// The reply is delayed.
     SlowAnswer,
-    /// The pushes to other clients.
+    /// The pushes to other clients are delayed.
     SlowPush,
     /// The pushes to other clients are lost.
     LosePush,
@@ -200,7 +200,7 @@ pub struct Action {
     pub node: u8,
     /// The kind of action.
     pub act: Act,
-    /// Which message is delayed.
+    /// Which message is delayed or lost.
     pub mode: Mode,
 }
 

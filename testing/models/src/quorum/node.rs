@@ -31,7 +31,7 @@ impl Quorum {
             RequestKind::Ask { yields } => {
                 Some(script.ask(client, request.seq, yields.then_some(request.offer_ticks_left)))
             }
-            RequestKind::Renew => Some(Reply::Renewed { mine: script.renew(client) }),
+            RequestKind::Renew => Some(Reply::Renewed { has_key: script.renew(client) }),
             RequestKind::Fill => {
                 script.fill(client, request.seq);
                 None

@@ -20,7 +20,7 @@ pub(super) struct Lock {
     pub(super) ticket: u8,
 }
 
-/// An entry in a node's queue. `entry_id` identifies it: the sequence number of the request that added it.
+/// An entry in a node's queue. Its `entry_id` is the sequence number of the request that added it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) ticket: u8,
@@ -55,14 +55,15 @@ pub(super) enum Reply {
     /// A grant.
     Granted,
     /// A refusal, which identifies the waiter's queue entry.
-    Refused {
-        entry_id: u8,
-    },
+    Refused { entry_id: u8 },
+    /// The reply to a renewal.
     Renewed {
-        mine: bool,
+        /// The node still had the client's key.
+        has_key: bool,
     },
 }
 
+/// A [`Reply`] in flight, with the context that the client needs to interpret it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Answer {
     pub(super) reply: Reply,
@@ -86,7 +87,7 @@ pub(super) struct Push {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LastRefusal {
     pub(super) entry_id: u8,
-    /// The remaining lease that a push would give.
+    /// How long the vote would last if a push granted the lock now.
     pub(super) left: u8,
     pub(super) quarantine: bool,
 }
@@ -141,6 +142,7 @@ impl Link {
         *self = Self { entry: self.entry, outbox: self.outbox, stray: self.stray, ..Self::new() };
     }
 
+    /// Returns whether the client currently counts this node's vote.
     pub(super) fn votes(&self) -> bool {
         self.vote > 0 && !self.yielding
     }
@@ -203,7 +205,7 @@ impl Node {
     }
 
     /// Returns a sequence number above all that the client uses on this node.
-    pub(super) fn next_number(&self, client: usize) -> u8 {
+    pub(super) fn next_seq(&self, client: usize) -> u8 {
         let mut highest = 0;
         self.links[client].clone().for_each_seq(|number| highest = highest.max(*number + 1));
         highest
@@ -249,7 +251,7 @@ pub(super) struct Client {
     pub(super) key_deleted: bool,
     /// When the key was deleted, all nodes had confirmed the hold in the current renewal round.
     pub(super) was_on_all_nodes: bool,
-    /// A counted node has lost the hold, and no renewal has succeeded since.
+    /// A node that counted toward the quorum has lost the hold, and no renewal has succeeded since.
     pub(super) lost_counted_node: bool,
 }
 
@@ -305,8 +307,9 @@ pub struct State {
     pub(super) clients: List<Client, CLIENTS>,
     /// The number of clients that have started their attempt.
     pub(super) begun: u8,
-    /// A message was lost or late, so keys may stay until their lease ends.
+    /// Keys may stay until their lease ends, because a message was lost or late, a client crashed or a node restarted.
     pub(super) may_have_leftovers: bool,
+    /// How many more faults of each kind may happen.
     pub(super) left: Faults,
     /// How many more faults may happen, across all kinds.
     pub(super) total_faults_left: u8,
@@ -355,7 +358,7 @@ impl State {
         &mut self.nodes[node].links[client]
     }
 
-    /// How many nodes vote for a client.
+    /// Returns how many nodes vote for a client.
     pub(super) fn votes(&self, client: usize) -> usize {
         self.nodes.iter().filter(|node| node.links[client].votes()).count()
     }
@@ -364,6 +367,7 @@ impl State {
         self.nodes.iter().all(|node| node.links.iter().all(Link::has_nothing_in_flight))
     }
 
+    /// Returns whether no node has a key or a queue entry.
     pub(super) fn is_empty(&self) -> bool {
         self.nodes.iter().all(|node| node.lock.is_none() && node.links.iter().all(|link| link.entry.is_none()))
     }

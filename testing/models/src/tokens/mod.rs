@@ -1,9 +1,9 @@
 //! Models how a two-of-three quorum agrees on a fencing token, whatever clients propose and whichever nodes they reach.
 //!
 //! A node gives each grant a token that exceeds the node's earlier tokens and is at least the client's *proposal*, a
-//! timestamp sent with the request. The client picks the largest token among its votes. If fewer than a quorum issued
-//! that token, the client first *raises* the other nodes' counters to it. A node complies only while that client holds
-//! the lock there. A local hand-off gets its token in the same way.
+//! timestamp sent with the request. The client picks the largest token among its votes. If fewer than a quorum of nodes
+//! issued that token, the client first *raises* the other nodes' counters to it. A node raises its counter only while
+//! that client holds the lock there. A local hand-off gets its token in the same way.
 //!
 //! A request arrives at any time or never, and a client may stop waiting for its reply. A key may be released or expire
 //! at any time. The `quorum` model covers deadlines and the queue. Here a grant by hand-off is like any other grant,
@@ -41,7 +41,7 @@ pub enum Mutant {
     /// Nodes keep no counter: the token is simply the client's proposal.
     KeepsNoCounter,
     /// A client becomes a holder although its votes expired during the raise.
-    EntersLate,
+    CountsExpiredVotes,
     /// A raise overwrites a larger token.
     RaiseLowers,
     /// A local hand-off takes the largest token without raising any node's counter.
@@ -74,15 +74,15 @@ pub struct Setup {
 pub enum Act {
     /// Time passes.
     Tick,
-    /// A key is gone: released or expired.
+    /// A key is released or expires.
     Free,
     /// A node loses its data. It is in quarantine from then on.
     LoseData,
-    /// All grants from before the loss have expired.
+    /// A node's quarantine ends, because all grants from before its data loss have expired.
     EndQuarantine,
-    /// A node grants the lock, with this proposal.
+    /// A node grants the lock. The field is the client's proposal.
     Grant(u8),
-    /// The client repeats a request on a node that has granted.
+    /// The client repeats a request on a node that has already granted it the lock.
     AskAgain,
     /// The client has a quorum, and picks the largest token.
     Agree,
@@ -94,9 +94,9 @@ pub enum Act {
     Retry,
     /// A holder passes the lock on within its process.
     HandOff,
-    /// A node gives a hold a new token, with this proposal.
+    /// A node issues a new token for a local hand-off. The field is the client's proposal.
     NextToken(u8),
-    /// A holder takes the lock on one more node.
+    /// A holder creates its key on a node that lacks it.
     Fill,
     /// A client is done, or has given up. Its keys stay until they are released or expire.
     End,
@@ -314,7 +314,12 @@ impl Model for Tokens {
             }
             let needs_token = phase == Phase::Acquiring && valid || phase == Phase::NextToken;
             add(needs_token && given, client, 0, Act::Agree);
-            add(is_agreeing && raised && (valid || self.has_mutant(Mutant::EntersLate)), client, 0, Act::BecomeHolder);
+            add(
+                is_agreeing && raised && (valid || self.has_mutant(Mutant::CountsExpiredVotes)),
+                client,
+                0,
+                Act::BecomeHolder,
+            );
             let can_retry = matches!(phase, Phase::Agreeing { holds: false, .. });
             add(can_retry && !self.is_timed(), client, 0, Act::Retry);
             let can_hand_off = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;

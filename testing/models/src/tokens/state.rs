@@ -24,9 +24,10 @@ pub(super) enum PendingRequest {
     Nothing,
     Raise {
         token: u8,
-        /// The client waits for the answer.
+        /// The client waits for the reply.
         is_awaited: bool,
     },
+    /// A request for a new token, for a local hand-off.
     NextToken,
 }
 
@@ -72,6 +73,7 @@ pub(super) enum Phase {
     Holding {
         token: u8,
     },
+    /// The holder collects new tokens from the nodes, for a local hand-off.
     NextToken,
 }
 
@@ -186,6 +188,7 @@ impl State {
 }
 
 /// Formats each node (its key as `owner.token`, its counter, each client's view of it), then the clients and the time.
+/// The owner `left` marks a key that a finished client left behind.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = |client: usize| (b'A' + client as u8) as char;
