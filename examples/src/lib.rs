@@ -9,8 +9,8 @@ use pilotman_testkit::servers;
 /// The error type of the examples.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Returns the URL in `PILOTMAN_BACKEND`. If that is unset, starts a temporary `redis` or `postgres` server on
-/// loopback, which stops when the program exits.
+/// Returns the URL in `PILOTMAN_BACKEND`. If that is unset, starts a temporary server on loopback and returns its URL.
+/// `server` is `redis` or `postgres`. The server stops when the program exits.
 ///
 /// # Errors
 ///
@@ -22,7 +22,8 @@ pub fn backend(server: &str) -> io::Result<String> {
     }
 }
 
-/// Makes this process exit when its parent dies. A thread waits for the parent's end of standard input to close.
+/// Makes this process exit when its parent dies. Standard input must be a pipe from the parent: a thread waits for that
+/// pipe to close.
 pub fn exit_with_parent() {
     thread::spawn(|| {
         let _ = io::copy(&mut io::stdin(), &mut io::sink());

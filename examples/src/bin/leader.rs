@@ -11,6 +11,7 @@ use pilotman::Locks;
 
 #[tokio::main]
 async fn main() -> Result<(), examples::Error> {
+    // The program starts itself with arguments to run each candidate in a process of its own.
     let arguments: Vec<String> = env::args().skip(1).collect();
     if let [name, url] = &arguments[..] {
         return campaign(name, url).await;
