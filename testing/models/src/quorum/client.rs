@@ -440,7 +440,6 @@ impl StepContext<'_> {
             let link = self.state.link(node, number);
             let votes = link.votes();
             *left = if votes { link.vote } else { 0 };
-            *link = super::state::Link { entry: link.entry, outbox: link.outbox, stray: link.stray, ..*link };
             (link.counted, link.vote, link.last_refusal, link.yielding, link.request_age) = (votes, 0, None, false, 1);
             link.pushes.retain(|_| false);
             if forgets_offer {
