@@ -48,8 +48,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if options.full { beside_release::run(&target) } else { Ok(()) }
 }
 
-/// Gives the tests the default actions of SIGINT and SIGQUIT, which a script's background commands ignore. A child
-/// inherits an ignored signal, but not a handler.
+/// Ensures that the tests start with the default actions for SIGINT and SIGQUIT.
+///
+/// When a script runs this process in the background, both signals are ignored, and children would inherit that.
+/// Installing a handler prevents it, because `exec` resets a handled signal to its default action.
 #[cfg(unix)]
 fn restore_signals() -> Result<()> {
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGQUIT] {
@@ -59,7 +61,7 @@ fn restore_signals() -> Result<()> {
     Ok(())
 }
 
-/// Returns the packages that contain the compatibility programs, each named after its directory.
+/// Returns the packages that contain the compatibility programs. Each is named `compat-` plus its directory's name.
 fn packages(directory: &std::path::Path) -> Result<Vec<String>> {
     let mut packages = Vec::new();
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {

@@ -8,8 +8,8 @@ use crate::shell;
 #[derive(Args)]
 pub(crate) struct Options {
     /// The suites to run (default: all): os, elections, command, quorum, redis, postgres, mysql.
-    #[arg(value_name = "RUN")]
-    runs: Vec<String>,
+    #[arg(value_name = "SUITE")]
+    suites: Vec<String>,
     /// How many processes each `os` test kills.
     #[arg(long, default_value_t = 1500)]
     kills: u32,
@@ -32,7 +32,7 @@ const SUITES: [Suite; 7] = [
 ];
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    for (_, package, filters) in select_suites(&options.runs)? {
+    for (_, package, filters) in select_suites(&options.suites)? {
         let mut test = shell::cargo();
         test.args(["test", "--package", &format!("pilotman-{package}"), "--test", package, "--"]).args(filters);
         // Run one test at a time, because the tests measure how quickly waiters get the lock.

@@ -12,7 +12,7 @@ use crate::{shell, test};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Install missing servers for the examples, and mdBook if `micromamba` is available.
+    /// Install any missing servers that the examples need. If `micromamba` is available, also install mdBook.
     #[arg(long)]
     install: bool,
     /// Only build the book.
@@ -30,7 +30,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     book::build(options.install)
 }
 
-/// Runs the examples and the code of all pages.
+/// Runs the examples and the code blocks in the documentation.
 fn run_examples(options: &Options) -> Result<()> {
     let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
     test::prepare(&backends, &test::Options { install: options.install, ..test::Options::default() })?;

@@ -33,7 +33,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             print!("{}", list(SERVERS, &search_path));
             Ok(())
         }
-        Some(Action::Start { name }) => start(SERVERS, name, &search_path, until_interrupted),
+        Some(Action::Start { name }) => start(SERVERS, name, &search_path, wait_for_interrupt),
     }
 }
 
@@ -70,7 +70,7 @@ fn start(kinds: &[ServerKind], name: &str, search_path: &[PathBuf], wait: impl F
 }
 
 #[cfg(unix)]
-fn until_interrupted() -> Result<()> {
+fn wait_for_interrupt() -> Result<()> {
     use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
     let mut signals =
         signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).context("cannot wait for Ctrl-C")?;
@@ -79,7 +79,7 @@ fn until_interrupted() -> Result<()> {
 }
 
 #[cfg(not(unix))]
-fn until_interrupted() -> Result<()> {
+fn wait_for_interrupt() -> Result<()> {
     eprintln!("(on this platform, press Enter instead)");
     std::io::stdin().read_line(&mut String::new()).context("cannot wait for Enter")?;
     Ok(())
@@ -99,7 +99,7 @@ mod tests {
         Program { command: "ghost-server", package: Package::Debian("ghostd"), also_in: &[] };
     const KINDS: &[ServerKind] = &[
         ServerKind { name: "shell", about: "a shell", programs: &[SH], start: start_shell },
-        ServerKind { name: "ghost", about: "never there", programs: &[NOT_INSTALLED], start: start_shell },
+        ServerKind { name: "ghost", about: "never installed", programs: &[NOT_INSTALLED], start: start_shell },
     ];
 
     fn start_shell(scratch: &Scratch) -> std::io::Result<Started> {

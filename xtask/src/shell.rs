@@ -12,7 +12,8 @@ use crate::workspace;
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")));
     command.current_dir(workspace::root());
-    // These tasks build many crates once. Incremental compilation and extra codegen units would slow that down.
+    // These tasks build many crates, each only once. Incremental compilation and extra codegen units would only
+    // slow such a build down.
     for (name, value) in [("CARGO_INCREMENTAL", "0"), ("CARGO_PROFILE_DEV_CODEGEN_UNITS", "1")] {
         if env::var_os(name).is_none() {
             command.env(name, value);

@@ -31,7 +31,7 @@ pub(crate) struct Options {
     /// Install missing prerequisites, either system-wide with apt-get or into the build directory.
     #[arg(long)]
     pub(crate) install: bool,
-    /// Run the full matrix: every variant of every case on all servers, plus the slow tests.
+    /// Run the full tier: every variant of every test case on all servers, plus the slow tests.
     #[arg(long)]
     pub(crate) full: bool,
     /// Run only this backend's tests (can be repeated).
@@ -80,9 +80,9 @@ fn run_tests(
     interrupt.check()?;
     let servers = Servers::start(&running::needed(backends, options.full, &skipped), programs::search_path()?)?;
     let mut environment = servers.environment()?;
-    // Tests that need these servers are skipped. Any other missing server is a failure.
+    // Tests that need a server in `skipped` are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // Quick-tier tests are mostly idle. Full-tier tests keep two CPUs busy, so that tier runs fewer binaries at once.
+    // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
     let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
     run::run(built, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }

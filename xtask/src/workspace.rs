@@ -31,7 +31,7 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
     pub(crate) targets: Vec<Target>,
     pub(crate) features: BTreeMap<String, Vec<String>>,
-    /// The registries that it may be published to: an empty list means none, `None` means any.
+    /// The registries that the package may be published to. An empty list means none, and `None` means any.
     pub(crate) publish: Option<Vec<String>>,
 }
 
@@ -94,7 +94,7 @@ fn collect(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) -> Resul
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         if entry.file_type()?.is_dir() {
-            // Cargo puts this marker in every build directory, whatever its name.
+            // A build directory need not be named `target`, but cargo puts a `CACHEDIR.TAG` file in each one.
             if ![".git", "node_modules", "target"].iter().any(|other| name == *other)
                 && !path.join("CACHEDIR.TAG").exists()
             {

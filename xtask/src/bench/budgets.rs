@@ -32,7 +32,7 @@ pub(crate) struct Budget {
     pub(crate) at_most: f64,
     /// Why the ceiling has this value. Required if `at_most` exceeds `design`.
     pub(crate) reason: Option<String>,
-    /// Another metric of the same benchmark. If that metric is low enough, this ceiling doesn't apply.
+    /// A ceiling on another metric of the same benchmark. The budget is met if either ceiling is met.
     pub(crate) or: Option<Alternative>,
 }
 
@@ -90,7 +90,7 @@ impl Budgets {
     ///
     /// # Errors
     ///
-    /// Fails if a row is not in `known`.
+    /// Fails if a budget names a benchmark that is not in `known`.
     pub(super) fn check_rows(&self, known: &[&str]) -> Result<()> {
         let unknown: Vec<&str> = self.rows.keys().map(String::as_str).filter(|row| !known.contains(row)).collect();
         if !unknown.is_empty() {
@@ -124,7 +124,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn exceeded_and_missing_measures_are_reported() {
+    fn metrics_that_are_over_budget_or_missing_are_reported() {
         assert!(sample().over_budget("file", &measured(1.5)).is_empty());
         assert_eq!(sample().over_budget("file", &measured(1.6)), ["pair"]);
         assert_eq!(sample().over_budget("file", &measured(f64::NAN)), ["pair"]);
@@ -151,7 +151,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn raising_a_ceiling_needs_a_reason() {
+    fn ceiling_above_the_design_target_needs_a_reason() {
         let raised = "[file.pair]\nabout = \"\"\nunit = \"×\"\ndesign = 2\nat_most = 3\n";
         assert!(Budgets::parse(raised).is_err());
         assert!(Budgets::parse(&format!("{raised}reason = \" \"\n")).is_err());

@@ -44,7 +44,7 @@ fn parse(text: &str) -> Result<BTreeMap<String, Measure>> {
     Ok(measures)
 }
 
-/// Merges in another run's results, keeping the best value of each metric.
+/// Merges the results of `run` into `best`, keeping the lower value of each metric.
 pub(super) fn keep_better(best: &mut BTreeMap<String, Measure>, run: BTreeMap<String, Measure>) {
     for (name, measure) in run {
         match best.get(&name) {

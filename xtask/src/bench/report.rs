@@ -62,8 +62,8 @@ impl Row {
 
     /// Returns one line for each result that exceeds its ceiling, or has a ceiling but was not measured.
     pub(super) fn failures(&self) -> Vec<String> {
-        let above = self.figures.iter().filter(|figure| !figure.within);
-        above
+        let failed = self.figures.iter().filter(|figure| !figure.within);
+        failed
             .map(|f| {
                 format!(
                     "{}.{}: {}, at most {}",
@@ -136,7 +136,7 @@ pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
 ///
 /// # Errors
 ///
-/// Fails if it can't be read or parsed.
+/// Fails if the file can't be read or parsed.
 pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
     match fs::read_to_string(file) {
         Ok(text) => serde_json::from_str(&text).with_context(|| format!("cannot parse {}", file.display())),
@@ -149,7 +149,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
 ///
 /// # Errors
 ///
-/// Fails if it can't be read, parsed or written.
+/// Fails if the file can't be read, parsed or written.
 pub(super) fn record(file: &Path, rows: Vec<Row>) -> Result<()> {
     let mut all = read(file)?;
     all.retain(|old| rows.iter().all(|new| new.row != old.row));
@@ -192,7 +192,10 @@ mod tests {
     #[test]
     fn headlines_include_descriptions() {
         let budgets = sample();
-        assert!(headlines(&[row(1.25)], &budgets).ends_with("|---|\n"), "none of them is a headline");
+        assert!(
+            headlines(&[row(1.25)], &budgets).ends_with("|---|\n"),
+            "without headline figures, the table has no rows"
+        );
         let table = headlines(&[row(1.25)], &headline_sample());
         assert_eq!(table.lines().last(), Some("| file | a pair | 1.25 × | 1.50 × |"));
         assert!(headlines(&[row(1.75)], &headline_sample()).contains("| 1.75 × (**above**) |"));

@@ -24,7 +24,7 @@ const FEATURES: [&str; 2] = ["--features", "oracle"];
 pub(super) fn run(target: &Path) -> Result<()> {
     let options = test::Options { full: true, ..test::Options::default() };
     let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?;
-    let released = released_command(&target.join("released"))?;
+    let released = released_binary(&target.join("released"))?;
     let mut tests = shell::cargo();
     // Select the same packages as the full tests, so that cargo can reuse their build.
     tests.args(["test", "--test", "released"]).args(test::packages(&options, &[])?);
@@ -33,7 +33,7 @@ pub(super) fn run(target: &Path) -> Result<()> {
 }
 
 /// Returns the path of the released binary. It is built once and kept in the build directory.
-fn released_command(directory: &Path) -> Result<PathBuf> {
+fn released_binary(directory: &Path) -> Result<PathBuf> {
     let program = directory.join(format!("pilotman-{COMMIT}"));
     if program.exists() {
         return Ok(program);
@@ -53,7 +53,8 @@ fn released_command(directory: &Path) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Writes the files of the release to `source`. Neither the work tree nor its index changes.
+/// Writes the files of the release to `source`. Uses a temporary git index in `directory`, so that the repository's
+/// own work tree and index don't change.
 fn check_out(directory: &Path, source: &Path) -> Result<()> {
     fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let index = directory.join("index");

@@ -42,11 +42,11 @@ struct Lease {
 pub(super) enum Table {
     /// Each backend's URL, its kinds of lock, and how its clients wait.
     Locks,
-    /// Leases, when a dead holder's lock is freed, and the supported commands and records.
+    /// Each backend's lease, when it frees a dead holder's lock, and whether it supports each command and records.
     Holds,
-    /// Fencing tokens and for how long they are guaranteed to keep increasing.
+    /// Each backend's fencing tokens, and how long they are guaranteed to keep increasing.
     Tokens,
-    /// What was not verified.
+    /// What was not verified about each backend.
     Unverified,
 }
 

@@ -30,9 +30,9 @@ pub(super) fn fill(text: &str, mut generate: impl FnMut(&str) -> Result<String>)
     Ok(new)
 }
 
-/// Returns the block name if the line is a marker.
-fn marker_name<'a>(line: &'a str, start: &str) -> Option<&'a str> {
-    line.trim_end().strip_prefix(start)?.strip_suffix(" -->")
+/// Returns the block name if the line is a marker that begins with `prefix`.
+fn marker_name<'a>(line: &'a str, prefix: &str) -> Option<&'a str> {
+    line.trim_end().strip_prefix(prefix)?.strip_suffix(" -->")
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
         let new = fill(text, uppercase_name).unwrap();
         assert_eq!(new, "a\n<!-- generated: x -->\n\nX!\n\n<!-- end of generated: x -->\nb");
         assert_eq!(fill(&new, uppercase_name).unwrap(), new, "filling twice changes nothing");
-        assert_eq!(fill("no part\r\n", uppercase_name).unwrap(), "no part\r\n");
+        assert_eq!(fill("no block\r\n", uppercase_name).unwrap(), "no block\r\n");
     }
 
     #[test]

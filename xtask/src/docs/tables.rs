@@ -1,4 +1,4 @@
-//! Generates the parts of the documentation that come from the code.
+//! Generates the blocks of the documentation that come from the code: tables, examples and help texts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,12 +25,12 @@ impl Tables {
     ///
     /// Fails if the name is unknown or generation fails.
     pub(super) fn get(&mut self, name: &str) -> Result<String> {
-        if let Some(part) = self.cache.get(name) {
-            return Ok(part.clone());
+        if let Some(block) = self.cache.get(name) {
+            return Ok(block.clone());
         }
-        let part = generate(name)?;
-        self.cache.insert(name.to_owned(), part.clone());
-        Ok(part)
+        let block = generate(name)?;
+        self.cache.insert(name.to_owned(), block.clone());
+        Ok(block)
     }
 }
 
@@ -38,7 +38,7 @@ fn generate(name: &str) -> Result<String> {
     let json = || pilotman(&["backends", "--json"]);
     let backends = |table| backends::table(&json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
-        ["bench"] => bench(&report::read(&bench::figures_path())?),
+        ["bench"] => bench_table(&report::read(&bench::figures_path())?),
         ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::figures_path())?, &all_budgets()?)),
         ["bench", part @ ("results" | "summary")] => {
             fs::read_to_string(workspace::root().join(format!("benches/peers/{part}.txt")))
@@ -51,14 +51,14 @@ fn generate(name: &str) -> Result<String> {
         ["urls"] => urls::for_all_backends(&json()?),
         ["urls", kind] => urls::for_backend(&json()?, kind),
         ["example", name] => example(name),
-        ["metrics"] => {
-            fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md")).context("no metrics")
-        }
+        ["metrics"] => fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md"))
+            .context("cannot read metrics.md"),
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
         ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
-            "unknown block {name:?} (known: backends [holds | tokens | unverified], bench [headlines | results | summary], \
-             example NAME, metrics, exit-status, help [COMMAND], urls [BACKEND])"
+            "unknown block {name:?} (known: backends [holds | tokens | unverified], \
+             bench [headlines | results | summary], example NAME, metrics, exit-status, help [COMMAND], \
+             urls [BACKEND])"
         ),
     }
 }
@@ -67,15 +67,15 @@ fn all_budgets() -> Result<Budgets> {
     Budgets::read(&workspace::root().join("budgets.toml"))
 }
 
-fn bench(rows: &[Row]) -> Result<String> {
+fn bench_table(rows: &[Row]) -> Result<String> {
     if rows.is_empty() {
         return Ok("No figures are recorded yet: run `cargo xtask bench --record`.\n".to_owned());
     }
     Ok(report::table(rows))
 }
 
-/// Returns the full source of an example. The examples of the `pilotman` crate need no server, so they run as
-/// tests of the guide. Those in `examples/src/bin` are marked `no_run` and have their own tests.
+/// Returns an example's source as a code block. The examples of the `pilotman` crate need no server, so they run
+/// as tests of the guide. Those in `examples/src/bin` are marked `no_run` and have their own tests.
 fn example(name: &str) -> Result<String> {
     let read = |directory: &str| fs::read_to_string(workspace::root().join(directory).join(format!("{name}.rs")));
     let (fence_attributes, text) = match read("crates/pilotman/examples") {

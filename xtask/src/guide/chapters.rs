@@ -14,8 +14,8 @@ use super::site::normalize;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// mdBook first calls with `supports` and the name of a renderer, to which the answer is always yes. It then calls
-    /// without arguments, and sends the book on standard input.
+    /// mdBook runs this command twice. First it passes `supports` and the name of a renderer, and the command succeeds
+    /// to accept any renderer. Then mdBook passes no arguments, and sends the book on standard input.
     arguments: Vec<String>,
 }
 
@@ -34,13 +34,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for_each_chapter(&mut book["items"], &mut |chapter| {
         let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) else { return };
         let content = chapter["content"].as_str().unwrap_or_default();
-        chapter["content"] = relink(content, |link| target(&source, link, &page_names)).into();
+        chapter["content"] = relink(content, |link| link_in_book(&source, link, &page_names)).into();
         chapter["path"] = page_name(&source).into();
     });
     serde_json::to_writer(io::stdout().lock(), &book).context("cannot send the book to mdBook")
 }
 
-/// Calls `change` for all chapters.
+/// Calls `change` for each chapter, including nested ones.
 fn for_each_chapter(items: &mut Value, change: &mut dyn FnMut(&mut Value)) {
     for item in items.as_array_mut().into_iter().flatten() {
         if let Some(chapter) = item.get_mut("Chapter") {
@@ -64,8 +64,8 @@ fn page_name(source: &Path) -> String {
     }
 }
 
-/// Rewrites a link for the book. Returns `None` if it points to a file outside the book.
-fn target(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String>) -> Option<String> {
+/// Rewrites a link on the page `source` for the book. Returns `None` if the link points to a file outside the book.
+fn link_in_book(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String>) -> Option<String> {
     if link.starts_with('#') || link.contains("://") {
         return Some(page_for_docs_rs_link(link, page_names).unwrap_or(link).to_owned());
     }
@@ -90,13 +90,13 @@ fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, Strin
     page_names.values().find(is_named).map(String::as_str)
 }
 
-/// Replaces the targets of all links outside of code. If `target` returns `None`, the link becomes plain text.
-fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
+/// Applies `rewrite` to the target of each link outside of code. If it returns `None`, the link becomes plain text.
+fn relink(text: &str, rewrite: impl Fn(&str) -> Option<String>) -> String {
     let mut new = text.to_owned();
     for separator in link_separators(text).into_iter().rev() {
         let Some(length) = text[separator + 2..].find(')') else { continue };
         let end = separator + 2 + length;
-        match target(&text[separator + 2..end]) {
+        match rewrite(&text[separator + 2..end]) {
             Some(target) => new.replace_range(separator + 2..end, &target),
             None => {
                 new.replace_range(separator..=end, "");
@@ -109,7 +109,7 @@ fn relink(text: &str, target: impl Fn(&str) -> Option<String>) -> String {
     new
 }
 
-/// The positions of `](` outside of code.
+/// Returns the position of each `](` outside of code. That pair separates a link's text from its target.
 fn link_separators(text: &str) -> Vec<usize> {
     let (mut found, mut position, mut in_code_block, mut in_code_span) = (Vec::new(), 0, false, false);
     for line in text.split_inclusive('\n') {
@@ -153,7 +153,8 @@ mod tests {
     fn links_are_rewritten_for_the_book() {
         let page = |path: &str| (from_root(Path::new(path)), page_name(Path::new(path)));
         let page_names = BTreeMap::from([page("a.md"), page("../crates/x/README.md"), page("../crates/x/b.md")]);
-        let relinked = |source: &str, text: &str| relink(text, |link| target(Path::new(source), link, &page_names));
+        let relinked =
+            |source: &str, text: &str| relink(text, |link| link_in_book(Path::new(source), link, &page_names));
         assert_eq!(relinked("a.md", "[x](../crates/x/README.md#y) [`b`](../crates/x/b.md)"), "[x](x.md#y) [`b`](b.md)");
         assert_eq!(relinked("../crates/x/b.md", "[a](../../docs/a.md), [top](#top)"), "[a](a.md), [top](#top)");
         assert_eq!(

@@ -25,7 +25,7 @@ pub(super) fn check(packages: &[Package]) -> Result<Vec<Finding>> {
                     findings.push(Finding::new(&package.manifest_path, 0, message));
                 }
             }
-            // The suite depends on the core, so the memory backend may be tested in the suite's crate instead.
+            // The suite depends on the core, so the memory backend's tests may be in the suite's crate, not the core.
             Some(Role::Core) => {
                 let tests = package.directory().join("tests/conformance.rs");
                 let in_suite_crate = package.directory().join("../pilotman-conformance/tests/memory.rs");

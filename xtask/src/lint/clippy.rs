@@ -17,7 +17,8 @@ const EXTRA_COMBINATIONS: [&[&str]; 3] = [
     &["--package", "pilotman", "--no-default-features"],
 ];
 
-/// Runs clippy with all features, and with `full` also on the other feature combinations. Returns the failures.
+/// Runs clippy with all features enabled. If `full` is set, also runs it on the other feature combinations. Returns
+/// the failures.
 ///
 /// # Errors
 ///
@@ -36,8 +37,8 @@ pub(super) fn run(full: bool) -> Result<Vec<String>> {
     Ok(failed)
 }
 
-/// Returns the arguments that check each feature of the library and the command on its own. The features come from the
-/// manifests, so a new backend is checked as soon as it gets a feature.
+/// Returns one list of clippy arguments for each feature of the library or the command, with only that feature enabled.
+/// The features come from the manifests, so a new backend is checked as soon as it gets a feature.
 fn single_features(packages: &[Package]) -> Vec<Vec<String>> {
     // The command forwards most features to the library, so checking the command checks both.
     let mut owners = BTreeMap::new();

@@ -9,13 +9,9 @@ use super::Finding;
 use crate::shell;
 use crate::workspace::Package;
 
-/// Crates that must not be in the dependency tree, and what is used instead.
-const BANNED: [(&str, &str); 4] = [
-    ("openssl", "rustls is used"),
-    ("openssl-sys", "rustls is used"),
-    ("native-tls", "rustls is used"),
-    ("ring", "aws-lc-rs is used"),
-];
+/// Crates that must not be in the dependency tree, each with its replacement.
+const BANNED: [(&str, &str); 4] =
+    [("openssl", "rustls"), ("openssl-sys", "rustls"), ("native-tls", "rustls"), ("ring", "aws-lc-rs")];
 
 /// The layer of a workspace crate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +49,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
     })
 }
 
+/// Returns whether a crate in the layer `from` may depend on one in `to`. `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     use Role::{Backend, Command, Conformance, Core, Facade, Session, Testkit, Tool};
     let always_allowed = match from {
@@ -116,9 +113,11 @@ pub(super) fn tree() -> Result<String> {
 pub(super) fn check_tree(path: &Path, tree: &str) -> Vec<Finding> {
     let built: BTreeSet<&str> = tree.lines().filter_map(|line| line.split(' ').next()).collect();
     let banned = BANNED.iter().filter(|(banned, _)| built.contains(banned));
-    let finding = |(banned, instead): &(&str, &str)| {
-        let message =
-            format!("{banned} is built, but {instead}: see `cargo tree --all-features --target all -i {banned}`");
+    let finding = |(banned, replacement): &(&str, &str)| {
+        let message = format!(
+            "{banned} is a banned dependency: use {replacement} instead \
+             (see `cargo tree --all-features --target all -i {banned}`)"
+        );
         Finding::new(path, 0, message)
     };
     banned.map(finding).collect()
@@ -175,7 +174,7 @@ mod tests {
     fn banned_crates_are_found() {
         let findings = check_tree(Path::new("Cargo.lock"), "tls v1.0.0\nring v0.17.14 (*)\n");
         assert_eq!(findings.len(), 1);
-        assert!(findings[0].message.contains("ring is built"), "{findings:?}");
+        assert!(findings[0].message.contains("ring is a banned"), "{findings:?}");
         assert!(check_tree(Path::new("Cargo.lock"), "string v1.0.0\n").is_empty());
     }
 }

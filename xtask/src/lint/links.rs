@@ -48,8 +48,9 @@ fn missing_items(file: &Path, text: &str) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
+/// Returns a description of the problem if the link is broken.
 fn check_link(file: &Path, target: &str) -> Result<Option<String>> {
-    // Rust item paths appear in pages that are also crate documentation: rustdoc checks those.
+    // A target with `::` is a Rust path. Such links occur in pages that are also crate docs, where rustdoc checks them.
     if target.contains("://") || target.contains("::") || target.starts_with("mailto:") {
         return Ok(None);
     }

@@ -1,6 +1,7 @@
 //! Keeps retired names out of the modules that once used them.
 //!
-//! The same word remains legal elsewhere: a database client is a driver, and Redis has slots.
+//! A retired name remains legal in other modules, where it may be the right word. For example, `Driver` and `Slot` are
+//! retired in the engine, but a database client is a driver, and Redis has slots.
 
 use std::path::Path;
 
@@ -10,7 +11,9 @@ use super::Finding;
 use super::source::{self, Source, is_ident, is_punct};
 use crate::workspace;
 
-/// Modules below `crates/`, each with its retired identifiers and their replacements. Submodules are included.
+/// Modules below `crates/`, each with its retired identifiers and their replacements. An entry also covers the
+/// module's submodules, and the empty path covers all crates.
+///
 /// A name prefixed with a keyword, such as `struct Shared`, is retired only for that kind of item.
 const RETIRED: &[(&str, &[(&str, &str)])] = &[
     (
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn name_is_refused_only_in_its_module() {
+    fn name_is_rejected_only_in_its_module() {
         let text = "mod driver { struct Keeper; }";
         assert_eq!(count_findings("pilotman-core/src/engine/queue.rs", text), 2);
         assert_eq!(count_findings("pilotman-core/src/engine.rs", text), 2);
@@ -164,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_strings_and_foreign_names_are_allowed() {
+    fn comments_strings_and_qualified_names_are_allowed() {
         let text = "/// Keeper\nconst BOOKKEEPER: other::Keeper = f(\"Keeper\");";
         assert_eq!(count_findings("pilotman-core/src/engine/queue.rs", text), 0);
     }

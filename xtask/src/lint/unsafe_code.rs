@@ -13,7 +13,7 @@ const ALLOWED: [(&str, &str); 5] = [
     ("pilotman-os", "the shared-memory lock table, the kernel's robust futex list, Windows kernel objects"),
 ];
 
-/// Checks all packages; `sources` are the files of the whole workspace.
+/// Checks all packages. `sources` are the files of the whole workspace.
 pub(super) fn check(packages: &[Package], sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for package in packages.iter().filter(|package| ALLOWED.iter().all(|(name, _)| *name != package.name)) {

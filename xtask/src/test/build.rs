@@ -64,7 +64,8 @@ pub(super) fn build(packages: &[String], sender: &Sender<Program>, interrupt: &I
                     let _ = sender.send(program);
                 }
             }
-            // Send the remaining tests: cargo never links the main binary of a package that has only unit tests.
+            // Cargo never links the main binary of a package that has only unit tests, so those tests are still held
+            // back. Send them now.
             for program in ready.held_back {
                 let _ = sender.send(program);
             }
@@ -167,7 +168,7 @@ mod tests {
             [],
             "a regular binary is not a test"
         );
-        assert_eq!(ready.handle_line(&line(directory, "compiler-artifact", true, "")), [], "not linked");
+        assert_eq!(ready.handle_line(&line(directory, "compiler-artifact", true, "")), [], "no executable");
         assert_eq!(ready.handle_line(&line(directory, "build-finished", true, "")), []);
         assert_eq!(ready.handle_line("not JSON"), []);
     }

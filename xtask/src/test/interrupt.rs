@@ -24,15 +24,15 @@ impl Interrupt {
     /// Fails if a handler can't be registered.
     pub(super) fn catch() -> Result<Self> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
-        // A script's background job starts with some of these signals ignored, and its children would ignore them too.
-        // Installing a handler prevents that: children start with the default action.
+        // When a script runs this process in the background, some of these signals are ignored, and children would
+        // inherit that. Installing a handler prevents it, because `exec` resets a handled signal to its default action.
         #[cfg(unix)]
         for signal in {
             use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
             [SIGHUP, SIGINT, SIGQUIT, SIGTERM]
         } {
-            // The first handler kills the process if the flag is set, and the second sets the flag. In this order, only
-            // a second signal kills the process.
+            // Each signal runs two handlers, in this order: one kills the process if the flag is already set, and the
+            // other sets the flag. So the process survives the first signal, but not the second.
             signal_hook::flag::register_conditional_default(signal, is_interrupted.clone())
                 .and_then(|_| signal_hook::flag::register(signal, is_interrupted.clone()))
                 .context("cannot install the signal handlers")?;
@@ -52,7 +52,7 @@ impl Interrupt {
         Ok(())
     }
 
-    /// Waits for a child to exit. Terminates the child if a signal arrives, and kills it after `limit`.
+    /// Waits for a child to exit. Asks the child to exit if a signal arrives, and kills it after `limit`.
     ///
     /// # Errors
     ///

@@ -18,7 +18,8 @@ pub(super) struct Missing {
     optional: Vec<Program>,
 }
 
-/// Returns the missing programs and servers of these backends. `full` includes those that only `--full` needs.
+/// Returns the programs and servers that these backends need but that are not installed. If `full` is set, includes
+/// those that only the full tier needs.
 pub(super) fn missing(
     backends: &[&BackendNeeds],
     full: bool,

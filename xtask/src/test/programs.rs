@@ -16,7 +16,7 @@ pub(super) fn target_directory() -> Result<PathBuf> {
     Ok(workspace::metadata()?.target_directory.clone())
 }
 
-/// Directories to look in before `PATH`.
+/// Returns the directories to search before `PATH`.
 ///
 /// # Errors
 ///

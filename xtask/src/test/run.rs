@@ -83,7 +83,7 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
         .with_context(context)?;
     let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(context)?;
     let text = String::from_utf8_lossy(&fs::read(&log).with_context(context)?).into_owned();
-    // Use only the last summary line. Some tests re-run their own binary, which prints an extra one.
+    // Use only the last summary line. Some tests re-run their own binary, which prints another such line.
     let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
     let mut summary =
         Summary { all: count_tests(program).with_context(context)?, ..Summary::from_output(summary_line) };
@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn summary_lines_are_added_up() {
-        let text = "test a ... ok\ntest result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
+        let text = "test a ... ok\n\
+                    test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
                     test result: FAILED. 10 passed; 2 failed; 0 ignored; 0 measured; 5 filtered out\n";
         let summary = Summary::from_output(text);
         assert_eq!((summary.passed, summary.failed, summary.ignored), (13, 2, 1));

@@ -15,7 +15,8 @@ pub(super) struct Servers {
     search_path: Vec<PathBuf>,
 }
 
-/// Returns the distinct servers that these backends need, excluding skipped ones. `full` adds those for `--full`.
+/// Returns the distinct servers that these backends need, excluding skipped ones. If `full` is set, includes
+/// those that only the full tier needs.
 pub(super) fn needed(backends: &[&BackendNeeds], full: bool, skipped: &[String]) -> Vec<&'static ServerKind> {
     let mut kinds: Vec<&'static ServerKind> = Vec::new();
     for kind in backends.iter().flat_map(|needs| needs.servers_of(full)).filter_map(servers::find) {
@@ -32,7 +33,7 @@ impl Servers {
     ///
     /// # Errors
     ///
-    /// Fails if a server doesn't start, and stops the others.
+    /// Fails if a server doesn't start. In that case, the other servers are stopped.
     pub(super) fn start(kinds: &[&'static ServerKind], search_path: Vec<PathBuf>) -> Result<Self> {
         if !kinds.is_empty() {
             let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
@@ -57,7 +58,8 @@ impl Servers {
     ///
     /// Fails if the program directories can't be joined into a `PATH`-style list.
     pub(super) fn environment(&self) -> Result<Vec<(String, OsString)>> {
-        let search_path = std::env::join_paths(&self.search_path).context("cannot add the build directory to PATH")?;
+        let search_path =
+            std::env::join_paths(&self.search_path).context("cannot add the build directory to the search path")?;
         let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search_path)];
         variables.extend(self.running.iter().flat_map(|(name, running)| servers::variables(name, running)));
         Ok(variables)
