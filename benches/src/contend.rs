@@ -14,7 +14,7 @@ use crate::{Failure, figure, machine_time, quantile};
 /// A task that repeatedly acquires and releases a lock.
 pub trait Contender: Send + 'static {
     /// Waits for the lock. Returns the fencing token, or 0 if there is none.
-    fn take(&mut self) -> impl Future<Output = Result<u64, Failure>> + Send;
+    fn acquire(&mut self) -> impl Future<Output = Result<u64, Failure>> + Send;
 
     /// Releases the lock.
     fn release(&mut self) -> impl Future<Output = Result<(), Failure>> + Send;
@@ -25,7 +25,7 @@ pub trait Contender: Send + 'static {
 pub struct Work {
     /// The implementation to measure. Each benchmark defines its own names.
     pub side: String,
-    /// Where the servers listen.
+    /// The ports that the servers listen on.
     pub ports: Vec<u16>,
     /// How many tasks contend.
     pub tasks: usize,
@@ -103,7 +103,7 @@ impl Worker {
     /// # Errors
     ///
     /// If the worker failed.
-    pub fn holds(mut self, process: usize) -> Result<Vec<Hold>, Failure> {
+    pub fn wait_for_holds(mut self, process: usize) -> Result<Vec<Hold>, Failure> {
         let mut text = String::new();
         self.output.read_to_string(&mut text)?;
         let status = self.process.wait()?;
@@ -140,7 +140,7 @@ pub fn run<C: Contender, F: Future<Output = Result<Vec<C>, Failure>>>(
     let holds = Runtime::new()?.block_on(contend(work.clone(), connect(work)))?;
     let mut output = io::BufWriter::new(io::stdout().lock());
     for hold in holds {
-        writeln!(output, "{}", hold.line())?;
+        writeln!(output, "{}", hold.to_line())?;
     }
     output.flush()?;
     Ok(())
@@ -170,7 +170,7 @@ async fn take_turns(mut contender: impl Contender, work: Work) -> Result<Vec<Hol
     let mut holds = Vec::new();
     while holds.len() < work.rounds && start.elapsed() < work.time {
         let requested = machine_time();
-        let token = contender.take().await?;
+        let token = contender.acquire().await?;
         let acquired = machine_time();
         if !work.hold.is_zero() {
             tokio::time::sleep(work.hold).await;
@@ -186,10 +186,11 @@ async fn take_turns(mut contender: impl Contender, work: Work) -> Result<Vec<Hol
 #[derive(Debug, Default)]
 pub struct Runs {
     all: Summary,
-    /// The mean number of requests per server.
+    /// The number of requests in all runs, divided by the number of servers.
     requests: f64,
     holds: usize,
     time: Duration,
+    /// Each run's ratio of the longest wait to the mean wait.
     unfairness: Vec<f64>,
 }
 
@@ -213,7 +214,7 @@ impl Runs {
         }
         let mut holds = Vec::new();
         for (process, worker) in workers.into_iter().enumerate() {
-            holds.extend(worker.holds(process)?);
+            holds.extend(worker.wait_for_holds(process)?);
         }
         self.requests += (requests()? - before) as f64 / work.ports.len() as f64;
         self.holds += holds.len();
@@ -229,7 +230,7 @@ impl Runs {
         quantile(&self.all.cross_process, share)
     }
 
-    /// Returns the number of requests per server and hold.
+    /// Returns the mean number of requests that each server received per hold.
     pub fn requests_per_hold(&self) -> f64 {
         self.requests / self.holds as f64
     }

@@ -21,12 +21,12 @@ pub struct Hold {
 
 impl Hold {
     /// Serializes the hold, without its process index.
-    pub fn line(&self) -> String {
+    pub fn to_line(&self) -> String {
         let Self { requested, acquired, released, token, .. } = self;
         format!("{} {} {} {token}", requested.as_nanos(), acquired.as_nanos(), released.as_nanos())
     }
 
-    /// Parses the output of [`Self::line`].
+    /// Parses the output of [`Self::to_line`].
     ///
     /// # Errors
     ///
@@ -53,7 +53,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Summarizes a history. Ignores the last `tail` holds, because contention drops towards the end.
+    /// Summarizes a history. Leaves out the last `tail` holds, because contention drops as tasks finish.
     ///
     /// # Errors
     ///
@@ -129,8 +129,8 @@ mod tests {
 
     #[test]
     fn hold_serialization_round_trips() {
-        let read = Hold::parse(3, &hold(0, 1, 2, 3, 4).line()).unwrap();
-        assert_eq!((read.process, read.line()), (3, "1000000 2000000 3000000 4".to_owned()));
+        let read = Hold::parse(3, &hold(0, 1, 2, 3, 4).to_line()).unwrap();
+        assert_eq!((read.process, read.to_line()), (3, "1000000 2000000 3000000 4".to_owned()));
         assert!(Hold::parse(0, "1 2 3").is_err() && Hold::parse(0, "a b c d").is_err());
     }
 }

@@ -43,7 +43,7 @@ fn check_released(release: pilotman::Release) -> Result<(), Failure> {
     }
 }
 
-/// The value below which `share` (0 to 1) of the values lie.
+/// Returns the value below which the given `share` (0 to 1) of the values lie.
 ///
 /// # Panics
 ///

@@ -17,7 +17,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
             wake::measure(&format!("file://{}", directory.path().display())).map(drop)
         }
         // The benchmark spawns itself as the holder process.
-        ["hold", url] => wake::hold(url),
+        ["hold", url] => wake::run_holder(url),
         _ => Err("this program takes no arguments".into()),
     }
 }

@@ -30,14 +30,14 @@ mod unix {
     pub(super) fn main() -> Result<(), Failure> {
         let runtime = Runtime::new()?;
         let directory = tempfile::tempdir()?;
-        let file = format!("file://{}?", directory.path().display());
+        let file_url = format!("file://{}?", directory.path().display());
         let path = runtime.block_on(async {
-            let locks = Locks::connect(&file).await?;
+            let locks = Locks::connect(&file_url).await?;
             // The first acquire creates the lock file.
             release(locks.mutex("m").acquire().await?).await?;
             Ok::<_, Failure>(locks.physical_name("m", Primitive::Mutex)?)
         })?;
-        measure(&runtime, "file", &file, PlainLock::file(path.as_ref())?)?;
+        measure(&runtime, "file", &file_url, PlainLock::file(path.as_ref())?)?;
 
         let nodes = (0..3).map(|_| Node::start(&[])).collect::<Result<Vec<_>, _>>()?;
         let hosts: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
@@ -46,6 +46,7 @@ mod unix {
         measure(&runtime, "redis", &format!("{}?", node.url()), PlainLock::redis([&node], "m")?)
     }
 
+    /// Prints the figures for one backend. `url` must end with `?`, so that the option can be appended.
     fn measure(runtime: &Runtime, name: &str, url: &str, mut poller: PlainLock) -> Result<(), Failure> {
         // Warm up: a new quorum takes a moment to agree on its members.
         runtime.block_on(contend(url, RUN_DURATION / 24))?;
@@ -60,10 +61,10 @@ mod unix {
 
     /// Runs the contending clients, each with its own backend. Returns the mean seconds per hold.
     async fn contend(url: &str, time: Duration) -> Result<f64, Failure> {
-        let mut ours = JoinSet::new();
+        let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {
             let locks = Locks::connect(url).await?;
-            ours.spawn(async move {
+            clients.spawn(async move {
                 let (start, mut holds) = (Instant::now(), 0_u32);
                 while start.elapsed() < time {
                     let guard = locks.mutex("m").acquire().await?;
@@ -75,7 +76,7 @@ mod unix {
             });
         }
         let mut holds = 0;
-        while let Some(result) = ours.join_next().await {
+        while let Some(result) = clients.join_next().await {
             holds += result??;
         }
         Ok(time.as_secs_f64() / f64::from(holds.max(1)))

@@ -23,7 +23,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         IN_USE.fetch_sub(layout.size() as i64, Ordering::Relaxed);
-        // SAFETY: as above; the block came from the same allocator.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`, and the block came from `System`.
         unsafe { System.dealloc(block, layout) }
     }
 }
@@ -71,8 +71,8 @@ fn measure_idle_cpu() -> Result<(), pilotman_bench::Failure> {
     for locks in [&memory, &file] {
         let mutex = locks.mutex("idle");
         let guard = pollster::block_on(mutex.acquire())?;
-        let waited = pollster::block_on(mutex.try_acquire_for(Duration::from_millis(20)))?;
-        assert!(waited.is_none(), "acquired a lock that is already held");
+        let second_guard = pollster::block_on(mutex.try_acquire_for(Duration::from_millis(20)))?;
+        assert!(second_guard.is_none(), "acquired a lock that is already held");
         drop(guard);
     }
     // Let the background cleanup finish first.

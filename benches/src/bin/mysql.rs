@@ -21,7 +21,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["worker", ref work @ ..] = arguments[..] {
         // The benchmark spawns itself as a worker process.
-        return hand_off::work(work);
+        return hand_off::run_worker(work);
     }
     // If the server offered TLS, pilotman would use it and the bare client wouldn't.
     let server = MySql::start_with(Flavour::MariaDb, Encryption::Off, &[])?;

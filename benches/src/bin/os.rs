@@ -27,8 +27,8 @@ fn main() -> Result<(), pilotman_bench::Failure> {
             Ok(())
         }
         // The benchmark spawns itself as the holder process.
-        ["hold", url] => wake::hold(url),
-        ["flock", path] => flock::hold(path),
+        ["hold", url] => wake::run_holder(url),
+        ["flock", path] => flock::run_holder(path),
         _ => Err("this program takes no arguments".into()),
     }
 }

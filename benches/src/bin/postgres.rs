@@ -21,7 +21,7 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     if let ["worker", ref work @ ..] = arguments[..] {
         // The benchmark spawns itself as a worker process.
-        return hand_off::work(work);
+        return hand_off::run_worker(work);
     }
     let server = Postgres::start(&[])?;
     // Parts can be run individually during development.

@@ -40,14 +40,14 @@ fn main() -> Result<(), Failure> {
 
 fn time_pilotman(pilotman: &Path, directory: &Path) -> Result<f64, Failure> {
     let backend = format!("file://{}", directory.display());
-    timed(Command::new(pilotman).args(["run", "--backend", &backend, "x", "--", "true"]))
+    time_command(Command::new(pilotman).args(["run", "--backend", &backend, "x", "--", "true"]))
 }
 
 fn time_flock(directory: &Path) -> Result<f64, Failure> {
-    timed(Command::new("flock").arg(directory.join("bare")).arg("true"))
+    time_command(Command::new("flock").arg(directory.join("bare")).arg("true"))
 }
 
-fn timed(command: &mut Command) -> Result<f64, Failure> {
+fn time_command(command: &mut Command) -> Result<f64, Failure> {
     command.stdin(Stdio::null()).stdout(Stdio::null());
     let start = Instant::now();
     let status = command.status()?;

@@ -18,11 +18,12 @@ pub(crate) fn measure(url: &str) -> Result<f64, Failure> {
 
     let mut holder = Holder::start(url)?;
     let releases: Vec<f64> =
-        (0..RELEASES).map(|round| after_release(&mutex, &mut holder, round)).collect::<Result<_, _>>()?;
+        (0..RELEASES).map(|round| latency_after_release(&mutex, &mut holder, round)).collect::<Result<_, _>>()?;
     drop(holder);
     report("release", &releases);
 
-    let crashes: Vec<f64> = (0..CRASHES).map(|round| after_crash(&mutex, url, round)).collect::<Result<_, _>>()?;
+    let crashes: Vec<f64> =
+        (0..CRASHES).map(|round| latency_after_crash(&mutex, url, round)).collect::<Result<_, _>>()?;
     report("crash", &crashes);
     Ok(quantile(&crashes, 0.5))
 }
@@ -33,25 +34,25 @@ fn report(event: &str, latencies: &[f64]) {
     figure(&format!("wake-{event}-longest"), quantile(latencies, 1.0), "ms");
 }
 
-/// Returns how long the holder keeps the lock: long enough for the waiter to fall asleep, and varied so that a polling
+/// Returns how long the holder keeps the lock: long enough for the waiter to block, and varied so that a polling
 /// waiter can't synchronize with it.
 fn hold_time(round: u64) -> Duration {
     Duration::from_micros(10_000 + round * 7_919 % 20_000)
 }
 
-fn after_release(mutex: &Mutex, holder: &mut Holder, round: u64) -> Result<f64, Failure> {
+fn latency_after_release(mutex: &Mutex, holder: &mut Holder, round: u64) -> Result<f64, Failure> {
     holder.send(&format!("hold {}", hold_time(round).as_micros()))?;
     holder.expect("held")?;
     let guard = mutex.acquire()?;
     let acquired = machine_time();
-    let released = Duration::from_nanos(holder.answer()?.parse()?);
+    let released = Duration::from_nanos(holder.read_line()?.parse()?);
     release_blocking(guard)?;
     Ok(milliseconds(acquired.saturating_sub(released)))
 }
 
-fn after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Failure> {
+fn latency_after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Failure> {
     let mut holder = Holder::start(url)?;
-    holder.send("hold for ever")?;
+    holder.send("hold forever")?;
     holder.expect("held")?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
         thread::sleep(hold_time(round));
@@ -87,14 +88,14 @@ impl Holder {
         Ok(())
     }
 
-    fn answer(&mut self) -> Result<String, Failure> {
+    fn read_line(&mut self) -> Result<String, Failure> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
         Ok(line.trim_end().to_owned())
     }
 
     fn expect(&mut self, word: &str) -> Result<(), Failure> {
-        let answer = self.answer()?;
+        let answer = self.read_line()?;
         if answer == word { Ok(()) } else { Err(format!("expected {word:?} from the holder, got {answer:?}").into()) }
     }
 }
@@ -104,28 +105,28 @@ impl Drop for Holder {
         // The process may have been killed already, but must still be reaped.
         let ended = self.process.kill().and_then(|()| self.process.wait());
         if let Err(error) = ended {
-            eprintln!("the holding process was left running: {error}");
+            eprintln!("the holder process was left running: {error}");
         }
     }
 }
 
 /// The entry point of the holder process. For each input line, acquires the lock and holds it for the given number of
 /// microseconds, or forever if the line has no number.
-pub(crate) fn hold(url: &str) -> Result<(), Failure> {
+pub(crate) fn run_holder(url: &str) -> Result<(), Failure> {
     let mutex = Locks::connect(url)?.mutex(NAME);
     for line in std::io::stdin().lines() {
         let line = line?;
         let guard = mutex.acquire()?;
         println!("held");
-        let Some(pause) = line.strip_prefix("hold ").and_then(|word| word.parse().ok()) else {
+        let Some(micros) = line.strip_prefix("hold ").and_then(|word| word.parse().ok()) else {
             loop {
                 thread::park();
             }
         };
-        thread::sleep(Duration::from_micros(pause));
-        let start = machine_time();
+        thread::sleep(Duration::from_micros(micros));
+        let released = machine_time();
         release_blocking(guard)?;
-        println!("{}", start.as_nanos());
+        println!("{}", released.as_nanos());
     }
     Ok(())
 }

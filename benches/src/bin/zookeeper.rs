@@ -14,14 +14,14 @@ fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let server = ZooKeeper::start(&[])?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let (pairs, hand_offs) = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+    let (pairs, holds_per_session) = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => (400, 400),
         // A quick run for development.
         ["short"] => (50, 50),
         _ => return Err("unknown argument; expected: short".into()),
     };
     runtime.block_on(pair::measure(&server.address(), pairs))?;
-    runtime.block_on(hand_off::measure(&server.address(), hand_offs))
+    runtime.block_on(hand_off::measure(&server.address(), holds_per_session))
 }
 
 #[cfg(not(unix))]

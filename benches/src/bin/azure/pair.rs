@@ -27,27 +27,28 @@ pub(crate) fn measure(rounds: usize) -> Result<(), Failure> {
     runtime.block_on(async { tokio::spawn(measure_single_task(endpoint, rounds)).await? })
 }
 
-/// Creates an SDK client. Pilotman and the baseline use the same configuration.
+/// Creates an SDK client with a shared access signature (SAS). Pilotman and the baseline use the same configuration.
 fn client(endpoint: &str) -> Result<BlobContainerClient, Failure> {
     let version = "2019-12-12";
-    let end = to_rfc3339(&(OffsetDateTime::now_utc() + Duration::from_secs(3600)).replace_nanosecond(0)?);
-    let string_to_sign = format!("{ACCOUNT}\nrwdlac\nb\nsco\n\n{end}\n\n\n{version}\n");
+    let expiry = to_rfc3339(&(OffsetDateTime::now_utc() + Duration::from_secs(3600)).replace_nanosecond(0)?);
+    let string_to_sign = format!("{ACCOUNT}\nrwdlac\nb\nsco\n\n{expiry}\n\n\n{version}\n");
     let signature = hmac_sha256(&string_to_sign, &Secret::new(KEY))?;
     let sas_parameters =
-        [("sv", version), ("ss", "b"), ("srt", "sco"), ("sp", "rwdlac"), ("se", &end), ("sig", &signature)];
+        [("sv", version), ("ss", "b"), ("srt", "sco"), ("sp", "rwdlac"), ("se", &expiry), ("sig", &signature)];
     let url = Url::parse_with_params(&format!("{endpoint}/{CONTAINER}"), sas_parameters)?;
     Ok(BlobContainerClient::new(url, None, None)?)
 }
 
 async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Failure> {
-    let bare = client(&endpoint)?;
-    bare.create(None).await?;
-    let blob = bare.blob_client("bare");
+    let container = client(&endpoint)?;
+    container.create(None).await?;
+    let blob = container.blob_client("bare");
     blob.upload(RequestContent::from(Vec::new()), None).await?;
     // `kept` leaves a lock's blob in place. `made` creates it on each acquire, and deletes it on release.
     let kept = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?).keep_blobs(true))?);
     let made = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?))?);
-    let (kept_mutex, made_mutex, with_token) = (kept.mutex("kept"), made.mutex("made"), kept.mutex("token").fenced()?);
+    let (kept_mutex, made_mutex, fenced_mutex) =
+        (kept.mutex("kept"), made.mutex("made"), kept.mutex("token").fenced()?);
     let (mut bare_us, mut pair, mut pair_made, mut fenced) =
         (Vec::new(), Comparison::default(), Comparison::default(), Comparison::default());
     for round in 0..=rounds {
@@ -60,23 +61,23 @@ async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Fail
         for _ in 0..PAIRS_PER_ROUND {
             acquire_and_release(&kept_mutex).await?;
         }
-        let kept = micros_per_pair(start);
+        let kept_us = micros_per_pair(start);
         let start = Instant::now();
         for _ in 0..PAIRS_PER_ROUND {
             acquire_and_release(&made_mutex).await?;
         }
-        let made = micros_per_pair(start);
+        let made_us = micros_per_pair(start);
         let start = Instant::now();
         for _ in 0..PAIRS_PER_ROUND {
-            check_released(with_token.acquire().await?.release().await?)?;
+            check_released(fenced_mutex.acquire().await?.release().await?)?;
         }
-        let token = micros_per_pair(start);
+        let fenced_us = micros_per_pair(start);
         // The first round is a warm-up.
         if round > 0 {
             bare_us.push(bare);
-            pair.add(kept, bare);
-            pair_made.add(made, bare);
-            fenced.add(token, bare);
+            pair.add(kept_us, bare);
+            pair_made.add(made_us, bare);
+            fenced.add(fenced_us, bare);
         }
     }
     figure("pair-bare", median(&bare_us), "µs");
@@ -89,8 +90,8 @@ async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Fail
 }
 
 async fn bare_lease(blob: &BlobClient) -> Result<(), Failure> {
-    let taken = blob.acquire_lease(LEASE, None).await?;
-    let id = taken.lease_id()?.ok_or("the response contains no lease id")?;
+    let response = blob.acquire_lease(LEASE, None).await?;
+    let id = response.lease_id()?.ok_or("the response contains no lease id")?;
     blob.release_lease(id, None).await?;
     Ok(())
 }

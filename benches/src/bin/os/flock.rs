@@ -41,7 +41,7 @@ fn measure_one_crash(path: &Path, round: u64) -> Result<f64, Failure> {
 }
 
 /// The entry point of the holder process.
-pub(crate) fn hold(path: &str) -> Result<(), Failure> {
+pub(crate) fn run_holder(path: &str) -> Result<(), Failure> {
     let file = File::create(path)?;
     flock(&file, FlockOperation::LockExclusive)?;
     println!("held");

@@ -48,7 +48,7 @@ impl BareLock {
     }
 
     /// Tries to acquire the lock, and returns whether that succeeded.
-    pub(crate) fn take(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
+    pub(crate) fn try_acquire(&self) -> impl Future<Output = Result<bool, Failure>> + Send + use<> {
         let mut set = redis::cmd("SET");
         set.arg(&self.key).arg(&self.owner).arg("NX").arg("PX").arg(LEASE_MS);
         let mut connection = self.connection.clone();
@@ -71,7 +71,7 @@ impl BareLock {
 
     /// Acquires the lock without waiting, and releases it.
     pub(crate) async fn pair(&mut self) -> Result<(), Failure> {
-        match (self.take().await?, self.release().await?) {
+        match (self.try_acquire().await?, self.release().await?) {
             (true, true) => Ok(()),
             _ => Err("the baseline's key is already in use".into()),
         }
@@ -90,7 +90,7 @@ impl ListLock {
         Self { connection, key: key.to_owned() }
     }
 
-    pub(crate) async fn take(&mut self) -> Result<(), Failure> {
+    pub(crate) async fn acquire(&mut self) -> Result<(), Failure> {
         let _: (String, String) = redis::cmd("BLPOP").arg(&self.key).arg(0).query_async(&mut self.connection).await?;
         Ok(())
     }

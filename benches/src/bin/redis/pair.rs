@@ -104,7 +104,8 @@ async fn our_pairs(locks: Locks, task: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs all tasks concurrently. Returns the mean time per pair and the tasks' results.
+/// Runs all tasks concurrently. Returns the elapsed microseconds divided by the total number of pairs, and the tasks'
+/// results.
 async fn time_concurrently<F, T>(work: impl Iterator<Item = F> + Send) -> Result<(f64, Vec<T>), Failure>
 where
     F: Future<Output = Result<T, Failure>> + Send + 'static,

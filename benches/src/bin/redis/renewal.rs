@@ -14,19 +14,20 @@ use crate::server::{self, Server};
 
 const LEASES: usize = 10_000;
 const LEASE: Duration = Duration::from_secs(30);
-/// The renewal interval. A measurement of this length sees each lease renewed once.
-const PERIOD: Duration = Duration::from_secs(10);
+/// The measurement lasts for one renewal interval, so each lease is renewed once during it.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// The time from the first acquire to the start of the measurement: half a renewal interval.
 const START_DELAY: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A lease's remaining time drops below this only if its renewal is more than a second late.
+/// A lease has about 20 s left when its renewal is due, so its remaining time drops below this value only if the
+/// renewal is more than a second late.
 const MIN_REMAINING: Duration = Duration::from_millis(18_500);
 const BATCH_SIZE: usize = 100;
 
 /// Runs the benchmark on `nodes` servers, each of which stores every lease.
 pub(crate) fn measure(prefix: &str, nodes: usize) -> Result<(), Failure> {
     let servers = server::start(nodes)?;
-    command(&servers, &["CONFIG", "SET", "slowlog-max-len", "1000000"])?;
+    send_to_all(&servers, &["CONFIG", "SET", "slowlog-max-len", "1000000"])?;
     let runtime = Runtime::new()?;
     let locks = runtime.block_on(ours::locks(&server::ports(&servers)))?;
     let start = Instant::now();
@@ -36,31 +37,32 @@ pub(crate) fn measure(prefix: &str, nodes: usize) -> Result<(), Failure> {
     drop(runtime);
     thread::sleep(START_DELAY.saturating_sub(start.elapsed()));
 
-    command(&servers, &["SLOWLOG", "RESET"])?;
-    command(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "0"])?;
-    let begun = Instant::now();
+    // With a threshold of zero, the slow log records every command, including the renewal scripts.
+    send_to_all(&servers, &["SLOWLOG", "RESET"])?;
+    send_to_all(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "0"])?;
+    let measurement_start = Instant::now();
     let (process_start, thread_start) = (processor_time(), thread_time());
     let mut late = 0;
-    while begun.elapsed() < PERIOD {
-        thread::sleep(CHECK_INTERVAL.min(PERIOD.saturating_sub(begun.elapsed())));
-        let left = |guard: &Guard| guard.remaining().unwrap_or(LEASE);
-        late = late.max(guards.iter().filter(|guard| left(guard) < MIN_REMAINING).count());
+    while measurement_start.elapsed() < RENEWAL_INTERVAL {
+        thread::sleep(CHECK_INTERVAL.min(RENEWAL_INTERVAL.saturating_sub(measurement_start.elapsed())));
+        let remaining = |guard: &Guard| guard.remaining().unwrap_or(LEASE);
+        late = late.max(guards.iter().filter(|guard| remaining(guard) < MIN_REMAINING).count());
     }
-    let took = begun.elapsed();
+    let elapsed = measurement_start.elapsed();
     // Don't charge the library for the time that this thread spent checking guards.
     let cpu_time = (processor_time() - process_start).saturating_sub(thread_time() - thread_start);
-    command(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "-1"])?;
-    let (mut connections, mut scripts) = (0, Vec::new());
+    send_to_all(&servers, &["CONFIG", "SET", "slowlog-log-slower-than", "-1"])?;
+    let (mut connections, mut key_counts) = (0, Vec::new());
     for server in &servers {
         connections = connections.max(server.connections()?);
-        scripts.extend(script_key_counts(server)?);
+        key_counts.extend(script_key_counts(server)?);
     }
     let lost = guards.iter().filter(|guard| guard.state() != HoldState::Held).count();
 
-    figure(&format!("{prefix}-cpu"), cpu_time.as_secs_f64() / took.as_secs_f64() * 100.0, "% of a core");
+    figure(&format!("{prefix}-cpu"), cpu_time.as_secs_f64() / elapsed.as_secs_f64() * 100.0, "% of a core");
     figure(&format!("{prefix}-connections"), connections as f64, "connections");
-    figure(&format!("{prefix}-keys"), scripts.iter().copied().max().ok_or("no script was run")? as f64, "keys");
-    figure(&format!("{prefix}-scripts"), scripts.len() as f64, "scripts");
+    figure(&format!("{prefix}-keys"), key_counts.iter().copied().max().ok_or("no script was run")? as f64, "keys");
+    figure(&format!("{prefix}-scripts"), key_counts.len() as f64, "scripts");
     figure(&format!("{prefix}-lost"), lost as f64, "leases");
     figure(&format!("{prefix}-late"), late as f64, "leases");
     // Release every lock, and fail if any was lost.
@@ -78,7 +80,7 @@ pub(crate) fn measure(prefix: &str, nodes: usize) -> Result<(), Failure> {
     })
 }
 
-fn command(servers: &[Server], command: &[&str]) -> Result<(), Failure> {
+fn send_to_all(servers: &[Server], command: &[&str]) -> Result<(), Failure> {
     servers.iter().try_for_each(|server| server.command(command).map(drop).map_err(Failure::from))
 }
 

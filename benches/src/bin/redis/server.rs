@@ -69,7 +69,7 @@ impl Server {
     }
 
     /// Freezes or resumes the server.
-    pub(crate) fn freeze(&mut self, frozen: bool) -> io::Result<()> {
+    pub(crate) fn set_frozen(&mut self, frozen: bool) -> io::Result<()> {
         if frozen { self.node.freeze() } else { self.node.thaw() }
     }
 
@@ -88,6 +88,7 @@ impl Server {
             .sum())
     }
 
+    /// Returns how many times the server has run each command.
     fn calls(&self) -> Result<BTreeMap<String, u64>, Failure> {
         let text = self.command(&["INFO", "commandstats"])?.to_string();
         let mut calls = BTreeMap::new();

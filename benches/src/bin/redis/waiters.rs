@@ -40,6 +40,7 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
     for worker in &mut workers {
         worker.go()?;
     }
+    // Count this function's own requests, so that they can be subtracted from the server's total.
     let harness_requests = runtime.block_on(async {
         let start = Instant::now();
         let mut harness_requests = 0;
@@ -56,14 +57,14 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
     })?;
     let mut holds = Vec::new();
     for (process, worker) in workers.into_iter().enumerate() {
-        holds.extend(worker.holds(process)?);
+        holds.extend(worker.wait_for_holds(process)?);
     }
-    let total = holds.len();
+    let hold_count = holds.len();
     let requests = server.requests()? - before - harness_requests;
     let summary = Summary::of(holds, count)?;
     // To the library, each waiter looks like a separate process, so include the same-process hand-offs too.
     let gaps: Vec<f64> = summary.cross_process.into_iter().chain(summary.same_process).collect();
-    figure(&format!("waiters-{count}-requests"), requests as f64 / total as f64, "requests");
+    figure(&format!("waiters-{count}-requests"), requests as f64 / hold_count as f64, "requests");
     figure(&format!("waiters-{count}-p50"), quantile(&gaps, 0.5), "ms");
     figure(&format!("waiters-{count}-p99"), quantile(&gaps, 0.99), "ms");
     runtime.block_on(locks.close());

@@ -17,9 +17,9 @@ pub(crate) const LIST: &str = "list";
 /// The implementation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// The tasks of a process share their connection.
+    /// Pilotman, with one `Locks` and one connection for all tasks of a process.
     Pilotman,
-    /// Each task has its own `Locks`, as if it were a separate process.
+    /// Pilotman, with one `Locks` per task, as if each task were a separate process.
     PilotmanPerTask,
     /// The baseline: a lock built from a one-element list, on the first server.
     List,
@@ -34,6 +34,7 @@ impl Side {
         }
     }
 
+    /// Returns the parameters of a worker process that measures this implementation.
     pub(crate) fn work(self, ports: Vec<u16>, tasks: usize, hold: Duration, time: Duration, rounds: usize) -> Work {
         Work { side: self.as_str().to_owned(), ports, tasks, hold, time, rounds }
     }
@@ -47,7 +48,7 @@ pub(crate) fn run(arguments: &[&str]) -> Result<(), Failure> {
 async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let sides = [Side::Pilotman, Side::PilotmanPerTask, Side::List];
     let side = sides.into_iter().find(|side| side.as_str() == work.side).ok_or("unknown side")?;
-    let first = work.ports.first().ok_or("no server port was given")?;
+    let first_port = work.ports.first().ok_or("no server port was given")?;
     let shared = match side {
         Side::Pilotman => Some(ours::locks(&work.ports).await?),
         _ => None,
@@ -55,7 +56,7 @@ async fn contenders(work: Work) -> Result<Vec<LockClient>, Failure> {
     let mut clients = Vec::new();
     for _ in 0..work.tasks {
         clients.push(match (side, &shared) {
-            (Side::List, _) => LockClient::List(ListLock::new(bare::connect(*first).await?, LIST)),
+            (Side::List, _) => LockClient::List(ListLock::new(bare::connect(*first_port).await?, LIST)),
             (_, Some(locks)) => LockClient::Pilotman(locks.mutex(NAME), None),
             (_, None) => LockClient::Pilotman(ours::locks(&work.ports).await?.mutex(NAME), None),
         });
@@ -69,13 +70,13 @@ enum LockClient {
 }
 
 impl Contender for LockClient {
-    async fn take(&mut self) -> Result<u64, Failure> {
+    async fn acquire(&mut self) -> Result<u64, Failure> {
         match self {
             Self::Pilotman(mutex, held) => {
                 let guard = held.insert(mutex.acquire().await?);
                 Ok(guard.token().ok_or("the Redis guard has no fencing token")?)
             }
-            Self::List(list) => list.take().await.map(|()| 0),
+            Self::List(list) => list.acquire().await.map(|()| 0),
         }
     }
 

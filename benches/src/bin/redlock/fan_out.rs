@@ -10,7 +10,8 @@ use crate::bare::{self, BareLock};
 /// A minimal quorum lock. An acquire or release completes once a majority has confirmed it.
 pub(crate) struct BareQuorum {
     nodes: Vec<BareLock>,
-    // Unanswered requests stay here and are polled in the next round. A dropped request might never be sent.
+    // Requests that are still unanswered when a majority has confirmed stay here, and are polled in the next round.
+    // If they were dropped instead, they might never be sent.
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<bool, Failure>)>>,
     // Numbers each acquire and each release, so that a late reply doesn't count for the next one.
     round: u64,
@@ -39,7 +40,7 @@ impl BareQuorum {
         self.round += 1;
         let round = self.round;
         self.in_flight.extend(self.nodes.iter().map(|node| {
-            let taken = node.take();
+            let taken = node.try_acquire();
             Box::pin(async move { (round, taken.await) }) as BoxFuture<'static, _>
         }));
         self.wait_for_quorum().await?;

@@ -50,7 +50,7 @@ pub(crate) fn measure(nodes: usize, suffix: &str) -> Result<(), Failure> {
 }
 
 fn set_frozen(servers: &mut [Server], node: usize, frozen: bool) -> Result<(), Failure> {
-    Ok(servers.get_mut(node).ok_or("server index out of range")?.freeze(frozen)?)
+    Ok(servers.get_mut(node).ok_or("server index out of range")?.set_frozen(frozen)?)
 }
 
 /// Latencies in milliseconds.

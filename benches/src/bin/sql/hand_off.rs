@@ -43,7 +43,7 @@ fn measure_with_hold_time(prefix: &str, port: u16, hold: Duration) -> Result<(),
 }
 
 /// The entry point of a worker process.
-pub(crate) fn work(arguments: &[&str]) -> Result<(), Failure> {
+pub(crate) fn run_worker(arguments: &[&str]) -> Result<(), Failure> {
     contend::run(arguments, contenders)
 }
 
@@ -67,7 +67,7 @@ enum LockClient {
 }
 
 impl Contender for LockClient {
-    async fn take(&mut self) -> Result<u64, Failure> {
+    async fn acquire(&mut self) -> Result<u64, Failure> {
         match self {
             Self::Pilotman(mutex, held) => *held = Some(mutex.acquire().await?),
             Self::Bare(bare) => bare.lock(BARE).await?,

@@ -67,12 +67,12 @@ async fn time_pairs(mutex: &Mutex) -> Result<f64, Failure> {
 }
 
 async fn measure_held_locks(port: u16) -> Result<(), Failure> {
-    let (locks, sessions) = ours::locks(port, None).await?;
+    let (locks, count_sessions) = ours::locks(port, None).await?;
     let mut guards = Vec::with_capacity(HELD);
-    for nth in 0..HELD {
-        guards.push(locks.mutex(format!("held:{nth}")).acquire().await?);
+    for number in 0..HELD {
+        guards.push(locks.mutex(format!("held:{number}")).acquire().await?);
     }
-    figure("held-connections", sessions() as f64, "connections");
+    figure("held-connections", count_sessions() as f64, "connections");
     for guard in guards {
         release(guard).await?;
     }

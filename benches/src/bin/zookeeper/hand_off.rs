@@ -15,15 +15,16 @@ const SESSIONS: usize = 8;
 const RUNS: usize = 3;
 const BASELINE_PATH: &str = "/theirs";
 
-/// Records the time from the start of each release to the next acquire.
+/// Records the time from the start of each release to the next acquire. Holds the start of the latest release, and the
+/// samples in milliseconds.
 #[derive(Clone, Default)]
-struct Times(Arc<Mutex<(Option<Instant>, Vec<f64>)>>);
+struct HandOffTimer(Arc<Mutex<(Option<Instant>, Vec<f64>)>>);
 
-impl Times {
+impl HandOffTimer {
     fn on_acquire(&self) {
-        let mut times = self.0.lock().expect("mutex poisoned");
-        if let Some(start) = times.0.take() {
-            times.1.push(start.elapsed().as_secs_f64() * 1e3);
+        let mut state = self.0.lock().expect("mutex poisoned");
+        if let Some(start) = state.0.take() {
+            state.1.push(start.elapsed().as_secs_f64() * 1e3);
         }
     }
 
@@ -32,10 +33,10 @@ impl Times {
     }
 
     /// Takes the samples of one run. The first few may be from before all sessions were contending.
-    fn take(&self) -> Vec<f64> {
-        let mut times = self.0.lock().expect("mutex poisoned");
-        times.0 = None;
-        std::mem::take(&mut times.1)
+    fn take_samples(&self) -> Vec<f64> {
+        let mut state = self.0.lock().expect("mutex poisoned");
+        state.0 = None;
+        std::mem::take(&mut state.1)
     }
 }
 
@@ -45,20 +46,20 @@ pub(crate) async fn measure(address: &str, holds_per_session: usize) -> Result<(
     let baseline_clients: Vec<Client> = try_join_all((0..SESSIONS).map(|_| connect(address))).await?;
     let our_clients: Vec<Locks> = (0..SESSIONS).map(|_| locks(address)).collect::<Result<_, _>>()?;
     let (mut theirs, mut ours) = (Vec::new(), Vec::new());
-    let times = Times::default();
+    let timer = HandOffTimer::default();
     for _ in 0..RUNS {
         try_join_all(
             baseline_clients
                 .iter()
-                .map(|client| tokio::spawn(run_baseline(client.clone(), times.clone(), holds_per_session))),
+                .map(|client| tokio::spawn(run_baseline(client.clone(), timer.clone(), holds_per_session))),
         )
         .await?;
-        theirs.extend(times.take());
+        theirs.extend(timer.take_samples());
         try_join_all(
-            our_clients.iter().map(|locks| tokio::spawn(run_pilotman(locks.clone(), times.clone(), holds_per_session))),
+            our_clients.iter().map(|locks| tokio::spawn(run_pilotman(locks.clone(), timer.clone(), holds_per_session))),
         )
         .await?;
-        ours.extend(times.take());
+        ours.extend(timer.take_samples());
     }
     figure("hand-off", median(&ours) / median(&theirs), "×");
     figure("hand-off-pilotman-p50", median(&ours), "ms");
@@ -68,23 +69,23 @@ pub(crate) async fn measure(address: &str, holds_per_session: usize) -> Result<(
     Ok(())
 }
 
-async fn run_baseline(client: Client, times: Times, count: usize) {
+async fn run_baseline(client: Client, timer: HandOffTimer, count: usize) {
     for _ in 0..count {
         let prefix = LockPrefix::new_curator(BASELINE_PATH, "lock-").expect("invalid lock path");
         let options = LockOptions::new(Acls::anyone_all());
         let lock = client.lock(prefix, b"", options).await.expect("acquire failed");
-        times.on_acquire();
-        times.on_release();
+        timer.on_acquire();
+        timer.on_release();
         client.delete(lock.lock_path(), None).await.expect("release failed");
     }
 }
 
-async fn run_pilotman(locks: Locks, times: Times, count: usize) {
+async fn run_pilotman(locks: Locks, timer: HandOffTimer, count: usize) {
     let mutex = locks.mutex("ours");
     for _ in 0..count {
         let guard = mutex.acquire().await.expect("acquire failed");
-        times.on_acquire();
-        times.on_release();
+        timer.on_acquire();
+        timer.on_release();
         assert_eq!(guard.release().await.expect("release failed"), Release::Released);
     }
 }
