@@ -322,7 +322,7 @@ macro_rules! fenced_and_run_methods {
         ///
         /// # Errors
         ///
-        /// `Unsupported` at once if the backend doesn't support fencing tokens.
+        /// `Unsupported` if the backend doesn't support fencing tokens.
         pub fn fenced(&self) -> Result<Fenced> {
             Ok(Fenced { inner: self.inner.fenced()?, cancel: self.cancel.clone() })
         }

@@ -96,6 +96,9 @@ pub struct Capabilities {
     pub records: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
+    /// Physical names that differ only in case may be the same lock. [`Locks::acquire_all`](crate::Locks::acquire_all)
+    /// then holds no lock while it waits, if a physical name has capitals.
+    pub may_ignore_case: bool,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }

@@ -62,6 +62,11 @@ pub struct Alarm {
     pub id: u64,
 }
 
+impl Alarm {
+    /// The id of an alarm that the clock could not set. The clock has woken the task instead, which must try again.
+    const UNSET_ID: u64 = 0;
+}
+
 /// A monotonic clock with alarms. It must keep running during system suspend, because leases do.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the current time, which never decreases.
@@ -204,8 +209,9 @@ impl Future for Sleep {
         if self.clock.now() >= self.at {
             return Poll::Ready(());
         }
-        let armed = matches!(&self.alarm, Some((_, waker)) if waker.will_wake(cx.waker()));
-        if !armed {
+        let is_armed =
+            matches!(&self.alarm, Some((alarm, waker)) if alarm.id != Alarm::UNSET_ID && waker.will_wake(cx.waker()));
+        if !is_armed {
             if let Some((alarm, _)) = self.alarm.take() {
                 self.clock.disarm(alarm);
             }

@@ -17,9 +17,11 @@
 //! # Logs
 //!
 //! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`,
-//! `lock.queue`, `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`; an
-//! acquire runs in the span `acquire`, a batch of renewals in `renew`, background releases in `give_back`. Waiting,
-//! acquiring and releasing are `DEBUG`; a failed renewal, a loss and background errors are `WARN`.
+//! `lock.queue`, `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`.
+//! Waiting, acquiring and releasing are `DEBUG` events. A failed renewal, a loss and background errors are `WARN`.
+//!
+//! The span `acquire` covers a wait, or an attempt on the I/O thread. `renew` covers a batch of renewals, and
+//! `give_back` a batch of background releases.
 //!
 //! # Metrics
 //!

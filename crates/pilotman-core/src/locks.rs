@@ -291,7 +291,7 @@ impl Locks {
             .await
             .map_err(|error| self.add_context(error, name))?;
         if self.are_names_physical {
-            // Backends echo the requested name into this field, but the field must not hold a physical name.
+            // Backends copy the requested name into this field, which is only for logical names.
             inspection.name = None;
         }
         Ok(inspection)
@@ -331,9 +331,9 @@ impl Locks {
         broken.map_err(|error| self.add_context(error, name))
     }
 
-    /// Force-releases only the given holds, which come from [`Self::inspect`], and returns them. A client that has
-    /// acquired the lock since then keeps it, with two exceptions. Some backends can't tell that client from the given
-    /// holders. Others check and release in separate steps, and the client may arrive in between.
+    /// Force-releases only the given holds, which come from [`Self::inspect`], and returns them. A newer holder
+    /// normally keeps the lock. It loses the lock if the backend can't distinguish it from the given holders. It also
+    /// loses the lock if the backend checks and releases in separate steps, and it acquires the lock in between.
     ///
     /// # Cancel safety
     ///

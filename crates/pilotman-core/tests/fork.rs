@@ -24,6 +24,8 @@ fn forked_child_is_independent_of_its_parent() {
     a_child_can_make_locks_of_its_own();
     a_child_does_not_set_the_timer_of_its_parent();
     a_child_does_not_cancel_requests_of_its_parent();
+    a_child_does_not_send_requests_through_its_parent();
+    a_child_does_not_withdraw_the_value_of_its_parent();
 }
 
 /// A backend whose requests run in the caller's own task. It grants the first attempt, and never answers later attempts
@@ -105,6 +107,21 @@ fn a_child_does_not_cancel_requests_of_its_parent() {
         cleanups.load(Ordering::SeqCst) == 0
     });
     assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
+}
+
+fn a_child_does_not_send_requests_through_its_parent() {
+    let locks = Locks::new(SilentBackend::default());
+    let child = Child::fork(|| block_on(locks.list()).is_err_and(|error| error.kind() == ErrorKind::Closed));
+    assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
+}
+
+fn a_child_does_not_withdraw_the_value_of_its_parent() {
+    let election = Locks::memory().election("a");
+    let leadership = block_on(election.campaign("parent")).unwrap();
+    let child = Child::fork(|| {
+        block_on(leadership.resign()).is_err() && block_on(election.leader()).is_ok_and(|leader| leader.is_some())
+    });
+    assert_eq!(child.join(), Some(0), "the parent should still be the leader");
 }
 
 fn a_child_can_make_locks_of_its_own() {

@@ -26,10 +26,13 @@ impl MySqlBackend {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if a session limit or the heartbeat is zero, or the prefix contains a NUL.
+    /// `Misconfigured` if a session limit, the heartbeat or the connect timeout is zero, or the prefix contains a NUL.
     pub fn new(mysql: MySql) -> Result<Self> {
         if mysql.prefix.contains('\0') {
             return Err(Error::misconfigured("the prefix contains a NUL, where the server would cut the name"));
+        }
+        if mysql.connect_timeout.is_zero() {
+            return Err(Error::misconfigured("the connect timeout must be greater than zero"));
         }
         let options = mysql.sessions.clone();
         let connector = Arc::new(Connector::new(mysql));
@@ -92,6 +95,7 @@ impl Backend for MySqlBackend {
         capabilities.force_release = true;
         capabilities.records = true;
         capabilities.physical_names = true;
+        capabilities.may_ignore_case = true;
         capabilities.unverified = Some(
             "Galera, Group Replication, TiDB, Vitess, Aurora, ProxySQL and MaxScale are untested. Tested only with \
              MariaDB 10.11, MySQL 5.7 and MySQL 9.",

@@ -6,10 +6,9 @@ use crate::{Error, Result};
 
 /// The schedule on which a contended lock is left free, so that programs that poll for it don't starve.
 ///
-/// A *turn* is an interval in which waiters stand back, so only non-waiting attempts can get the lock. Time is divided
-/// into periods. If a contended hold spans the end of a period, its release starts a turn. So turns come once per
-/// period, and the share of free time doesn't depend on how often or how long clients wait. Clients need only a clock
-/// to agree on the schedule.
+/// A *turn* is an interval in which only non-waiting attempts can get the lock. Time is divided into periods. If a
+/// contended hold spans the end of a period, its release starts a turn. There is thus one turn per period, no matter
+/// how often or how long clients wait. Clients need only a clock to agree on the schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeTurns {
     period: Duration,

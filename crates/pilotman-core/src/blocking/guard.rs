@@ -62,7 +62,8 @@ impl FencedGuard {
 pub struct UpgradeableGuard(pub(super) crate::UpgradeableGuard);
 
 impl UpgradeableGuard {
-    /// Upgrades to a write lock, waiting for the readers to leave; see [`crate::UpgradeableGuard::upgrade`].
+    /// Upgrades to a write lock, waiting for the readers to leave; see [`crate::UpgradeableGuard::upgrade`]. A
+    /// [`CancelToken`] doesn't end this wait, so use [`try_upgrade_for`](Self::try_upgrade_for) to limit it.
     pub fn upgrade(&mut self) -> Result<()> {
         block_on(self.0.upgrade())
     }

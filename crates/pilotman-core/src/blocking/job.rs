@@ -47,6 +47,8 @@ impl Job {
         F: FnOnce(Held, CancelToken) -> R,
         R: JobReturn,
     {
+        // Only an alarm can cancel the work, because this thread is busy running it.
+        self.inner.check_timer()?;
         let (guard, run) = match wait(self.cancel.as_ref(), self.inner.begin())? {
             BeginOutcome::Skipped(outcome) => return Ok(outcome),
             BeginOutcome::Running(guard, run) => (guard, run),

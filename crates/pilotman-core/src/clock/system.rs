@@ -38,7 +38,7 @@ impl Clock for SystemClock {
             // sets the alarm again.
             std::thread::sleep(FALLBACK_POLL_INTERVAL);
             wake_all([waker]);
-            return Alarm { at, id: 0 };
+            return Alarm { at, id: Alarm::UNSET_ID };
         };
         let mut set = lock(&timer_thread.set);
         let alarm = set.alarms.add(at, waker);

@@ -62,9 +62,9 @@ impl LockQueue {
     /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        // A *stray* is an earlier attempt of this process that is still being abandoned. A stray can make a free lock
-        // look taken, so a non-waiting call then tries again. Check for strays up front, because one can block this
-        // request and yet be gone when the reply arrives.
+        // A *stray* is an earlier attempt of this process that is still being abandoned. It can make a free lock look
+        // taken, so a non-waiting call retries once the strays are gone. Check for them before the request: a stray can
+        // block the request and disappear before the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
         let mut answer = self.acquire_without_metrics(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
@@ -136,7 +136,7 @@ impl LockQueue {
             let mut acquired = match wait {
                 Wait::No => self.attempt_on_io_thread().await?,
                 Wait::For(_) | Wait::Forever => {
-                    Queued::new(self, wait, started, reserved_ticket, is_contended)?.await?
+                    QueuedWait::new(self, wait, started, reserved_ticket, is_contended)?.await?
                 }
             };
             acquired.iter_mut().for_each(Ownership::mark_received);
@@ -163,6 +163,10 @@ impl LockQueue {
             reserved = self.queue().reserve_ahead_of_waiters();
         }
         if reserved.is_none() {
+            // Waiters that are retrying a failing backend don't show that the lock is taken.
+            if self.is_failing() {
+                return Ok(FirstAttempt::Undecided(None));
+            }
             self.note_contended();
             return Ok(FirstAttempt::Contended(None));
         }
@@ -278,11 +282,11 @@ impl LockQueue {
     }
 
     fn cancel(&self, ticket: u64) {
-        let (cancelled, empty) = {
+        let (cancelled, is_empty) = {
             let mut queue = self.queue();
             (queue.cancel(ticket), queue.len() == 0)
         };
-        if cancelled.is_some() && empty {
+        if cancelled.is_some() && is_empty {
             self.changed.notify_one();
         }
     }
@@ -294,7 +298,7 @@ fn runtime_ended() -> Error {
 }
 
 /// A future that waits in the queue. Resolves to `None` if the lock is still taken at the timeout.
-struct Queued {
+struct QueuedWait {
     lock_queue: Arc<LockQueue>,
     /// `None` once the wait is over.
     ticket: Option<u64>,
@@ -303,7 +307,7 @@ struct Queued {
     since: Stopwatch,
 }
 
-impl Queued {
+impl QueuedWait {
     fn new(
         lock_queue: &Arc<LockQueue>,
         wait: Wait,
@@ -347,7 +351,7 @@ impl Queued {
     }
 }
 
-impl Future for Queued {
+impl Future for QueuedWait {
     type Output = Result<Option<Ownership>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -364,7 +368,7 @@ impl Future for Queued {
     }
 }
 
-impl Drop for Queued {
+impl Drop for QueuedWait {
     fn drop(&mut self) {
         // An `Ownership` left in the channel releases its hold on drop.
         self.leave();

@@ -178,7 +178,7 @@ impl AcquireTask {
             true => drop(attempt),
             false => attempt.abandon(error).await,
         }
-        self.lock_queue.answer(waiters, error);
+        self.lock_queue.fail_waiters(waiters, error);
     }
 
     fn deliver(&self, attempt: Attempt, grant: Grant, sent: Time) {

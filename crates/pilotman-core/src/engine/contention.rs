@@ -44,7 +44,7 @@ impl LockQueue {
         self.contention.live_holds.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// Returns whether the live holds of this lock queue leave no room for another one.
+    /// Returns whether this lock queue already has as many live holds as the primitive allows.
     pub(super) fn is_at_hold_limit(&self) -> bool {
         let max_holds = self.spec.target.primitive.limit();
         max_holds.is_some_and(|max_holds| self.contention.live_holds.load(Ordering::Acquire) >= max_holds)
@@ -112,6 +112,12 @@ impl LockQueue {
         *lock(&self.contention.failure) = Some((self.engine.clock.now(), error));
     }
 
+    /// Returns whether an attempt has failed, and the lock has not been seen taken since.
+    pub(super) fn is_failing(&self) -> bool {
+        let failed_at = lock(&self.contention.failure).as_ref().map(|(failed_at, _)| *failed_at);
+        failed_at.is_some_and(|failed_at| !self.is_contended_since(failed_at))
+    }
+
     /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         match &*lock(&self.contention.failure) {
@@ -125,7 +131,7 @@ impl LockQueue {
 }
 
 /// Links an attempt in the backend's queue to the lock queue that receives its contention reports.
-pub(super) struct Enqueued {
+pub(super) struct EnqueuedAttempt {
     lock_queue: Weak<LockQueue>,
     /// Whether the backend has already reported contention.
     is_contended: bool,
@@ -146,7 +152,8 @@ impl Engine {
         lock_queue: &Arc<LockQueue>,
         id: AttemptId,
     ) -> ContentionSubscription<'_> {
-        lock(&self.enqueued).insert(id, Enqueued { lock_queue: Arc::downgrade(lock_queue), is_contended: false });
+        lock(&self.enqueued)
+            .insert(id, EnqueuedAttempt { lock_queue: Arc::downgrade(lock_queue), is_contended: false });
         ContentionSubscription(self, id)
     }
 

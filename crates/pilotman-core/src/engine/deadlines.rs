@@ -21,11 +21,11 @@ pub(super) trait Timed: Send + Sync {
 /// A set of deadlines, served by an alarm for the earliest one.
 pub(super) struct Deadlines {
     clock: Arc<dyn Clock>,
-    watched: Mutex<Watched>,
+    entries: Mutex<Entries>,
 }
 
-struct Watched {
-    /// Entries ordered by their last known deadline.
+struct Entries {
+    /// Ordered by the last known deadline.
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
     by_id: foldhash::HashMap<AttemptId, Time>,
     /// The earliest alarm that is set.
@@ -34,33 +34,33 @@ struct Watched {
 
 impl Deadlines {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let watched = Watched { by_time: BTreeMap::new(), by_id: Default::default(), armed: Time::NEVER };
-        Arc::new(Self { clock, watched: Mutex::new(watched) })
+        let entries = Entries { by_time: BTreeMap::new(), by_id: Default::default(), armed: Time::NEVER };
+        Arc::new(Self { clock, entries: Mutex::new(entries) })
     }
 
     pub(super) fn watch(self: &Arc<Self>, id: AttemptId, timed: Weak<dyn Timed>, deadline: Time) {
         let next_alarm = {
-            let mut watched = lock(&self.watched);
-            watched.by_time.insert((deadline, id), timed);
-            watched.by_id.insert(id, deadline);
-            watched.rearm()
+            let mut entries = lock(&self.entries);
+            entries.by_time.insert((deadline, id), timed);
+            entries.by_id.insert(id, deadline);
+            entries.rearm()
         };
         self.arm(next_alarm);
     }
 
     pub(super) fn forget(&self, id: AttemptId) {
-        let mut watched = lock(&self.watched);
-        if let Some(at) = watched.by_id.remove(&id) {
-            watched.by_time.remove(&(at, id));
+        let mut entries = lock(&self.entries);
+        if let Some(at) = entries.by_id.remove(&id) {
+            entries.by_time.remove(&(at, id));
         }
     }
 
     /// Calls `expire` on every entry now.
     pub(super) fn expire_all(&self) {
         let by_time = {
-            let mut watched = lock(&self.watched);
-            watched.by_id.clear();
-            std::mem::take(&mut watched.by_time)
+            let mut entries = lock(&self.entries);
+            entries.by_id.clear();
+            std::mem::take(&mut entries.by_time)
         };
         by_time.into_values().filter_map(|timed| timed.upgrade()).for_each(Timed::expire);
     }
@@ -72,7 +72,7 @@ impl Deadlines {
     }
 }
 
-impl Watched {
+impl Entries {
     /// Returns the time for a new alarm, or `None` if the current one is early enough.
     fn rearm(&mut self) -> Option<Time> {
         let ((first, _), _) = self.by_time.first_key_value()?;
@@ -88,28 +88,28 @@ impl Wake for Deadlines {
         let mut due = Vec::new();
         let next_alarm = {
             let now = self.clock.now();
-            let mut watched = lock(&self.watched);
-            if now < watched.armed && watched.armed != Time::NEVER {
+            let mut entries = lock(&self.entries);
+            if now < entries.armed && entries.armed != Time::NEVER {
                 // This alarm was superseded. Re-arming here would make alarms pile up.
                 return;
             }
-            watched.armed = Time::NEVER;
-            while let Some((&(at, id), _)) = watched.by_time.first_key_value() {
+            entries.armed = Time::NEVER;
+            while let Some((&(at, id), _)) = entries.by_time.first_key_value() {
                 if at > now {
                     break;
                 }
-                let Some((_, weak)) = watched.by_time.pop_first() else { break };
-                watched.by_id.remove(&id);
+                let Some((_, weak)) = entries.by_time.pop_first() else { break };
+                entries.by_id.remove(&id);
                 let Some(timed) = weak.upgrade() else { continue };
                 let deadline = timed.deadline();
                 if deadline > now {
-                    watched.by_time.insert((deadline, id), weak);
-                    watched.by_id.insert(id, deadline);
+                    entries.by_time.insert((deadline, id), weak);
+                    entries.by_id.insert(id, deadline);
                 } else {
                     due.push(timed);
                 }
             }
-            watched.rearm()
+            entries.rearm()
         };
         self.arm(next_alarm);
         for timed in due {

@@ -185,6 +185,8 @@ impl Hold {
             status.loss = Some(reason.clone());
             status.wakers.take()
         };
+        // The woken holder may call `close` and exit before `after_loss` has started the release.
+        let _pending = self.engine().releaser.begin();
         self.lock_queue.hold_ended();
         self.remove_from_gauge();
         self.lock_queue.metrics.lost(reason.as_str());

@@ -148,11 +148,11 @@ impl LockQueue {
     pub(super) fn fail_all_waiters(&self, error: &Error) {
         let waiters = self.queue().drain();
         self.changed.notify_one();
-        self.answer(waiters, error);
+        self.fail_waiters(waiters, error);
     }
 
     /// Sends `error` to each of `waiters`.
-    pub(super) fn answer(&self, waiters: Vec<Waiter>, error: &Error) {
+    pub(super) fn fail_waiters(&self, waiters: Vec<Waiter>, error: &Error) {
         for waiter in waiters {
             waiter.send(Err(self.add_context(error.clone())));
         }

@@ -17,7 +17,7 @@
 //!
 //! # A wait
 //!
-//! 1. If the lock is taken, the caller joins the queue (`acquire::Queued`).
+//! 1. If the lock is taken, the caller joins the queue (`acquire::QueuedWait`).
 //! 2. [`LockQueue::apply`] starts one [acquire task](acquire_task) for the lock. It waits at the backend.
 //! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
 //! 4. At the timeout, [`time_limit::TimeLimit`] ends the wait. It reports [contention] only if the lock was known to be
@@ -32,8 +32,8 @@
 //! # A release
 //!
 //! 1. Without a hand-off, [`Ownership::end`] calls [`LockQueue::release`].
-//! 2. The caller releases the hold by a system call, or by polling a request ([`release::Unreleased`]). The [releaser]
-//!    takes over if the caller has dropped the guard or the request has failed.
+//! 2. The caller releases the hold by a system call, or by polling a request ([`release::DeferredRelease`]). The
+//!    [releaser] takes over if the caller has dropped the guard or the request has failed.
 //! 3. [`LockQueue::after_release`] lets the next waiter of this process ask the backend.
 //!
 //! # A loss
@@ -103,7 +103,7 @@ pub(crate) struct Engine {
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue.
-    enqueued: Mutex<HashMap<AttemptId, contention::Enqueued>>,
+    enqueued: Mutex<HashMap<AttemptId, contention::EnqueuedAttempt>>,
     /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
@@ -179,13 +179,19 @@ impl Engine {
         Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
     }
 
-    /// Fails with `Closed` if `close` was called, or if this process is a forked child.
-    pub(crate) fn check_open(&self) -> Result<()> {
+    /// Fails with `Closed` if this process is a forked child.
+    pub(crate) fn check_not_forked(&self) -> Result<()> {
         if self.is_forked() {
             return Err(Error::new(ErrorKind::Closed, "these locks belong to the parent of this forked process")
                 .with_advice("create a new Locks in the child")
                 .with_backend(self.kind));
         }
+        Ok(())
+    }
+
+    /// Fails with `Closed` if `close` was called, or if this process is a forked child.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.check_not_forked()?;
         if self.is_closed() {
             return Err(Error::new(ErrorKind::Closed, "these locks have been closed").with_backend(self.kind));
         }
@@ -231,6 +237,8 @@ impl Engine {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
+        // A child shares the parent's sockets, so its request could corrupt the parent's connection.
+        self.check_not_forked()?;
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.spawn(async move {
             // The caller may have been cancelled.
@@ -298,9 +306,9 @@ impl Engine {
     }
 
     /// Closes the backend if `close` has been called and this was the last hold.
-    fn hold_ended(self: &Arc<Self>) {
-        let last = self.is_closed() && !self.has_holds();
-        if last && !self.backend_closed.swap(true, Ordering::AcqRel) {
+    fn close_backend_if_unused(self: &Arc<Self>) {
+        let is_unused = self.is_closed() && !self.has_holds();
+        if is_unused && !self.backend_closed.swap(true, Ordering::AcqRel) {
             let backend = self.backend.clone();
             // With the runtime gone there are no connections left to close.
             let _ = self.spawn(async move { backend.close().await });

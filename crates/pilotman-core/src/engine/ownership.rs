@@ -7,7 +7,7 @@ use std::task::{Wake, Waker};
 use super::Hold;
 use super::lock_queue::Waiter;
 use super::queue::{ReleaseStep, Ticketed};
-use super::release::Ended;
+use super::release::ReleaseProgress;
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::primitives::Release;
@@ -85,18 +85,18 @@ impl Ownership {
     }
 
     /// Ends the ownership by handing the hold off to the next local waiter or releasing it.
-    pub(crate) fn end(mut self) -> Ended {
+    pub(crate) fn end(mut self) -> ReleaseProgress {
         self.release()
     }
 
-    fn release(&mut self) -> Ended {
-        let Some(hold) = self.hold.take() else { return Ended::Now(Ok(Release::Released)) };
+    fn release(&mut self) -> ReleaseProgress {
+        let Some(hold) = self.hold.take() else { return ReleaseProgress::Done(Ok(Release::Released)) };
         let lock_queue = hold.lock_queue();
         let engine = &*lock_queue.engine;
         if engine.is_forked() {
             // The hold belongs to the parent. Leak it, because dropping it could close shared resources.
             std::mem::forget(hold);
-            return Ended::Now(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
+            return ReleaseProgress::Done(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
         if self.is_received {
             lock_queue.metrics.held(self.since, &*engine.clock);
@@ -123,7 +123,7 @@ impl Ownership {
                     // removes its own hold.
                     engine.releaser.clean_up(&hold);
                 }
-                return Ended::Now(Ok(Release::AlreadyLost(reason)));
+                return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
             }
             let queue = lock_queue.queue();
             if hand_off_start.is_some() || queue.len() == 0 {
@@ -181,7 +181,7 @@ impl Ownership {
             Ownership { hold: Some(hold), epoch, token: None, since, is_handed_off: true, is_received: false };
         ownership.start_hold_limit();
         hand_off(ownership, waiter);
-        Ended::Now(Ok(Release::Released))
+        ReleaseProgress::Done(Ok(Release::Released))
     }
 }
 
@@ -212,7 +212,7 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     if !hold.needs_token {
         return next.1.send(Ok(Some(ownership)));
     }
-    if let Err(error) = hold.engine().next_token(hold.holding(), |token| deliver(ownership, next, token)) {
+    if let Err(error) = hold.engine().next_token(hold.holding(), |token| finish_hand_off(ownership, next, token)) {
         tracing::warn!(%error, "a hand-off failed");
     }
 }
@@ -229,7 +229,8 @@ pub(super) fn send_grant(next: Ticketed<Waiter>, granted: Result<Ownership>, sen
     }
 }
 
-fn deliver(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
+/// Sends the hold and its new token to the waiter. Without a token, requeues the waiter and releases the hold.
+fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
     let error = match token {
         Ok(token) => {
             ownership.set_token(token);

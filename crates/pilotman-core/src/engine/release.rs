@@ -16,11 +16,11 @@ use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
 impl LockQueue {
     /// Releases a hold at the backend. Set `is_queue_updated` if the queue has already removed the hold from its count.
-    pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_queue_updated: bool) -> Ended {
+    pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_queue_updated: bool) -> ReleaseProgress {
         self.unregister(hold);
         match self.engine.release_now(hold.holding()) {
-            Some(reply) => Ended::Now(self.after_release(hold, reply, is_queue_updated)),
-            None => Ended::Pending(Unreleased::new(hold.clone())),
+            Some(reply) => ReleaseProgress::Done(self.after_release(hold, reply, is_queue_updated)),
+            None => ReleaseProgress::Pending(DeferredRelease::new(hold.clone())),
         }
     }
 
@@ -55,7 +55,7 @@ impl LockQueue {
         if !is_queue_updated {
             self.update(Queue::returned);
         }
-        self.engine.hold_ended();
+        self.engine.close_backend_if_unused();
         result
     }
 
@@ -73,37 +73,37 @@ impl LockQueue {
             tracing::debug!(error = %self.add_context(error), "a lost hold could not be cleaned up");
         }
         self.update(Queue::returned);
-        self.engine.hold_ended();
+        self.engine.close_backend_if_unused();
     }
 }
 
 /// The result of ending an ownership.
-pub(crate) enum Ended {
+pub(crate) enum ReleaseProgress {
     /// The release has completed.
-    Now(Result<Release>),
+    Done(Result<Release>),
     /// The release still needs a request. Dropping this value sends it in the background.
-    Pending(Unreleased),
+    Pending(DeferredRelease),
 }
 
-impl Ended {
+impl ReleaseProgress {
     /// Waits until the backend has answered.
     pub(crate) async fn answer(self) -> Result<Release> {
         match self {
-            Self::Now(answer) => answer,
-            Self::Pending(unreleased) => Box::pin(unreleased.release()).await,
+            Self::Done(answer) => answer,
+            Self::Pending(deferred) => Box::pin(deferred.release()).await,
         }
     }
 }
 
-/// A hold that awaits its release. Dropping it releases the hold in the background.
-pub(crate) struct Unreleased {
+/// A release whose request has not been sent yet. Dropping it releases the hold in the background.
+pub(crate) struct DeferredRelease {
     hold: Option<Arc<Hold>>,
     reply: Option<oneshot::Sender<Result<Release>>>,
     /// Makes `close` wait for the release.
     _pending: Pending,
 }
 
-impl Unreleased {
+impl DeferredRelease {
     fn new(hold: Arc<Hold>) -> Self {
         let _pending = hold.engine().releaser.begin();
         Self { hold: Some(hold), reply: None, _pending }
@@ -125,8 +125,8 @@ impl Unreleased {
                     Answer::Received(_, Err(error)) if error.is_retryable() => {
                         return Err(hold.lock_queue().add_context(error));
                     }
-                    Answer::Received(mut unreleased, released) => {
-                        unreleased.hold = None;
+                    Answer::Received(mut deferred, released) => {
+                        deferred.hold = None;
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
                     Answer::None if !engine.is_closed() => return Err(hold.lock_queue().add_context(no_answer(limit))),
@@ -144,7 +144,7 @@ impl Unreleased {
     }
 }
 
-impl Drop for Unreleased {
+impl Drop for DeferredRelease {
     fn drop(&mut self) {
         if let Some(hold) = self.hold.take() {
             if hold.engine().is_forked() {

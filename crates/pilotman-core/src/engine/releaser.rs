@@ -23,9 +23,9 @@ use crate::{Error, ErrorKind, Result};
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// The upper bound on the retry period, however long the lease is.
 const MAX_RETRY_PERIOD: Duration = Duration::from_secs(60);
-/// The pause after the first failure; it doubles up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after the first failure; it doubles up to [`MAX_PAUSE`].
+const INITIAL_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 type Reply = Option<oneshot::Sender<Result<Release>>>;
 
@@ -283,7 +283,7 @@ impl RetryBudget {
         Self {
             request_timeout: operation_limit(lease),
             until: engine.clock.now().after(lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD)),
-            pause: FIRST_PAUSE,
+            pause: INITIAL_PAUSE,
         }
     }
 
@@ -293,6 +293,6 @@ impl RetryBudget {
 
     async fn pause(&mut self, engine: &Engine) {
         Sleep::new(engine.clock.clone(), self.pause).await;
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        self.pause = (self.pause * 2).min(MAX_PAUSE);
     }
 }

@@ -179,11 +179,11 @@ async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
         let answer = answers.next().unwrap_or_else(|| {
             Err(Error::unavailable(format!("the backend gave no answer to a renewal within {limit:?}")))
         });
-        apply(&engine, lease, &hold, sent, answer);
+        apply_renewal(&engine, lease, &hold, sent, answer);
     }
 }
 
-fn apply(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, answer: Result<Renewal>) {
+fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: Time, answer: Result<Renewal>) {
     if !hold.is_live() {
         return;
     }

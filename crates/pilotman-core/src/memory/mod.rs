@@ -89,6 +89,12 @@ impl MemoryBackend {
         })
     }
 
+    /// Fails if a test has injected a failure for the attempt's lock.
+    fn check_injected_failure(&self, attempt: &Attempt) -> Result<()> {
+        let name = attempt.spec.target.name.as_str();
+        self.failures.as_ref().and_then(|failures| lock(failures).get(name).cloned()).map_or(Ok(()), Err)
+    }
+
     /// Ends the selected holds and notifies their holders.
     fn evict(&self, target: &Target, is_selected: impl Fn(&Holder) -> bool) -> Vec<Holder> {
         let now = self.environment().clock.now();
@@ -147,6 +153,7 @@ impl Backend for MemoryBackend {
             force_release: true,
             records: true,
             physical_names: true,
+            may_ignore_case: false,
             unverified: None,
         }
     }
@@ -178,6 +185,7 @@ impl Backend for MemoryBackend {
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
+            self.check_injected_failure(attempt)?;
             let Environment { clock, events, .. } = self.environment();
             let key = Key::for_target(&attempt.spec.target);
             let mut receiver = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, events)) {
@@ -305,11 +313,7 @@ impl Backend for MemoryBackend {
 
 impl LocalBackend for MemoryBackend {
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
-        if let Some(failures) = &self.failures
-            && let Some(error) = lock(failures).get(attempt.spec.target.name.as_str())
-        {
-            return Err(error.clone());
-        }
+        self.check_injected_failure(attempt)?;
         let Environment { clock, events, .. } = self.environment();
         let now = clock.now();
         Ok(self.space.with(&Key::for_target(&attempt.spec.target), now, |entry| entry.try_acquire(attempt, events)))

@@ -21,12 +21,12 @@ use crate::{Error, ErrorKind, Locks, Result};
 /// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.
 const GRACE: Duration = Duration::from_millis(20);
 /// The initial and the maximum backoff before the call starts over.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const INITIAL_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// A run of this many hexadecimal digits may be a numeric lock key.
-const HEX_DIGITS: usize = 16;
+const MIN_KEY_DIGITS: usize = 16;
 /// A run of this many letters and digits may be a hash.
-const HASH_CHARS: usize = 32;
+const MIN_HASH_LENGTH: usize = 32;
 
 pub(crate) async fn acquire_all<I>(locks: &Locks, names: I, wait: Wait) -> Result<Option<MultiGuard>>
 where
@@ -80,8 +80,7 @@ impl AcquireAll {
             mutex.prepare()?;
             if count > 1 {
                 let physical = mutex.physical_name()?;
-                // MySQL ignores the case of physical names. Only exact names keep their capitals there.
-                has_alias |= self.engine.kind == "mysql" && physical != physical.to_lowercase();
+                has_alias |= self.engine.capabilities.may_ignore_case && physical != physical.to_lowercase();
                 if !physical_names.insert(physical) {
                     continue;
                 }
@@ -159,7 +158,7 @@ impl AcquireAll {
     }
 
     async fn acquire_with_rollback(&mut self) -> Result<bool> {
-        let (mut first, mut pause) = (0, FIRST_PAUSE);
+        let (mut first, mut pause) = (0, INITIAL_PAUSE);
         'restart: loop {
             if !self.acquire(first, self.wait).await? {
                 return Ok(false);
@@ -198,8 +197,8 @@ impl AcquireAll {
 
 /// Returns whether `name` may be an alias: it looks like a physical name, or like a path that some backends normalize.
 fn may_be_alias(name: &str) -> bool {
-    let is_number = |part: &str| part.len() >= HEX_DIGITS;
-    let is_hash = |part: &str| part.len() >= HASH_CHARS && part.contains(|c: char| c.is_ascii_digit());
+    let is_number = |part: &str| part.len() >= MIN_KEY_DIGITS;
+    let is_hash = |part: &str| part.len() >= MIN_HASH_LENGTH && part.contains(|c: char| c.is_ascii_digit());
     name.contains('\\')
         || name.split('/').any(|part| matches!(part, "" | "."))
         || name.ends_with("==")

@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::guard::{Guard, HoldState, Release};
-use crate::{LossReason, Result};
+use crate::{ErrorKind, LossReason, Result};
 
 /// Several mutexes, held together. Dropping the guard releases all of them, in reverse order.
 ///
@@ -99,17 +99,19 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// `Lost`, or any error from [`release`](Self::release).
+    /// `Lost` if any lock was lost. Otherwise, any error from [`release`](Self::release).
     pub async fn finish(self) -> Result<()> {
-        self.end_all(Guard::finish).await.into_iter().collect()
+        let is_loss = |result: &Result<()>| result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost);
+        loss_or_error(self.end_all(Guard::finish).await, is_loss).unwrap_or(Ok(()))
     }
 
-    /// Releases all locks. The releases start in reverse order, and none waits for another.
+    /// Releases all locks. The releases start in reverse order, and none waits for another. Returns
+    /// [`Release::AlreadyLost`] if any lock was lost, even if the release of another one fails.
     ///
     /// # Errors
     ///
-    /// The first error of any [`Guard::release`]. The other locks are still released, in the background if the server
-    /// hangs.
+    /// The first error of any [`Guard::release`], if no lock was lost. The other locks are still released, in the
+    /// background if the server hangs.
     ///
     /// # Cancel safety
     ///
@@ -119,13 +121,8 @@ impl MultiGuard {
     ///
     /// One [`Guard::release`] per lock, concurrently.
     pub async fn release(self) -> Result<Release> {
-        let mut outcome = Release::Released;
-        for released in self.end_all(Guard::release).await {
-            if let lost @ Release::AlreadyLost(_) = released? {
-                outcome = lost;
-            }
-        }
-        Ok(outcome)
+        let is_loss = |result: &Result<Release>| matches!(result, Ok(Release::AlreadyLost(_)));
+        loss_or_error(self.end_all(Guard::release).await, is_loss).unwrap_or(Ok(Release::Released))
     }
 
     /// Runs `end` on all guards concurrently, so that neither round trips nor timeouts add up. Returns the results in
@@ -145,6 +142,15 @@ impl MultiGuard {
         .await;
         all.into_iter().filter_map(|(_, result)| result).collect()
     }
+}
+
+/// Returns the first loss, or else the first error. Logs the errors that a loss hides.
+fn loss_or_error<T>(results: Vec<Result<T>>, is_loss: impl Fn(&Result<T>) -> bool) -> Option<Result<T>> {
+    let (losses, others): (Vec<_>, Vec<_>) = results.into_iter().partition(is_loss);
+    let mut errors = others.into_iter().filter_map(Result::err);
+    let Some(loss) = losses.into_iter().next() else { return errors.next().map(Err) };
+    errors.for_each(|error| tracing::warn!(%error, "one lock was lost, and the release of another failed"));
+    Some(loss)
 }
 
 impl Drop for MultiGuard {

@@ -246,6 +246,13 @@ impl Job {
         }
     }
 
+    /// Fails if the job has a time limit, but the clock can't set an alarm for it.
+    pub(crate) fn check_timer(&self) -> Result<()> {
+        let engine = self.mutex.engine();
+        let checked = self.at_most.map_or(Ok(()), |_| engine.clock.check());
+        checked.map_err(|error| error.with_lock(self.mutex.name()).with_backend(engine.kind))
+    }
+
     /// Acquires the lock and records the start, or returns the reason for skipping the job.
     pub(crate) async fn begin<T>(&self) -> Result<BeginOutcome<T>> {
         self.check()?;

@@ -32,6 +32,7 @@ impl Records {
 
     /// Writes the record. Returns `false` if a later holder has already written it.
     pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
+        self.engine.check_not_forked().map_err(|error| self.add_context(error))?;
         let (engine, key) = (self.engine.clone(), self.key.clone());
         self.call_backend(async move { record_store(&engine)?.write(&key, &record).await }).await
     }

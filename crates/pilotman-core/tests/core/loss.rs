@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::common::{Flag, TIMEOUT, eventually, poll_once, run_with_timeout, with_timeout};
+use crate::common::{Flag, Scripted, TIMEOUT, eventually, poll_once, run_with_timeout, with_timeout};
 use pilotman_core::clock::{Clock, ManualClock, SystemClock};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{ErrorKind, Held, HoldState, Locks, LossReason, Primitive};
+use pilotman_core::{ErrorKind, Held, HoldState, Locks, LossReason, Primitive, Release};
 
 #[tokio::test]
 async fn loss_is_reported_after_the_guard_is_dropped() {
@@ -88,6 +88,45 @@ async fn several_locks_are_held_together_or_not_at_all() {
     drop(last);
     assert_eq!(with_timeout(all).await.unwrap_err().kind(), ErrorKind::Lost);
     assert!(locks.list().await.unwrap().is_empty(), "the other lock should be released");
+}
+
+#[tokio::test]
+async fn loss_of_one_lock_is_reported_although_another_release_fails() {
+    for lost_name in ["a", "b"] {
+        let prepare = async || {
+            let (backend, script) = Scripted::remote();
+            // On this runtime nothing is sent until the test awaits, so the release runs before the clean-up.
+            let locks = Locks::builder(backend).runtime(tokio::runtime::Handle::current()).build();
+            let all = locks.acquire_all(["a", "b"]).await.unwrap();
+            locks.force_release(lost_name, Primitive::Mutex).await.unwrap();
+            script.drop_next_reply();
+            all
+        };
+        assert_eq!(prepare().await.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
+        let error = prepare().await.finish().await.unwrap_err();
+        assert_eq!((error.kind(), error.lock()), (ErrorKind::Lost, Some(lost_name)));
+    }
+}
+
+/// A waker that starts to close the locks, and reports whether the close has to wait.
+struct CloseOnWake(Locks, Sender<bool>);
+
+impl Wake for CloseOnWake {
+    fn wake(self: Arc<Self>) {
+        self.1.send(poll_once(Box::pin(self.0.close()).as_mut()).is_pending()).unwrap();
+    }
+}
+
+#[test]
+fn close_right_after_hold_at_most_waits_for_the_release() {
+    let (clock, limit) = (ManualClock::new(), Duration::from_secs(10));
+    let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).build();
+    let guard = pollster::block_on(locks.mutex("a").hold_at_most(limit).acquire()).unwrap();
+    let ((sender, close_waits), mut lost) = (channel(), Box::pin(guard.lost()));
+    let waker = Waker::from(Arc::new(CloseOnWake(locks, sender)));
+    assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
+    clock.advance(limit);
+    assert_eq!(close_waits.try_recv(), Ok(true));
 }
 
 #[tokio::test]

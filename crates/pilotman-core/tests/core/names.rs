@@ -35,11 +35,13 @@ fn lowercase_attempt(attempt: &Attempt) -> Attempt {
 
 impl Backend for IgnoresCase {
     fn kind(&self) -> &'static str {
-        if self.1 == Like::MySql { "mysql" } else { "ignores_case" }
+        "ignores_case"
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.0.capabilities()
+        let mut capabilities = self.0.capabilities();
+        capabilities.may_ignore_case = self.1 == Like::MySql;
+        capabilities
     }
 
     fn start(&self, environment: Environment) {

@@ -9,7 +9,8 @@ use crate::common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::random::SeededRandom;
-use pilotman_core::{ErrorKind, LockOptions, Locks, Primitive, blocking};
+use pilotman_core::testing::TestLocks;
+use pilotman_core::{Error, ErrorKind, LockOptions, Locks, Primitive, blocking};
 
 const WAIT_LIMIT: Duration = Duration::from_millis(100);
 
@@ -167,4 +168,21 @@ async fn backoff_of_acquire_all_ends_at_the_timeout() {
     assert!(poll_once(wait.as_mut()).is_pending());
     clock.advance(limit);
     assert!(matches!(poll_once(wait), Poll::Ready(Ok(None))));
+}
+
+#[tokio::test]
+async fn waiter_that_retries_a_failing_local_backend_is_not_contention() {
+    let test = TestLocks::new();
+    test.fail("a", Error::unavailable("the disk is full").no_effect(true));
+    let mutex = test.locks().mutex("a").retry_unreachable();
+    let mut waiter = pin!(mutex.acquire());
+    assert!(poll_once(waiter.as_mut()).is_pending());
+    assert_eq!(with_timeout(mutex.try_acquire()).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(poll_once(waiter.as_mut()).is_pending(), "the waiter should not get a lock that fails");
+    test.restore("a");
+    eventually("the waiter should get the lock", async || {
+        test.advance(Duration::from_secs(1));
+        poll_once(waiter.as_mut()).map(Result::unwrap).is_ready()
+    })
+    .await;
 }

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{Scripted, TIMEOUT};
-use pilotman_core::{ErrorKind, Locks};
+use pilotman_core::{ErrorKind, Locks, blocking};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const SCARCE_RESOURCE_VAR: &str = "PILOTMAN_TEST_REFUSED";
@@ -38,12 +38,8 @@ fn set_soft_limit(resource: Resource, soft_limit: u64) {
 
 /// Returns the descriptor limit that leaves room for `spare` more.
 fn limit_with_spare(spare: usize) -> u64 {
-    let open: Vec<u64> = std::fs::read_dir("/proc/self/fd")
-        .unwrap()
-        .filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok())
-        .filter(|number| std::path::Path::new(&format!("/proc/self/fd/{number}")).exists())
-        .collect();
-    (0..).filter(|number| !open.contains(number)).nth(spare).unwrap()
+    let is_free = |number: &u64| std::fs::symlink_metadata(format!("/proc/self/fd/{number}")).is_err();
+    (0..).filter(is_free).nth(spare).unwrap()
 }
 
 /// Bytes of address space in use now.
@@ -55,7 +51,7 @@ fn address_space() -> u64 {
 #[test]
 fn resource_exhaustion_is_reported_as_unavailable() {
     let Ok(scarce) = std::env::var(SCARCE_RESOURCE_VAR) else {
-        for scarce in ["descriptors 0", "descriptors 1", "descriptors 2", "threads"] {
+        for scarce in ["descriptors 0", "descriptors 1", "descriptors 2", "descriptors 3", "threads"] {
             in_child("refusal::resource_exhaustion_is_reported_as_unavailable", scarce);
         }
         return;
@@ -85,4 +81,31 @@ fn resource_exhaustion_is_reported_as_unavailable() {
     }
     drop(guard);
     drop(pollster::block_on(remote.mutex("a").acquire()).unwrap());
+}
+
+#[test]
+fn timeouts_end_without_a_timer_thread() {
+    if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
+        return in_child("refusal::timeouts_end_without_a_timer_thread", "descriptors");
+    }
+    set_soft_limit(Resource::Nofile, limit_with_spare(0));
+    let (locks, limit) = (Locks::memory(), Duration::from_millis(20));
+    let job = locks.mutex("job").job().at_most(limit);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    // A Tokio task has the same waker in every poll.
+    let task = runtime.spawn(async move { job.run(|_| std::future::pending::<()>()).await });
+    let outcome = runtime.block_on(task).unwrap().unwrap();
+    assert!(matches!(outcome, pilotman_core::JobOutcome::Overran(None)), "{outcome}");
+    assert_eq!(blocking::Locks::from(locks).mutex("a").acquire().unwrap().lost_within(limit), None);
+}
+
+#[test]
+fn blocking_job_with_a_time_limit_is_refused_without_a_timer_thread() {
+    if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
+        return in_child("refusal::blocking_job_with_a_time_limit_is_refused_without_a_timer_thread", "descriptors");
+    }
+    set_soft_limit(Resource::Nofile, limit_with_spare(0));
+    let job = blocking::Locks::memory().mutex("job").job();
+    assert!(job.run(|_, _| ()).is_ok());
+    assert_eq!(job.at_most(TIMEOUT).run(|_, _| ()).unwrap_err().kind(), ErrorKind::Unavailable);
 }
