@@ -103,12 +103,15 @@ fn check_permissions(path: &Path, stat: &Stat, trust: Trust) -> Result<()> {
         return Ok(());
     }
     if mode & 0o022 != 0 {
-        return Err(unusable(
-            path,
-            &format!("is writable by other users (mode {:o})", mode),
-            "remove the permission (chmod go-w) or use another directory; to share the locks between users, set the \
-             option shared",
-        ));
+        let advice = match sticky {
+            // A directory such as `/tmp` or `/run/lock` must stay writable.
+            true => "use another directory; to share the locks between users, set the option shared",
+            false => {
+                "remove the permission (chmod go-w) or use another directory; to share the locks between users, set \
+                 the option shared"
+            }
+        };
+        return Err(unusable(path, &format!("is writable by other users (mode {mode:o})"), advice));
     }
     if !trust.includes(stat.st_uid) {
         return Err(unusable(

@@ -76,8 +76,15 @@ impl ExclusiveFile {
             let locked = match once {
                 true => file.try_lock_despite_probes(LockMode::Exclusive, self.is_rw_lock),
                 false => file.try_lock(LockMode::Exclusive),
-            }
-            .map_err(fail)?;
+            };
+            let locked = match locked {
+                Ok(locked) => locked,
+                Err(errno) => {
+                    // Close the file, because it may never work again, as with a stale NFS handle.
+                    state.open = None;
+                    return Err(fail(errno));
+                }
+            };
             let (now, recheck) = (shared.now(), !locked || std::mem::take(&mut state.recheck));
             // Checking for a free turn costs a system call, so do it only when the path is checked too.
             let should_check_free_turn = waits && locked && (recheck || file.is_path_check_due(now));

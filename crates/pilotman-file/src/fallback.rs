@@ -394,7 +394,9 @@ impl FallbackBackend {
     fn release_both(&self, holds: &Holds) -> Result<Released> {
         let main = LocalBackend::release(&self.main, &holds.main);
         let Some(hold) = &holds.fallback else { return main };
-        match (main?, LocalBackend::release(&self.fallback, hold)?) {
+        // Release in the fallback directory even if the release in the main one failed.
+        let fallback = LocalBackend::release(&self.fallback, hold);
+        match (main?, fallback?) {
             (Released::Free { others_wait }, Released::Free { others_wait: others }) => {
                 Ok(Released::Free { others_wait: others_wait || others })
             }

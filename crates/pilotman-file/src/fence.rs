@@ -202,8 +202,11 @@ fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
-        if let Ok(old) = fs::metadata(old)
+        let old = fs::metadata(old);
+        // Start with the final mode: others could open the file now, and read a secret from it later.
+        let mode = old.as_ref().map_or(0o666, |old| old.mode() & 0o777);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+        if let Ok(old) = old
             && old.permissions() != file.metadata()?.permissions()
         {
             file.set_permissions(old.permissions())?;

@@ -97,15 +97,16 @@ impl Gate {
     fn try_lock(&self, state: &mut State, shared: &Shared, mode: LockMode) -> Result<bool> {
         let fail = |errno| failed("can't lock", &self.lock_path.path, errno);
         for _ in 0..MAX_RACES {
-            let file = match &state.file {
+            // Take the file out of `state`, so that an error closes and so unlocks it.
+            let file = match state.file.take() {
                 Some(file) => file,
-                None => state.file.insert(open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None)?),
+                None => open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None)?,
             };
             let locked = file.try_lock(mode).map_err(fail)?;
             if file.is_in_place(&self.lock_path.raw, shared.now(), !locked).map_err(fail)? {
+                state.file = Some(file);
                 return Ok(locked);
             }
-            state.file = None;
         }
         Ok(false)
     }

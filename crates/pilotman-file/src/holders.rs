@@ -1,6 +1,7 @@
 //! Finds the holders of a lock file.
 
 use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Holder;
 use pilotman_core::{Primitive, Result};
@@ -45,6 +46,10 @@ mod unlisted {
         pub(super) fn of(&self, _: FileId) -> &[Lock] {
             &[]
         }
+
+        pub(super) fn is_marked(&self, _: FileId) -> bool {
+            false
+        }
     }
 
     #[derive(Debug, Default)]
@@ -56,6 +61,10 @@ mod unlisted {
         }
     }
 }
+
+/// How long to wait for the end of another status check's probe, whose process may be waiting for a processor.
+const OTHER_PROBE_TIMEOUT: Duration = Duration::from_millis(50);
+const OTHER_PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A lock that is held: the process that acquired it, if known, and whether it is exclusive.
 struct FoundLock {
@@ -88,9 +97,10 @@ impl<'a> Holders<'a> {
             Primitive::Permit(_) => ("permit", "permit"),
             _ => ("write", "read"),
         };
-        let mut found = self.listed_by_kernel(id);
+        let can_be_shared = exclusive_name != shared_name;
+        let mut found = self.listed_without_probes(id, can_be_shared);
         if found.is_empty() {
-            found.extend(self.probe(lock_path, exclusive_name != shared_name)?);
+            found.extend(self.probe(lock_path, can_be_shared)?);
         }
         let mut record = None;
         if found.iter().any(|found| found.exclusive) {
@@ -107,17 +117,27 @@ impl<'a> Holders<'a> {
     /// Returns the waiting writer that has locked the `gate` file. It keeps readers out even if nobody holds the lock.
     pub(crate) fn waiting_writer(&self, gate: &LockPath) -> Result<Option<Holder>> {
         let Some(id) = id(gate).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else { return Ok(None) };
-        let writer = self.listed_by_kernel(id).into_iter().find(|found| found.exclusive);
+        let writer = listed(&self.locks, id).into_iter().find(|found| found.exclusive);
         let mut holder = self.describe(id, &writer.unwrap_or(FoundLock { taker: None, exclusive: true }), None);
         holder.owner.push_str(", waiting to write");
         holder.primitive = Some("write");
         Ok(Some(holder))
     }
 
-    fn listed_by_kernel(&self, id: FileId) -> Vec<FoundLock> {
-        // The kernel shows no pid for a process of another pid namespace.
-        let found = |lock: &Lock| FoundLock { taker: Some(lock.pid).filter(|pid| *pid > 0), exclusive: lock.exclusive };
-        self.locks.of(id).iter().map(found).collect()
+    /// Returns the locks that the kernel lists. Reads the list again while one of them may be another status check's
+    /// [probe](Self::probe): a shared lock on a mutex or permit, or any lock on a marked reader-writer lock.
+    fn listed_without_probes(&self, id: FileId, can_be_shared: bool) -> Vec<FoundLock> {
+        let (start, mut newer, mut is_last_read) = (Instant::now(), None, false);
+        loop {
+            let locks = newer.as_ref().unwrap_or(&self.locks);
+            let may_be_probe = |lock: &Lock| if can_be_shared { locks.is_marked(id) } else { !lock.exclusive };
+            if is_last_read || !locks.of(id).iter().any(may_be_probe) {
+                return listed(locks, id);
+            }
+            std::thread::sleep(OTHER_PROBE_INTERVAL);
+            is_last_read = start.elapsed() >= OTHER_PROBE_TIMEOUT;
+            newer = Some(Locks::read(|file| file == id));
+        }
     }
 
     /// Detects a holder by trying to lock the file. This is needed when the kernel lists none: it hides holders in
@@ -131,8 +151,11 @@ impl<'a> Holders<'a> {
         if can_be_shared {
             file.mark_as_probed();
         }
-        let exclusive = !file.try_lock(LockMode::Shared).map_err(fail)?;
-        let held = exclusive || (can_be_shared && !file.try_lock(LockMode::Exclusive).map_err(fail)?);
+        // Only on a reader-writer lock can two probes conflict.
+        let try_lock =
+            |mode| if can_be_shared { file.try_lock_despite_probes(mode, true) } else { file.try_lock(mode) };
+        let exclusive = !try_lock(LockMode::Shared).map_err(fail)?;
+        let held = exclusive || (can_be_shared && !try_lock(LockMode::Exclusive).map_err(fail)?);
         // Unlock first, because closing the file removes the probe's mark. The close then wakes waiters that failed
         // because of the probe.
         file.unlock().map_err(fail)?;
@@ -164,6 +187,12 @@ impl<'a> Holders<'a> {
         holder.token = record.and_then(|record| record.token);
         holder
     }
+}
+
+fn listed(locks: &Locks, id: FileId) -> Vec<FoundLock> {
+    // The kernel shows no pid for a process of another pid namespace.
+    let found = |lock: &Lock| FoundLock { taker: Some(lock.pid).filter(|pid| *pid > 0), exclusive: lock.exclusive };
+    locks.of(id).iter().map(found).collect()
 }
 
 fn id(lock_path: &LockPath) -> rustix::io::Result<Option<FileId>> {

@@ -1,6 +1,6 @@
 //! Parses `/proc/locks`, the kernel's list of file locks.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read;
 
@@ -11,7 +11,11 @@ const MAX_READS: usize = 8;
 
 /// The `flock` locks of each file, as far as the kernel shows them to this process.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Locks(HashMap<FileId, Vec<Lock>>);
+pub(crate) struct Locks {
+    by_file: HashMap<FileId, Vec<Lock>>,
+    /// The files with a byte-range lock, with which a status check marks the file of a reader-writer lock.
+    marked: HashSet<FileId>,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lock {
@@ -49,11 +53,16 @@ impl Locks {
             locks.entry(id).or_default().push(lock);
         }
         locks.values_mut().for_each(|locks| locks.sort_unstable());
-        Self(locks)
+        let marked = list.lines().filter_map(|line| parse_line_of_kind("OFDLCK", line)).map(|(id, _)| id);
+        Self { by_file: locks, marked: marked.filter(|id| wanted(*id)).collect() }
     }
 
     pub(crate) fn of(&self, id: FileId) -> &[Lock] {
-        self.0.get(&id).map_or(&[], Vec::as_slice)
+        self.by_file.get(&id).map_or(&[], Vec::as_slice)
+    }
+
+    pub(crate) fn is_marked(&self, id: FileId) -> bool {
+        self.marked.contains(&id)
     }
 }
 
@@ -74,12 +83,20 @@ fn read_list() -> std::io::Result<String> {
 /// Parses `1: FLOCK  ADVISORY  WRITE 4711 fe:00:123456 0 EOF`. Returns `None` for waiters, which have `->` in the
 /// second column.
 pub(crate) fn parse_line(line: &str) -> Option<(FileId, Lock)> {
+    parse_line_of_kind("FLOCK", line)
+}
+
+fn parse_line_of_kind(kind: &str, line: &str) -> Option<(FileId, Lock)> {
     let mut fields = line.split_ascii_whitespace().skip(1);
-    if fields.next()? != "FLOCK" {
+    if fields.next()? != kind {
         return None;
     }
     let exclusive = fields.nth(1)? == "WRITE";
-    let pid = fields.next()?.parse().ok()?;
+    let pid = match fields.next()? {
+        // A byte-range lock of an open file description has no pid.
+        "-1" => 0,
+        pid => pid.parse().ok()?,
+    };
     let mut file = fields.next()?.split(':');
     let major = u32::from_str_radix(file.next()?, 16).ok()?;
     let minor = u32::from_str_radix(file.next()?, 16).ok()?;

@@ -95,7 +95,8 @@ impl Permits {
     }
 
     fn find_permit(&self, state: &mut State, shared: &Shared, no_retry: bool) -> Result<Option<OpenFileHold>> {
-        if let Some(hold) = self.try_spare(state, shared, no_retry)? {
+        // Close the files after an error, because one may never work again, as with a stale NFS handle.
+        if let Some(hold) = self.try_spare(state, shared, no_retry).inspect_err(|_| state.spare.clear())? {
             return Ok(Some(hold));
         }
         if !self.is_small() {

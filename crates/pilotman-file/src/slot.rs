@@ -86,8 +86,8 @@ impl FileSlot {
         Ok(Self { files, queue, counter, needs_token: options.token })
     }
 
-    /// Makes one attempt. `waits` means that the caller is a waiter. Unlike `attempt.waits`, it is always set for the
-    /// first attempt of a wait.
+    /// Makes one attempt. `waits` means that the caller is a waiter. Unlike `attempt.waits`, it is set for the first
+    /// attempt of a wait too.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
         // A waiter that can't open every permit's file bypasses the queue, so that its ticket expires. Otherwise it
         // would keep the waiters behind it from taking a free permit that only they can open.

@@ -50,7 +50,11 @@ impl Counter {
                 Some(file) => file,
                 None => cached_file.insert(self.open(shared)?),
             };
-            lock_briefly(file, &self.lock_path, LockMode::Exclusive)?;
+            if let Err(error) = lock_briefly(file, &self.lock_path, LockMode::Exclusive) {
+                // Close the file, because it may never work again, as with a stale NFS handle.
+                *cached_file = None;
+                return Err(error);
+            }
             let token = match file.id.is_at(&self.lock_path.raw) {
                 Ok(false) => {
                     *cached_file = None;

@@ -278,3 +278,37 @@ fn force_release_spares_a_later_hold_in_the_fallback_directory() {
     assert_eq!(force(&shown), []);
     assert_eq!(force(&holders()).len(), 1);
 }
+
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[test]
+fn status_check_is_not_shown_as_a_holder() {
+    use std::time::{Duration, Instant};
+
+    /// Marks the file of a reader-writer lock as a status check does.
+    #[allow(unsafe_code)]
+    fn mark(file: &std::fs::File) {
+        let byte = libc::flock { l_type: libc::F_RDLCK as _, l_whence: 0, l_start: 0, l_len: 1, l_pid: 0 };
+        // SAFETY: the call only reads the structure.
+        assert_eq!(unsafe { libc::fcntl(std::os::fd::AsRawFd::as_raw_fd(file), libc::F_OFD_SETLK, &byte) }, 0);
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    for (primitive, suffix) in [(Primitive::Mutex, ""), (Primitive::Write, ""), (permits(1), "/0")].repeat(5) {
+        let lock = lock(directory.path(), "a", primitive);
+        assert!(lock.is_free());
+        let slow_check = std::fs::File::open(lock.backend.physical_name(&lock.spec.target).unwrap() + suffix).unwrap();
+        if primitive == Primitive::Write {
+            mark(&slow_check);
+        }
+        slow_check.lock_shared().unwrap();
+        let start = Instant::now();
+        let slow_check = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(30));
+            slow_check.unlock().unwrap();
+            start.elapsed()
+        });
+        let holders = inspect(&lock).holders;
+        let was_too_slow = slow_check.join().unwrap() >= Duration::from_millis(50);
+        assert!(holders.is_empty() || was_too_slow, "{holders:?}");
+    }
+}

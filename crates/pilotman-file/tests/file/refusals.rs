@@ -72,6 +72,8 @@ fn directory_that_others_can_write_is_refused() {
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o1777)).unwrap();
     assert_refused(&lock(root.path(), "a", MUTEX), "writable by other users");
+    let message = lock(root.path(), "a", MUTEX).refusal().to_string();
+    assert!(!message.contains("chmod"), "a directory such as /tmp must stay writable: {message}");
     let shared_backend = Arc::new(FileBackend::new(FileOptions::new(root.path()).shared(true)).unwrap());
     assert!(lock_of(&shared_backend, "a", MUTEX).is_free());
     assert!(lock_of(&shared_backend, "a", Primitive::Write).is_free());

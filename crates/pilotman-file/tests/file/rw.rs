@@ -304,3 +304,19 @@ fn hold_on_a_replaced_file_is_lost() {
         assert!(one.is_free());
     }
 }
+
+#[test]
+fn reader_that_fails_leaves_the_gate_unlocked() {
+    let directory = tempfile::tempdir().unwrap();
+    let (locks, moved) = (directory.path().join("locks"), directory.path().join("moved"));
+    let reader = lock(&locks, "a", Read);
+    assert!(reader.is_free());
+    let gate = reader.backend.physical_name(&target("a", Mutex)).unwrap() + ".gate";
+    let gate = std::fs::File::open(gate).unwrap();
+    // A link to itself makes the next check of the path fail. That check is due after a second.
+    std::fs::rename(&locks, moved).unwrap();
+    std::os::unix::fs::symlink(&locks, &locks).unwrap();
+    std::thread::sleep(Duration::from_millis(1100));
+    reader.refusal();
+    eventually("a writer can close the gate", || gate.try_lock().is_ok());
+}
