@@ -5,7 +5,7 @@ use pilotman::backend::Inspection;
 use serde_json::{Value, json};
 
 use crate::duration::format_duration;
-use crate::events::{age, holders, printable};
+use crate::events::{age, escape, holders, printable};
 use crate::holder::owner;
 
 /// Creates a table without borders, which suits both a terminal and a mail from cron.
@@ -24,7 +24,8 @@ pub(crate) fn text(table: &Table) -> String {
 pub(crate) fn render_locks(inspections: &[Inspection]) -> String {
     let mut table = with_header(&["NAME", "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"]);
     for inspection in inspections {
-        let name = printable(name(inspection));
+        // Don't shorten a physical name: users pass it to other commands.
+        let name = inspection.name.as_deref().map_or_else(|| escape(&inspection.physical), printable);
         let waiting = inspection.waiters.map_or("-".into(), |waiters| waiters.to_string());
         if inspection.holders.is_empty() {
             let token = inspection.token.map_or("-".into(), |token| token.to_string());

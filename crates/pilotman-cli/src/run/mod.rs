@@ -125,6 +125,9 @@ struct Job<'a> {
 impl Job<'_> {
     fn run(self, backend: Option<String>, blocked: BlockedSignals, reporter: &mut Reporter) -> Result<Ending, Failure> {
         self.check()?;
+        if let Some(campaign) = &self.campaign {
+            record::check_leader_value(&campaign.value)?;
+        }
         let program = self.args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
         let labels =
             self.args.label_options.labels(&self.args.command).map_err(|error| Failure::usage(error.to_string()))?;
@@ -157,6 +160,9 @@ impl Job<'_> {
             reporter.warn(&conflict);
         }
         reporter.explain(|| format!("backend: {}", backend.shown()));
+        if (self.campaign.is_some() || self.args.at_least.is_some()) && !locks.capabilities().records {
+            return Err(record::unsupported(&locks));
+        }
         if !locks.capabilities().cross_process {
             reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
         }

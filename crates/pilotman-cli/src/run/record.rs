@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman::LastRun;
+use pilotman::backend::NewRecord;
 use pilotman::blocking::{JobRun, JobStart, Locks, Term};
 
 use super::clock::Moment;
@@ -31,6 +32,27 @@ pub(super) enum Record {
 
 /// `Ok` holds the new record. `Err` holds the previous run, if it is so recent that the job is skipped.
 type Start = Result<Record, LastRun>;
+
+/// Refuses a value that no leader can publish. Otherwise a standby would fail only when it has to take over.
+pub(super) fn check_leader_value(value: &str) -> Result<(), Failure> {
+    let (length, limit) = (value.len(), NewRecord::MAX_BYTES);
+    let message = match length {
+        0 => "the leader's value is empty; give --value a text such as the leader's address".to_owned(),
+        _ if length > limit => format!("the leader's value is {length} bytes long, but the limit is {limit}"),
+        _ => return Ok(()),
+    };
+    Err(Failure::new(Code::Misconfigured, message))
+}
+
+/// Returns the error for a backend that can't store records.
+pub(super) fn unsupported(locks: &Locks) -> Failure {
+    let message = format!(
+        "the {} backend can't store records, which elections and --at-least need; use a backend with the 'records' \
+         capability, such as file, redis or postgres",
+        locks.backend_kind()
+    );
+    Failure::new(Code::Misconfigured, message)
+}
 
 impl Record {
     /// Records the start. After an error the command must not run, because others wouldn't know of it.

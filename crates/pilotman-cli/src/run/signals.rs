@@ -148,6 +148,22 @@ pub(crate) fn die_by(signal: Signal) {
     let _ = SigSet::from(signal).thread_unblock();
 }
 
+/// Lets signals end this process if it is PID 1 of a container, for which Linux ignores signals without a handler. This
+/// is for commands that run no job, and run until they are interrupted.
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
+pub(crate) fn exit_on_signal_as_pid_1() {
+    extern "C" fn exit(signal: nix::libc::c_int) {
+        // SAFETY: the call has no preconditions.
+        unsafe { nix::libc::_exit(128 + signal) }
+    }
+    if std::process::id() == 1 {
+        for signal in TERMINATING.into_iter().filter(|signal| !is_ignored(*signal)) {
+            // SAFETY: the handler is async-signal-safe. The call can't fail for these signals.
+            let _ = unsafe { nix::sys::signal::signal(signal, SigHandler::Handler(exit)) };
+        }
+    }
+}
+
 fn failed(error: Errno) -> Failure {
     Failure::system("can't handle signals", error)
 }

@@ -85,3 +85,26 @@ fn sighup_ends_restarts_only_if_the_job_dies_of_it() {
     signal(leader.wrapper_pid(), Signal::SIGHUP);
     assert_eq!(leader.next_line(), None);
 }
+
+#[test]
+fn standby_with_an_unusable_value_fails_at_once() {
+    let scratch = Scratch::new();
+    let _holder = scratch.hold("x", &[]);
+    for value in [String::new(), "x".repeat(2049)] {
+        let mut standby = scratch.pilotman(&["elect", "--value", &value, "x", "--", "true"]).spawn().unwrap();
+        until("the refusal", || standby.try_wait().unwrap().is_some());
+        assert_eq!(standby.wait().unwrap().code(), Some(78));
+    }
+}
+
+#[cfg(all(target_os = "linux", feature = "os"))]
+#[test]
+fn backend_without_records_is_refused_even_if_the_lock_is_held() {
+    let scratch = Scratch::new();
+    let directory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let backend = format!("--backend=os://?directory={}", directory.path().display());
+    let _holder = scratch.hold("x", &[&backend]);
+    let output = scratch.run(&["run", &backend, "--skip-if-held", "--at-least", "1m", "x", "--", "true"]);
+    assert!(code(&output) == 78 && err(&output).contains("records"), "{output:?}");
+    assert_eq!(code(&scratch.run(&["elect", &backend, "x", "--", "true"])), 78);
+}

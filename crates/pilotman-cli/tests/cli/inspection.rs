@@ -219,3 +219,13 @@ fn bash_completes_the_command_after_the_dashes() {
     assert!(complete("pilotman run --hold-at-m").contains(&"--hold-at-most".into()));
     assert!(complete("pilotman stat").contains(&"status".into()));
 }
+
+#[test]
+fn list_prints_a_long_physical_name_in_full() {
+    let scratch = Scratch::new();
+    let backend = format!("--backend={}/{}", scratch.url(), "d".repeat(200));
+    assert_eq!(code(&scratch.run(&["run", &backend, "x", "--", "true"])), 0);
+    let file = out(&scratch.run(&["name", &backend, "x"]));
+    let listed = out(&scratch.run(&["list", &backend, "--physical"]));
+    assert!(listed.contains(&file.trim()[file.find("/locks/").unwrap()..]), "{listed}");
+}

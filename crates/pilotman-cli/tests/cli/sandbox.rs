@@ -114,3 +114,17 @@ fn lock_table_works_if_boot_id_is_forbidden() {
     let Some(text) = run_in_namespace(script) else { return };
     assert_eq!(text, "ran\n");
 }
+
+#[test]
+fn signal_ends_an_observer_that_is_pid_1() {
+    for arguments in ["elect --observe x", "top --json"] {
+        let script = format!(
+            "cd /var/tmp
+            timeout -s KILL 20 unshare --pid --kill-child $PILOTMAN --backend file:///var/tmp/locks {arguments} >out &
+            until [ -s out ] || ! kill -0 $!; do sleep 0.01; done
+            kill $(pgrep -P $(pgrep -P $!)); wait $! || echo $?"
+        );
+        let Some(text) = run_in_namespace(&script) else { return };
+        assert_eq!(text, "143\n", "{arguments}");
+    }
+}
