@@ -17,18 +17,18 @@ mod hold;
 pub(crate) use hold::Hold;
 use hold::Inner;
 
-/// How late a timeout may fire on a busy machine. It must be below the engine's 2 s operation timeout. Tests with
-/// simulated time check the exact bound.
+/// How late a timeout may fire on a busy machine. It must be below the engine's 2 s operation timeout, or the cases
+/// would miss a call that wrongly waits that long. Tests with simulated time check the exact bound.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(1500);
 
-/// The API that a case uses.
+/// The API that a case uses, with the runtime for async calls.
 #[derive(Debug, Clone)]
 pub(crate) enum Api {
     Async(Handle),
     Blocking,
 }
 
-/// Identifies the API in a case's name.
+/// The async or the blocking API. Unlike [`Api`], it has no runtime, so it can be chosen before the case starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Async,
@@ -64,6 +64,7 @@ pub(crate) enum Kind {
     Reader,
     Writer,
     Upgradeable,
+    /// One permit of a semaphore. The number is the semaphore's total number of permits.
     Permit(u32),
     /// Several mutexes: the lock's own name plus these.
     All(Vec<String>),
@@ -258,7 +259,7 @@ macro_rules! with_cancel {
     }};
 }
 
-/// The async API cancels by dropping the future.
+/// Ignores the plan's cancel token, because the async API cancels by dropping the future.
 macro_rules! without_cancel {
     (all $plan:expr, $locks:expr, $names:expr, $limit:expr) => {
         $locks.try_acquire_all_for($names, $limit)
@@ -279,7 +280,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Returns the same locks, addressed by their physical names.
+    /// Returns a client for the same locks that treats every name as a physical name.
     pub(crate) fn with_physical_names(&self) -> Self {
         Self { locks: self.locks.with_physical_names(), api: self.api.clone() }
     }
@@ -528,7 +529,7 @@ impl Lock {
 /// The value of [`settle_time`] in milliseconds: the maximum over all backends in this program.
 static SETTLE_MILLIS: AtomicU64 = AtomicU64::new(120);
 
-/// Returns the time after which a started wait has certainly joined the queue.
+/// Returns how long the suite gives a new waiter to join the queue.
 pub(crate) fn settle_time() -> Duration {
     Duration::from_millis(SETTLE_MILLIS.load(Ordering::Relaxed))
 }
@@ -581,7 +582,8 @@ impl Pending {
         }
     }
 
-    /// Ends the wait: drops the future, or cancels the token. Returns the result of a blocking call.
+    /// Ends the wait: drops the future, or cancels the token. Returns the call's result, or `None` if the future was
+    /// dropped before it finished.
     pub(crate) fn cancel(self) -> Option<AcquireResult> {
         match &self.cancel {
             Cancel::Abort(task) => task.abort(),

@@ -23,8 +23,8 @@ pub(crate) enum Forms {
 pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
-    /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. [`is_met`] defines three
-    /// more conditions.
+    /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also have
+    /// three conditions that aren't claims; see [`is_met`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -76,6 +76,7 @@ impl Exclusive {
         }
     }
 
+    /// Returns the kind of lock to acquire. For `All`, the second mutex's name is derived from `name`.
     pub(crate) fn kind(self, name: &str) -> Kind {
         match self {
             Self::Mutex => Kind::Mutex,
@@ -132,7 +133,7 @@ impl Variant {
 }
 
 impl Case {
-    /// Returns all variants, whatever the backend claims.
+    /// Returns all variants of this case, regardless of what the backend claims.
     fn variants(&self, case_index: usize) -> Vec<Variant> {
         let forms: &[Form] = match self.forms {
             Forms::Both => &[Form::Async, Form::Blocking],
@@ -157,7 +158,7 @@ impl Case {
                 form,
                 exclusive,
                 needs,
-                // A dead process's locks are only freed when its leases expire.
+                // In the two named cases, a holder dies, and its lock is freed only when the lease expires.
                 waits_for_leases: self.group == "lease" || ["exit_without_release", "kill"].contains(&self.name),
                 case: self.run,
             }
@@ -171,8 +172,8 @@ pub(crate) fn all_variants() -> Vec<Variant> {
     crate::cases::all().iter().enumerate().flat_map(|(case_index, case)| case.variants(case_index)).collect()
 }
 
-/// Returns whether the backend meets a requirement: the name of a claim, `no fencing`, `no lease`, or `lose`, which
-/// means that the suite can force a loss.
+/// Returns whether the backend meets a requirement of a case. `need` is the name of a claim, `no fencing`, `no lease`
+/// or `lose`. The last one means that the suite can force a loss.
 fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),

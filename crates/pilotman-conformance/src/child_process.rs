@@ -90,7 +90,7 @@ impl ChildProcess {
 
     /// Waits until the child holds the lock. Returns its token, if any.
     #[track_caller]
-    pub(crate) fn acquired(&self) -> Option<u64> {
+    pub(crate) fn wait_until_acquired(&self) -> Option<u64> {
         self.expect_line("acquired").parse().ok()
     }
 
@@ -113,7 +113,7 @@ impl ChildProcess {
     }
 
     /// Makes the child exit without releasing the lock.
-    pub(crate) fn abandon(&mut self) {
+    pub(crate) fn exit_without_releasing(&mut self) {
         self.send_command("abandon");
     }
 

@@ -30,6 +30,7 @@ pub(crate) struct Ctx {
     tracked_locks: Mutex<BTreeSet<(Kind, String)>>,
     /// Holds that last until the end of the case.
     kept_holds: Mutex<Vec<Hold>>,
+    /// The reason why the case was skipped, if it was.
     skipped: Mutex<Option<String>>,
 }
 
@@ -138,6 +139,7 @@ impl Ctx {
         self.skipped.lock().unwrap().clone()
     }
 
+    /// Returns whether the backend claims `loss`, and the suite has a way to force one.
     pub(crate) fn can_lose(under_test: &UnderTest, capabilities: &Capabilities) -> bool {
         capabilities.loss && (under_test.has_lose() || capabilities.force_release)
     }
@@ -181,7 +183,7 @@ impl Ctx {
     /// Drops the kept holds, and checks that the case leaked no locks.
     pub(crate) fn finish(self) {
         for hold in self.kept_holds.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner()) {
-            // Drop, because a lost hold can't be released.
+            // Drop the hold, because `Hold::release` panics if it was lost.
             drop(hold);
         }
         // The case's runtime is still running, so a lock that one of its tasks holds is reported as a leak.
@@ -189,7 +191,7 @@ impl Ctx {
         let locks = Locks::builder_shared(self.under_test.backend(&self.place)).build();
         let client = Client { locks, api };
         let tracked_locks = self.tracked_locks.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
-        // If there are thousands of names, check some of them.
+        // If there are thousands of names, check only a sample.
         let step = (tracked_locks.len() / 50).max(1);
         for (kind, name) in tracked_locks.iter().step_by(step) {
             check_free(&client, &self.capabilities, kind, name);
@@ -231,7 +233,7 @@ fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &
     });
 }
 
-/// Waits until a check succeeds.
+/// Waits until a check succeeds, and panics if that takes longer than `limit`.
 #[track_caller]
 pub(crate) fn eventually(limit: Duration, what: &str, mut check: impl FnMut() -> Result<(), String>) {
     let start = Instant::now();

@@ -19,6 +19,7 @@ fn names() -> BTreeSet<(String, String)> {
     names
 }
 
+/// Returns a message for each test that has no row in `map`, and for each invalid row.
 fn problems(names: &BTreeSet<(String, String)>, map: &str) -> Vec<String> {
     let map: BTreeMap<String, BTreeMap<String, toml::Table>> = toml::from_str(map).expect("the map is TOML");
     let cases: BTreeSet<_> = crate::case::all_variants().into_iter().map(|variant| variant.name).collect();
@@ -68,7 +69,7 @@ fn check_finds_wrong_rows() {
 }
 
 #[test]
-fn all_fixtures_are_listed() {
+fn sections_have_the_expected_number_of_tests() {
     let count = |section: &str| names().iter().filter(|(found, _)| found == section).count();
     assert_eq!(["5.2", "5.3", "5.4", "5.5", "5.8"].map(count), [18, 3, 6, 5, 7]);
 }

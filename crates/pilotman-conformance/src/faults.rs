@@ -1,7 +1,7 @@
 //! A backend that injects faults between the engine and another backend.
 //!
 //! [`Faulty`] forwards every call to the inner backend. It hides whether that backend is local, so the engine treats it
-//! like a server. [`Faults`] sets the faults of each operation at any time, and logs the calls.
+//! like a server. Use [`Faults`] to set an operation's fault at any time, and to read the call log.
 //!
 //! ```
 //! use pilotman_conformance::faults::{Faulty, Operation};
@@ -225,14 +225,14 @@ impl Faults {
         }
     }
 
-    /// Reports that a hold is at risk.
+    /// Simulates the backend reporting that a hold is at risk.
     pub fn report_at_risk(&self, id: AttemptId) {
         if let Some(events) = self.events() {
             events.at_risk(id);
         }
     }
 
-    /// Reports that the backend has connected to another server.
+    /// Simulates the backend reporting that it has connected to another server.
     pub fn report_reconnected(&self) {
         if let Some(events) = self.events() {
             events.reconnected();
@@ -282,7 +282,7 @@ impl Faults {
         }
     }
 
-    /// Delays a result.
+    /// Waits for `delay`, or forever if it is `None`.
     async fn reply_after(&self, delay: Option<Duration>) {
         match delay {
             None => std::future::pending().await,
@@ -509,7 +509,7 @@ impl Backend for Faulty {
             };
             let mut result = self.faults.batch(Operation::Release, ids(holds), release).await;
             if self.waiting.is_some_and(|waiting| waiting != Waiting::Queue) {
-                // Without a queue at the backend, this process must let others try first.
+                // The backend has no queue, so report other waiters. The engine then lets them try first.
                 for released in result.iter_mut().flatten() {
                     if let Released::Free { others_wait } = released {
                         *others_wait = true;

@@ -20,7 +20,7 @@ use crate::under_test::UnderTest;
 /// A case that takes longer than this is considered hung.
 const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The number of names that the quick tier holds at once.
+/// The maximum number of locks that the quick tier's load test holds at once.
 const QUICK_NAMES: usize = 1000;
 
 /// A placeholder namespace, used when a backend is created only to read its capabilities.
@@ -37,9 +37,9 @@ pub fn main(under_test: UnderTest) -> ExitCode {
 
 /// Runs the suite on several backends, in a quick tier or a full tier. Case names are prefixed with the backend's name.
 ///
-/// By default, each case runs once for each backend, and the APIs (async, blocking) and primitives alternate. The full
-/// tier, `cargo test -- --include-ignored`, runs every case with both APIs and all primitives. It includes the backends
-/// that are [only in the full tier](UnderTest::in_full_only).
+/// The quick tier is the default. It runs each case once for each backend, and varies the API (async or blocking) and
+/// the primitive from case to case. The full tier, `cargo test -- --include-ignored`, runs every case with both APIs
+/// and all primitives. It includes the backends that are [only in the full tier](UnderTest::in_full_only).
 ///
 /// Do nothing with side effects before this call, as with [`main`].
 #[must_use = "it is the exit code of the test target"]
@@ -78,7 +78,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
         let (all, quick) = backend_trials(&under_test, &place, tiers);
         // Omit ignored cases, which would drown out the results. `--list` still shows them.
         trials.extend(all.into_iter().filter(|trial| is_full || arguments.list || quick.contains(trial.name())));
-        // Kept until the end, because dropping it stops the server.
+        // `kept` must live until the end, because dropping it stops the server.
         shared.push((under_test, place, kept));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
@@ -179,7 +179,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
         let (sender, done) = std::sync::mpsc::channel();
         let case = std::thread::Builder::new().name(name).spawn(move || {
             let skipped = run_case(&under_test, place, &variant);
-            // The receiver has gone if this took too long.
+            // The send fails if the case took so long that the receiver gave up.
             let _ = sender.send(skipped);
         })?;
         // Heavy cases need up to 20 s of processor time, which a busy machine spreads over minutes.
@@ -268,6 +268,7 @@ mod tests {
     use pilotman_core::memory::MemoryBackend;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    /// Returns a backend with a fixed place, and with a `set_up` function that counts its calls.
     fn counted(calls: &Arc<AtomicUsize>) -> UnderTest {
         let calls = calls.clone();
         UnderTest::new("counted", MemoryBackend::shared).place("fixed").set_up(move || {

@@ -39,7 +39,7 @@ pub enum LeaseCases {
     All,
     /// Only the async API.
     Async,
-    /// None, so these cases don't run.
+    /// Neither API, so these cases don't run.
     None,
 }
 
@@ -70,7 +70,7 @@ impl UnderTest {
     ///
     /// A place is a short string of letters, digits and dashes. By default, each case gets a new one. It can be the
     /// name of a directory, a key prefix or a database schema. With [`set_up`](Self::set_up), it can also contain the
-    /// address of the server, as in `p40001-3fa2`.
+    /// address of the server, such as the port 40001 in `p40001-3fa2`.
     pub fn new<B: Backend>(name: impl Into<String>, connect: impl Fn(&str) -> B + Send + Sync + 'static) -> Self {
         Self {
             name: name.into(),
@@ -91,7 +91,8 @@ impl UnderTest {
         }
     }
 
-    /// Uses this place for all cases, instead of a new one for each. Names are still unique for each case and process.
+    /// Uses this place for all cases, instead of a new one for each. Lock names are still unique to each
+    /// case and process.
     pub fn place(mut self, place: impl Into<String>) -> Self {
         self.place = Some(place.into());
         self
@@ -104,13 +105,13 @@ impl UnderTest {
 
     /// Sets a function that prepares the run, such as by starting a server. It returns the place, and a value that is
     /// dropped at the end of the run. It is called once before the first case. It is not called for `--list`, nor in
-    /// child processes, which are passed the place.
+    /// child processes, which get the place from their parent.
     ///
-    /// For `--list`, the suite instead calls `connect` with the place `listing`, only to read the capabilities. So
-    /// `connect` must accept any place, and must not connect yet. A fixed [`place`](Self::place) is ignored.
+    /// All cases share the returned place, so [`leak_check`](Self::leak_check) runs once, after the last case. A fixed
+    /// [`place`](Self::place) is ignored. Use [`each_case`](Self::each_case) to give each case its own place.
     ///
-    /// All cases share that place, so [`leak_check`](Self::leak_check) runs once, after the last one. Use
-    /// [`each_case`](Self::each_case) to give each case its own place.
+    /// For `--list`, the suite creates a backend in the place `listing`, only to read its capabilities. So the
+    /// `connect` function passed to [`new`](Self::new) must accept any place, and must not contact the server yet.
     pub fn set_up(mut self, set_up: impl FnOnce() -> (String, Box<dyn Any>) + Send + 'static) -> Self {
         self.set_up = Mutex::new(Some(Box::new(set_up)));
         self
@@ -165,15 +166,15 @@ impl UnderTest {
         self
     }
 
-    /// Sets how long the suite gives a new waiter to join the queue. It must suffice even on a busy machine.
-    /// Default: 120 ms. A backend that opens a connection for a wait needs more.
+    /// Sets how long the suite gives a new waiter to join the queue. The time must suffice even on a busy
+    /// machine. Default: 120 ms. A backend that opens a connection for a wait needs more.
     pub fn settle(mut self, time: Duration) -> Self {
         self.settle = Some(time);
         self
     }
 
-    /// Omits the blocking API, which uses the same engine. Use this for additional configurations of a backend, if its
-    /// main configuration runs all cases.
+    /// Tests only the async API. Little coverage is lost, because the blocking API uses the same engine. Use this for
+    /// additional configurations of a backend, if its main configuration runs all cases.
     pub fn async_only(mut self) -> Self {
         self.async_only = true;
         self
@@ -186,8 +187,9 @@ impl UnderTest {
         self
     }
 
-    /// Runs this backend only in the full tier (`--include-ignored`). Use this for additional configurations of a
-    /// backend, if its main configuration also runs by default; see [`main_all`](crate::main_all).
+    /// Tests this backend only in the full test tier (`cargo test -- --include-ignored`), and skips it in a default
+    /// run. Use this for additional configurations of a backend, if its main configuration runs by default.
+    /// [`main_all`](crate::main_all) describes the tiers.
     pub fn in_full_only(mut self) -> Self {
         self.in_full_only = true;
         self

@@ -83,7 +83,7 @@ fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, take_conflicting_hold: &
         // Without contention: drop the acquire after one poll, then after two, and so on until it completes.
         let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls));
         assert!(completed || matches!(wait, Wait::Try), "acquiring a free lock should take at most {MAX_POLLS} polls");
-        // With contention, by the same client and by another one. The holder releases at different points.
+        // With contention: the holder is first the same client, then another one. It releases at different points.
         for holding in [&one, &other] {
             for polls in 1..=MAX_POLLS / 2 {
                 let hold = take_conflicting_hold(holding);
@@ -142,7 +142,7 @@ fn storm_of_releases(ctx: &Ctx) {
     let _runtime_guard = ctx.handle().enter();
     for polls in 0..=4 {
         let guard = ctx.handle().block_on(one.locks.mutex(&name).acquire()).unwrap();
-        // A release takes place even if its future is dropped, polled or not.
+        // The lock is released even if the future is dropped, whether or not it was polled.
         poll_and_drop(Box::pin(async move { drop(guard.release().await) }), polls);
         other.mutex(&name).take().release();
     }

@@ -103,9 +103,10 @@ fn list_has_what_is_held(ctx: &Ctx) {
     });
 }
 
+/// A force release ends a hold, so that another client can acquire the lock.
 fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
     if primitive == Exclusive::Semaphore5 {
-        return ctx.skip("breaking a semaphore breaks all its permits");
+        return ctx.skip("a force release ends all holds of a semaphore, including the four of the other client");
     }
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     let hold = primitive.lock(&client, &name).take();

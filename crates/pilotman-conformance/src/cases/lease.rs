@@ -116,7 +116,7 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
     let next = other.mutex(&name).take();
     hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("a notification or a renewal should reveal the loss");
     let before = faults.calls(Operation::Renew);
-    // Two renewals would fall due during this sleep. Allow for one that had already started before the loss.
+    // If renewals continued, two would fall due during this sleep. Allow for one that had started before the loss.
     std::thread::sleep(ctx.lease() * 3 / 4);
     assert!(faults.calls(Operation::Renew) <= before + 1, "a lost hold must not be renewed");
     assert_eq!(next.state(), HoldState::Held);
@@ -128,7 +128,7 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
 fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
     let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
     let hold = client.mutex(&name).lease(ctx.lease()).take();
-    // Renewals reach the server long after the release.
+    // Delay renewals, so that one reaches the server after the release below.
     faults.delay(Operation::Renew, ctx.lease() / 8);
     eventually(ctx.lease(), "a renewal has started", || match faults.calls(Operation::Renew) {
         0 => Err("none".into()),
@@ -141,6 +141,7 @@ fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
     other.mutex(&name).try_once().expect("a late renewal must not re-create the hold").release();
 }
 
+/// The time that `Guard::remaining` reports stays between zero and the lease, and a renewal increases it.
 fn remaining_is_within_the_lease(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let hold = client.mutex(&name).lease(ctx.lease()).take();

@@ -81,6 +81,7 @@ fn is_not_told_after_a_release(ctx: &Ctx, primitive: Exclusive) {
     }
 }
 
+/// Releasing a lock doesn't complete a task that is waiting for its loss.
 fn release_while_watched(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     for _ in 0..20 {
@@ -136,7 +137,7 @@ fn ends_the_work(ctx: &Ctx) {
         assert_eq!(other.force_release(lock.kind(), &name).unwrap().len(), 1);
     } else {
         work.abort();
-        return ctx.skip("the lock can't be broken from outside while the work has the guard");
+        return ctx.skip("the case needs `force_release`, because `run` hides the guard from the `lose` hook");
     }
     let ended = ctx.handle().block_on(async { tokio::time::timeout(STEP_TIMEOUT, work).await });
     let error = ended.expect("the work should be cancelled").expect("the task panicked").unwrap_err();
@@ -147,7 +148,7 @@ fn ends_the_work(ctx: &Ctx) {
 /// The blocking `run` can't cancel its closure, so it reports the loss when the closure returns.
 fn is_told_after_the_work(ctx: &Ctx) {
     if !ctx.capabilities.force_release {
-        return ctx.skip("the lock can't be broken from outside while the work has the guard");
+        return ctx.skip("the case needs `force_release`, because `run` hides the guard from the `lose` hook");
     }
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let mutex = pilotman_core::blocking::Locks::from(client.locks.clone()).mutex(&name);

@@ -152,6 +152,7 @@ fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
     holds.into_iter().for_each(Hold::release);
 }
 
+/// Two names are different locks even if one is a prefix of the other.
 fn a_prefix_is_another_name(ctx: &Ctx) {
     let (client, base) = (ctx.client(), ctx.name());
     let names: Vec<_> = (0..40).map(|length| format!("{base}{}", "-".repeat(length))).collect();

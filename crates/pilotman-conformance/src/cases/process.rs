@@ -26,7 +26,7 @@ fn excludes(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
     let lock = primitive.lock(&client, &name);
     let child = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
-    child.acquired();
+    child.wait_until_acquired();
     lock.assert_contended();
     let waiter = lock.start_waiting();
     assert!(waiter.is_waiting());
@@ -41,14 +41,14 @@ fn waits_for_us(ctx: &Ctx, primitive: Exclusive) {
     let child = ChildProcess::start(ctx, &primitive.kind(&name), &name, &Task::Hold);
     assert!(child.is_silent_for(Duration::from_millis(300)), "the child should wait for this process");
     hold.release();
-    child.acquired();
+    child.wait_until_acquired();
     primitive.lock(&client, &name).assert_contended();
     child.release();
 }
 
 fn start_child_and_waiter(ctx: &Ctx, lock: &Lock) -> (ChildProcess, Pending) {
     let child = ChildProcess::start(ctx, lock.kind(), lock.name(), &Task::Hold);
-    child.acquired();
+    child.wait_until_acquired();
     let waiter = lock.start_waiting();
     assert!(waiter.is_waiting(), "the child should block the waiter");
     (child, waiter)
@@ -58,7 +58,7 @@ fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
-    child.abandon();
+    child.exit_without_releasing();
     let (hold, acquired_at) = waiter.hold_within(freed_within(ctx));
     println!("free {:?} after the exit", acquired_at - start);
     hold.release();

@@ -71,7 +71,7 @@ fn first_in_first_out_between_clients(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client(), ctx.client(), ctx.client()], ctx.mutex_name());
     assert_served_in_order(4, || {
         let hold = clients[0].mutex(&name).take();
-        // The holder's own client queues first, so a local hand-off doesn't break the order.
+        // The holder's own client queues first. A local hand-off would favour that client, so this keeps the order.
         let waiters: Vec<_> = clients.iter().map(|client| client.mutex(&name).start_waiting()).collect();
         hold.release();
         acquisition_order(waiters)
@@ -91,6 +91,7 @@ fn nobody_overtakes_a_waiter(ctx: &Ctx) {
     });
 }
 
+/// A client that always has waiters of its own doesn't starve another client.
 fn others_get_a_turn(ctx: &Ctx) {
     if ctx.capabilities.waiting == pilotman_core::Waiting::Poll {
         return ctx.skip("a polling waiter may miss every moment in which a busy lock is free");
@@ -131,8 +132,8 @@ fn others_get_a_turn(ctx: &Ctx) {
         stop.store(true, Ordering::SeqCst);
         hand_offs_waited.sort_unstable();
         println!("the other client waited {hand_offs_waited:?} hand-offs");
-        // After 16 local hand-offs, the lock is offered to all clients. Without a queue at the backend, the other
-        // client may miss a few offers. Check the median, because a busy machine causes outliers.
+        // After 16 local hand-offs, the lock is released to all clients. Without a queue at the backend, the other
+        // client may miss a few of these chances. Check the median, because a busy machine causes outliers.
         let (median, bound) = (hand_offs_waited[2], if ctx.capabilities.fifo { 40 } else { 600 });
         assert!(
             median <= bound,

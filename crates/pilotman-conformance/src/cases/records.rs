@@ -134,6 +134,7 @@ fn value_may_be_any_text(ctx: &Ctx) {
     });
 }
 
+/// An election works through the blocking API.
 fn blocking_form_leads(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let (one, other) = (locks(ctx), locks(ctx));
@@ -221,6 +222,7 @@ fn failed_run_counts_unless_retried(ctx: &Ctx) {
     });
 }
 
+/// A job's future is dropped when it exceeds `at_most`. Invalid limits are rejected.
 fn is_dropped_after_its_limit(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let locks = locks(ctx);
@@ -239,6 +241,7 @@ fn is_dropped_after_its_limit(ctx: &Ctx) {
     });
 }
 
+/// A blocking job that exceeds `at_most` is asked to stop, but keeps the lock until its closure returns.
 fn keeps_lock_until_it_returns(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let (locks, other) = (locks(ctx), pilotman_core::blocking::Locks::from(locks(ctx)));

@@ -112,7 +112,7 @@ fn a_runtime_without_timers_or_io(ctx: &Ctx) {
         hold.release();
     });
     runtime.block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
-    releaser.join().expect("the task panicked");
+    releaser.join().expect("the releasing thread panicked");
     // Acquiring and releasing also work without any runtime.
     pollster::block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
 }

@@ -33,6 +33,7 @@ fn attempts(faults: &Faults) -> usize {
     faults.calls(Operation::TryAcquire) + faults.calls(Operation::Enqueue)
 }
 
+/// An acquire with a timeout of zero makes exactly one attempt.
 fn zero_is_one_attempt(ctx: &Ctx) {
     let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
     for held in [true, false] {
@@ -53,7 +54,7 @@ fn zero_is_one_attempt(ctx: &Ctx) {
             assert_eq!(attempts(&faults), 1, "{wait:?} should make one attempt: {:?}", faults.log());
             assert_eq!(faults.calls(Operation::Watch), 0, "{wait:?} should not wait");
         }
-        // Release explicitly, because a drop releases in the background.
+        // Release explicitly: a drop releases in the background, so the next round might find the lock still held.
         if let Some(hold) = hold {
             hold.release();
         }
@@ -93,7 +94,7 @@ fn outage_is_no_contention(ctx: &Ctx) {
     for (fault, inject) in outages {
         [Operation::TryAcquire, Operation::Enqueue, Operation::Watch].into_iter().for_each(inject);
         for wait in [Wait::For(limit), Wait::Timeout(limit)] {
-            // Use new names each time, because a late response grants the lock to a waiter of the same name.
+            // Use new names each time. Otherwise a late response to an earlier call could grant the lock to this one.
             let names = [ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name()];
             for lock in [client.mutex(&names[0]), client.all(&[&names[1], &names[2]])] {
                 let start = Instant::now();

@@ -33,7 +33,7 @@ fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
         // These primitives have no `fenced` method, so they only get tokens if the backend always issues them
         // (`Fencing::Always`).
         if ctx.capabilities.fencing != pilotman_core::Fencing::Always {
-            return ctx.skip("this primitive has no tokens on request");
+            return ctx.skip("this primitive has no `fenced` method to request a token");
         }
     }
     let (clients, name) = ([ctx.client(), ctx.client()], primitive.name(ctx));
@@ -88,7 +88,7 @@ fn increase_over_processes(ctx: &Ctx) {
     for _ in 0..2 {
         tokens.push(next_local_token());
         let child = ChildProcess::start(ctx, &Kind::Mutex, &name, &Task::Hold);
-        tokens.push(child.acquired().expect("the child should report a token"));
+        tokens.push(child.wait_until_acquired().expect("the child should report a token"));
         child.release();
     }
     tokens.push(next_local_token());

@@ -109,6 +109,7 @@ fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
     upgradeable.release();
 }
 
+/// Dropping an upgraded guard releases the write lock.
 fn drop_releases_the_write(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = one.upgradeable(&name).take();
@@ -119,6 +120,7 @@ fn drop_releases_the_write(ctx: &Ctx) {
     waiter.hold_within(STEP_TIMEOUT).0.release();
 }
 
+/// An upgrade succeeds after the holder has begun to watch for a loss, and is not reported as one.
 fn upgrade_while_watched(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = client.upgradeable(&name).take();

@@ -56,7 +56,7 @@ fn a_silent_backend_is_unavailable_and_keeps_no_lock() {
     }
 }
 
-/// Simulates a future in a `select!` loop whose other branch never ends.
+/// Simulates a future that a `select!` loop stops polling, because the handler of another branch never returns.
 #[test]
 fn a_caller_that_stops_polling_does_not_block_others() {
     let world = direct_world();
@@ -140,7 +140,7 @@ fn hung_abandon_does_not_delay_the_timeout() {
     world.assert_no_locks_left();
 }
 
-/// Simulates a server restart. A failed first attempt must fall back to the queue instead of ending the wait.
+/// Simulates a server restart. If the first attempt fails, the caller must join the queue instead of giving up.
 #[test]
 fn a_wait_survives_an_outage_during_its_first_attempt() {
     let world = direct_world();

@@ -87,7 +87,7 @@ fn failed_renewals_put_a_hold_at_risk_and_then_lose_it() {
     let deadline = LEASE - DRIFT;
     world.advance_to(deadline - MILLI);
     assert_eq!((guard.state(), guard.remaining()), (HoldState::AtRisk, Some(MILLI)));
-    assert!(world.calls(Operation::Renew) >= 13, "it should keep trying: {:?}", world.times(Operation::Renew));
+    assert!(world.calls(Operation::Renew) >= 13, "renewals should be retried: {:?}", world.times(Operation::Renew));
     assert!(!lost.is_finished());
     world.advance_to(deadline);
     assert_eq!(guard.state(), HoldState::Lost);
@@ -97,7 +97,7 @@ fn failed_renewals_put_a_hold_at_risk_and_then_lose_it() {
     world.faults.heal();
     world.advance(LEASE);
     assert_eq!(world.calls(Operation::Renew), renewals, "a lost hold must not be renewed");
-    assert_eq!(guard.state(), HoldState::Lost, "lost is final");
+    assert_eq!(guard.state(), HoldState::Lost, "a loss is final");
     assert_eq!(world.run(guard.release()).unwrap(), Release::AlreadyLost(LossReason::Expired));
 }
 

@@ -47,7 +47,7 @@ fn a_dropped_acquire_is_abandoned() {
 fn a_grant_without_a_waiter_is_released() {
     let world = world();
     for polls in 0..4 {
-        // Dropped at different stages of the attempt.
+        // Each round drops the acquire at a later stage of its attempt.
         let mutex = world.locks.mutex("a").lease(LEASE);
         let mut acquire: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move { drop(mutex.try_acquire().await) });
         for _ in 0..polls {
@@ -121,7 +121,7 @@ fn several_locks_share_one_timeout() {
     world.advance(900 * MILLI);
     drop(first);
     world.advance(99 * MILLI);
-    assert!(!acquire.is_finished(), "it should wait for the second lock");
+    assert!(!acquire.is_finished(), "the acquire should wait for the second lock");
     world.advance(21 * MILLI);
     assert!(acquire.is_finished());
     assert!(!world.run(acquire).unwrap().unwrap());
@@ -142,7 +142,7 @@ fn close_does_not_wait_for_a_hung_server() {
 }
 
 #[test]
-fn close_does_not_wait_for_a_backend_that_fails_to_close() {
+fn close_times_out_if_the_backend_hangs_while_closing() {
     let world = world();
     world.faults.hang(Operation::Close);
     let locks = world.locks.clone();
@@ -267,7 +267,7 @@ fn polling_backs_off_up_to_the_maximum_delay() {
         let world = world_with_waiting(Waiting::Poll);
         let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let mutex = world.locks.mutex("a");
-        // The options differ, so it polls the backend although this process has the lock.
+        // The options differ, so the waiter polls the backend although this process has the lock.
         let mutex = mutex.retry(retry.unwrap_or(500 * MILLI));
         world.faults.clear_log();
         let waiter = world.spawn(async move { mutex.acquire().await.map(drop) });
@@ -293,7 +293,7 @@ fn a_watch_wakes_a_waiter_without_polling() {
     assert_eq!(world.calls(Operation::Watch), 1);
     drop(guard);
     world.settle();
-    assert!(waiter.is_finished(), "it should wake without any delay");
+    assert!(waiter.is_finished(), "the waiter should wake without any delay");
     world.assert_no_locks_left();
 }
 
@@ -301,8 +301,8 @@ fn a_watch_wakes_a_waiter_without_polling() {
 fn backend_error_reaches_all_waiters() {
     let world = world();
     let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
-    // The options differ, so these wait at the backend.
     world.faults.fail(Operation::Enqueue, outage());
+    // The waiters' options differ from the holder's, so they wait at the backend.
     let waiters: Vec<_> = (0..3)
         .map(|_| {
             let mutex = world.locks.mutex("a").retry(SECOND);
