@@ -9,10 +9,10 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// The host name in the server certificate, which also contains the address 127.0.0.1.
+/// The host name in the server certificate. The certificate is also valid for the address 127.0.0.1.
 pub const HOST: &str = "localhost";
 
-/// The PEM files of one CA and its certificates. They are removed along with their directory.
+/// The PEM files of one CA and its certificates. Dropping this value doesn't remove the files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificates {
     /// The CA certificate, which the peer must trust.
@@ -47,17 +47,17 @@ impl Certificates {
     /// Fails if a key can't be created or a file can't be written.
     pub fn make(directory: &Path) -> io::Result<Self> {
         let files = Self::of(directory);
-        let ca = CertifiedIssuer::self_signed(ca_params(), key()?).map_err(io::Error::other)?;
+        let ca = CertifiedIssuer::self_signed(ca_params(), generate_key()?).map_err(io::Error::other)?;
         fs::write(&files.ca, ca.pem())?;
         let (server, client) = (ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth);
         let names = vec![HOST.to_owned(), "127.0.0.1".to_owned()];
-        write(&ca, "pilotman test server", names, server, &files.server, &files.server_key)?;
-        write(&ca, "pilotman test client", Vec::new(), client, &files.client, &files.client_key)?;
+        issue(&ca, "pilotman test server", names, server, &files.server, &files.server_key)?;
+        issue(&ca, "pilotman test client", Vec::new(), client, &files.client, &files.client_key)?;
         Ok(files)
     }
 }
 
-fn key() -> io::Result<KeyPair> {
+fn generate_key() -> io::Result<KeyPair> {
     KeyPair::generate().map_err(io::Error::other)
 }
 
@@ -69,7 +69,8 @@ fn ca_params() -> CertificateParams {
     params
 }
 
-fn write(
+/// Issues a certificate for a new key, and writes both to their files.
+fn issue(
     ca: &CertifiedIssuer<'_, KeyPair>,
     subject: &str,
     names: Vec<String>,
@@ -81,7 +82,7 @@ fn write(
     params.distinguished_name.push(DnType::CommonName, subject);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![purpose];
-    let key = key()?;
+    let key = generate_key()?;
     let certificate = params.signed_by(&key, ca).map_err(io::Error::other)?;
     fs::write(certificate_file, certificate.pem())?;
     fs::write(key_file, key.serialize_pem())

@@ -7,6 +7,8 @@ use std::path::Path;
 /// Panics unless the table `listed` contains exactly the problems, warnings and notes that the crate's `doctor` can
 /// report. Each row gives a finding's code, what triggers it, and what clears it.
 ///
+/// Only the codes are compared. They are read from the `doctor` module's source files in `crate_directory`.
+///
 /// # Panics
 ///
 /// If the table and the source differ, or the source can't be read.

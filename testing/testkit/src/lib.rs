@@ -7,10 +7,10 @@
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: free loopback ports.
-//! - `plain_lock`: a minimal client that polls for a lock, as other libraries do.
+//! - `plain_lock`: a minimal client that polls for a lock, as other lock libraries do (Unix only).
 //! - [`timing`]: timing assertions that tolerate a busy machine.
 //!
-//! Everything here blocks the calling thread. It is only for tests, benchmarks and `cargo xtask`.
+//! Everything here blocks the calling thread. The crate is only for tests, benchmarks and `cargo xtask`.
 
 #![forbid(unsafe_code)]
 

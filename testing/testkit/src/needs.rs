@@ -15,11 +15,11 @@ pub enum Package {
     Debian(&'static str),
     /// An npm package, with its exact version: `name@1.2.3`.
     Npm(&'static str),
-    /// A conda-forge package with a version prefix: `redis-server=8`. Each such package is installed in its own
-    /// subdirectory of the build directory.
+    /// A conda-forge package, with the leading part of its version: `redis-server=8`. Each such package is installed in
+    /// its own subdirectory of the build directory.
     Conda(&'static str),
-    /// A server that `servers/zookeeper/install.sh` unpacks. Its directory is next to those of the conda-forge
-    /// packages.
+    /// A ZooKeeper version that `servers/zookeeper/install.sh` unpacks. Its directory is next to those of the
+    /// conda-forge packages.
     ZooKeeper(&'static str),
 }
 
@@ -75,8 +75,8 @@ impl BackendNeeds {
 
     /// Returns the servers that the quick tier needs, or with `full` those that the full tier needs.
     pub fn servers_of(&self, full: bool) -> impl Iterator<Item = &'static str> {
-        let further = if full { self.full_tier_servers } else { &[] };
-        self.servers.iter().chain(further).copied()
+        let extra = if full { self.full_tier_servers } else { &[] };
+        self.servers.iter().chain(extra).copied()
     }
 }
 
@@ -109,7 +109,7 @@ pub const CURATOR: Program = Program {
     also_in: &["/usr/share/java"],
 };
 
-/// Gives one process its own hosts file.
+/// A preloaded library that gives one process its own hosts file.
 pub const NSS_WRAPPER: Program = Program {
     command: "libnss_wrapper.so",
     package: Package::Debian("libnss-wrapper"),
@@ -142,7 +142,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: &[],
         full_tier_servers: &[],
     },
-    // No server is needed: the tests use a fake database.
+    // No server is needed: the tests use a stand-in.
     BackendNeeds {
         backend: "oracle",
         crates: &["pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],

@@ -37,12 +37,12 @@ impl PlainLock {
     ///
     /// # Errors
     ///
-    /// Fails if it can't be opened.
+    /// Fails if the file can't be opened.
     pub fn file(path: &Path) -> io::Result<Self> {
         File::open(path).map(Self::File)
     }
 
-    /// Makes one attempt.
+    /// Makes one attempt, and returns whether it acquired the lock.
     ///
     /// # Errors
     ///
@@ -84,8 +84,8 @@ impl PlainLock {
         }
     }
 
-    /// Polls for the lock until `time` has passed, and returns the number of acquisitions. `while_held` runs at the
-    /// start and end of each hold.
+    /// Repeatedly tries to acquire the lock, holds it briefly and releases it, until `time` has passed. Returns the
+    /// number of acquisitions. `while_held` runs at the start and end of each hold.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! A child process of a test, which can be frozen and killed, and never outlives the test.
+//! A child process that a test can freeze and kill. It never outlives the test.
 
 use std::fs::{self, File};
 use std::io;
@@ -39,7 +39,7 @@ struct Children {
 }
 
 impl Process {
-    /// Starts `command` without input. Its output goes to the file `log`.
+    /// Starts `command` without input. Its output goes to the file `log`. Error messages call the process `name`.
     ///
     /// On Unix, the child gets its own process group, so that Ctrl-C in the terminal doesn't kill it while the test
     /// still runs.
@@ -79,11 +79,11 @@ impl Process {
         &self.log
     }
 
-    /// Waits until `ready` returns `true`. Calls it every few milliseconds.
+    /// Calls `ready` every few milliseconds until it returns `true`.
     ///
     /// # Errors
     ///
-    /// Fails if the process exits first, or `within` elapses. The error contains the end of its log.
+    /// Fails if the process exits first, or `within` elapses. The error contains the end of the process's log.
     pub fn wait_ready(&mut self, within: Duration, mut ready: impl FnMut() -> bool) -> io::Result<()> {
         let start = Instant::now();
         loop {
@@ -175,7 +175,7 @@ impl Process {
         Ok(())
     }
 
-    /// Removes the process from the watchdog, because its id may be reused from now on.
+    /// Unregisters a reaped process from the watchdog, because its id may be reused from now on.
     fn unwatch(&mut self) {
         if !std::mem::take(&mut self.watched) {
             return;
@@ -200,7 +200,7 @@ impl Process {
 
 #[cfg(unix)]
 impl Process {
-    /// Freezes the process with `SIGSTOP` to its group, like a hung server, and returns when it has stopped.
+    /// Simulates a hung server: sends `SIGSTOP` to the process group, and returns when the process has stopped.
     /// [`Self::thaw`] resumes it.
     ///
     /// # Errors
@@ -252,9 +252,9 @@ impl Process {
         self
     }
 
-    /// Sends a terminating signal to this process only, not its group, and kills it if it still runs after [`GRACE`].
-    /// Thaws it first if necessary.
-    pub(crate) fn end_with(&mut self, signal: rustix::process::Signal) -> io::Result<ExitStatus> {
+    /// Thaws the process if necessary, and sends a terminating signal to it alone, not to its group. Kills the process
+    /// if it still runs after [`GRACE`].
+    pub(crate) fn terminate_with(&mut self, signal: rustix::process::Signal) -> io::Result<ExitStatus> {
         if let Some(status) = self.poll()? {
             return Ok(status);
         }
@@ -295,7 +295,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         #[cfg(unix)]
         if let Some(Children { quit, .. }) = self.children
-            && let Err(error) = self.end_with(quit)
+            && let Err(error) = self.terminate_with(quit)
         {
             eprintln!("{} (process {}) didn't exit gracefully: {error}", self.name, self.child.id());
         }
@@ -309,7 +309,7 @@ impl Drop for Process {
 ///
 /// # Errors
 ///
-/// Fails if the process can't be started or returns an error. The error contains its output.
+/// Fails if the process can't be started or exits with a failure status. The error contains its output.
 #[cfg(unix)]
 pub(crate) fn output(command: &mut Command) -> io::Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();

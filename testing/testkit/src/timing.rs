@@ -26,7 +26,7 @@ pub struct Stalls(Arc<StallState>);
 
 #[derive(Debug, Default)]
 struct StallState {
-    longest: AtomicU64,
+    longest_nanos: AtomicU64,
     should_stop: AtomicBool,
 }
 
@@ -40,7 +40,7 @@ impl Stalls {
             while !shared.should_stop.load(Ordering::Relaxed) {
                 std::thread::sleep(PAUSE);
                 let late = last.elapsed().saturating_sub(PAUSE);
-                shared.longest.fetch_max(late.as_nanos() as u64, Ordering::Relaxed);
+                shared.longest_nanos.fetch_max(late.as_nanos() as u64, Ordering::Relaxed);
                 last = Instant::now();
             }
         });
@@ -49,7 +49,7 @@ impl Stalls {
 
     /// Returns the longest stall so far.
     pub fn longest(&self) -> Duration {
-        Duration::from_nanos(self.0.longest.load(Ordering::Relaxed))
+        Duration::from_nanos(self.0.longest_nanos.load(Ordering::Relaxed))
     }
 }
 
@@ -77,12 +77,12 @@ mod tests {
 
     #[test]
     fn single_outlier_is_accepted() {
-        mostly_within("a thing", MS * 10, &[MS, MS * 100, MS * 10]);
+        mostly_within("latency", MS * 10, &[MS, MS * 100, MS * 10]);
     }
 
     #[test]
     #[should_panic(expected = "not mostly within 10ms")]
     fn fails_if_most_samples_exceed_limit() {
-        mostly_within("a thing", MS * 10, &[MS, MS * 100, MS * 11]);
+        mostly_within("latency", MS * 10, &[MS, MS * 100, MS * 11]);
     }
 }

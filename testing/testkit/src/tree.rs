@@ -22,7 +22,8 @@ struct Entry {
     group: i32,
 }
 
-/// Stopped descendants of a stopped process. Nothing reaps them, so their ids can't be reused.
+/// The stopped descendants of a stopped process. Their parents are stopped and can't reap them, so their ids can't be
+/// reused.
 #[derive(Debug, Default)]
 pub(crate) struct Stopped {
     entries: Vec<Entry>,
@@ -31,8 +32,8 @@ pub(crate) struct Stopped {
 impl Stopped {
     /// Stops all descendants of a process that has received `SIGSTOP`, and waits until all have stopped.
     ///
-    /// Registers their groups with the watchdog, a helper process that kills them if the test is killed. They need
-    /// that, because a stopped process can't notice that its server has exited.
+    /// Registers their groups with the watchdog, a helper process that kills them if the test is killed. A running
+    /// child would exit by itself when its server exits, but a stopped one can't.
     pub(crate) fn stop_descendants_of(root: Pid) -> io::Result<Self> {
         let (root, start) = (root.as_raw_nonzero().get(), Instant::now());
         let mut stopped = Self::default();
@@ -91,7 +92,8 @@ impl Stopped {
     }
 }
 
-/// Waits until all processes of a group that has received `SIGSTOP` have stopped. Until then, they still respond.
+/// Waits until all processes of a group that has received `SIGSTOP` have stopped. The signal doesn't take effect at
+/// once, so they may still respond until this function returns.
 pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
     let (group, start) = (group.as_raw_nonzero().get(), Instant::now());
     while processes()?.iter().any(|entry| entry.group == group && !is_stopped(entry, start.elapsed() > MAX_DISK_WAIT)) {
@@ -103,8 +105,8 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether all threads of a process have stopped. With `allow_d_state`, an uninterruptible sleep also
-/// counts: if a `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run
+/// Returns whether all threads of a process have stopped. With `allow_d_state`, an uninterruptible sleep (state `D`)
+/// also counts: if a `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run
 /// either.
 fn is_stopped(entry: &Entry, allow_d_state: bool) -> bool {
     let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || allow_d_state && state == 'D';
@@ -136,7 +138,7 @@ fn descendants_of(all: &[Entry], root: i32) -> Vec<Entry> {
     found
 }
 
-/// Returns all processes. Returns none if the kernel doesn't list them in `/proc`.
+/// Returns all processes, as listed in `/proc`. On systems other than Linux, returns an empty list.
 fn processes() -> io::Result<Vec<Entry>> {
     if !cfg!(target_os = "linux") {
         return Ok(Vec::new());
@@ -150,7 +152,7 @@ fn read_entry(id: i32) -> Option<Entry> {
 }
 
 fn parse(id: i32, stat: &str) -> Option<Entry> {
-    // The process name comes first, in parentheses, and may contain any character. So split at the last `)`.
+    // These fields follow the process name, which is in parentheses and may contain `)`. So split at the last `)`.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?.chars().next()?;
     Some(Entry { id, state, parent: fields.next()?.parse().ok()?, group: fields.next()?.parse().ok()? })
@@ -161,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_may_contain_parentheses() {
+    fn process_name_may_contain_parentheses() {
         let expected = Entry { id: 7, state: 'S', parent: 3, group: 5 };
         assert_eq!(parse(7, "7 (a) R 1 1 (x) S 3 5 5 0 -1"), Some(expected));
         assert_eq!(parse(7, "7 (a"), None);

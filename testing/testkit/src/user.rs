@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// The ids of `nobody` on Linux, used if `/etc/passwd` has no such entry.
+/// The user id and group id of `nobody` on Linux, used if `/etc/passwd` has no such entry.
 const NOBODY: (u32, u32) = (65534, 65534);
 
 /// Returns the user and group to run servers as, or `None` if this process is not root and needn't switch users.

@@ -13,18 +13,18 @@ const SCRIPT: &str = r#"
 trap '' HUP INT QUIT TERM
 groups=
 directories=
-while read -r what group; do
-    if [ "$what" = remove ]; then
-        directories="$directories$group
+while read -r verb subject; do
+    if [ "$verb" = remove ]; then
+        directories="$directories$subject
 "
         continue
     fi
     kept=
     for known in $groups; do
-        [ "$known" = "$group" ] || kept="$kept $known"
+        [ "$known" = "$subject" ] || kept="$kept $known"
     done
     groups=$kept
-    [ "$what" = forget ] || groups="$groups $group"
+    [ "$verb" = forget ] || groups="$groups $subject"
 done
 for group in $groups; do
     kill -s KILL -- "-$group"
@@ -61,15 +61,15 @@ pub(crate) fn forget(group: u32) -> io::Result<()> {
 }
 
 fn lock() -> MutexGuard<'static, Option<Child>> {
-    // A panic can at worst leave one line unwritten.
+    // Ignore poisoning: at worst, a panic has left one line to the watchdog unwritten.
     WATCHDOG.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn start() -> io::Result<Child> {
     let mut command = Command::new("sh");
     command.args(["-c", SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-    // Use a separate group, so that the watchdog survives a signal to this process's group, as when a test runner times
-    // out.
+    // Use a separate group, so that the watchdog survives a signal to this process's group. A test runner sends such a
+    // signal when a test times out.
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     command.spawn().map_err(|error| io::Error::new(error.kind(), format!("cannot start the watchdog (sh): {error}")))
 }

@@ -22,13 +22,14 @@ pub(super) struct Connection {
     server: TcpStream,
     is_cut: AtomicBool,
     /// Whether all traffic is blocked, whatever [`Flow`] the proxy has.
-    is_stuck: AtomicBool,
+    is_stalled: AtomicBool,
     /// Whether replies are discarded, for [`super::Proxy::lose_reply`].
     is_dropping_replies: AtomicBool,
     // Must be the last field, so that the connection counts as open until its sockets are closed.
     open: OpenGuard,
 }
 
+/// Holds the proxy's state, and decrements its count of open connections when dropped.
 #[derive(Debug)]
 struct OpenGuard(Arc<State>);
 
@@ -52,9 +53,9 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     }
     state.open.fetch_add(1, Ordering::SeqCst);
-    let [is_cut, is_stuck, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
+    let [is_cut, is_stalled, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
     let connection =
-        Arc::new(Connection { client, server, is_cut, is_stuck, is_dropping_replies, open: OpenGuard(state) });
+        Arc::new(Connection { client, server, is_cut, is_stalled, is_dropping_replies, open: OpenGuard(state) });
     let started = start_threads(&connection);
     if started.is_err() {
         connection.cut(Cut::Close);
@@ -87,12 +88,12 @@ impl Connection {
         }
     }
 
-    pub(super) fn set_stuck(&self, is_stuck: bool) {
-        self.is_stuck.store(is_stuck, Ordering::SeqCst);
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Ordering::SeqCst);
     }
 
     fn flow(&self, direction: Direction) -> Flow {
-        match self.is_stuck.load(Ordering::SeqCst) {
+        match self.is_stalled.load(Ordering::SeqCst) {
             true => Flow::Hold,
             false => self.open.0.rules().flow[direction as usize],
         }

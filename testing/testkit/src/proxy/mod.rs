@@ -37,7 +37,7 @@ pub enum Cut {
     Reset,
 }
 
-/// The directions of a connection, as indexes.
+/// A direction of traffic. It is also the index into the arrays that have one element for each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Direction {
     /// From the client to the server.
@@ -55,7 +55,9 @@ struct Rules {
 
 #[derive(Debug)]
 struct LoseReplyRule {
+    /// The bytes to search the requests for.
     needle: Vec<u8>,
+    /// The number of matches that are still to be ignored.
     skip: usize,
 }
 
@@ -113,7 +115,7 @@ impl Proxy {
     }
 
     /// Resumes normal forwarding in both directions, and accepts new connections again. Cancels a pending
-    /// [`Self::lose_reply`].
+    /// [`Self::lose_reply`]. Connections that [`Self::stall_existing`] has blocked stay blocked.
     ///
     /// # Errors
     ///
@@ -123,12 +125,12 @@ impl Proxy {
         self.accept_again()
     }
 
-    /// Sets how client-to-server traffic is handled. It also applies to bytes in flight.
+    /// Sets how client-to-server traffic is handled. The setting also applies to bytes in flight.
     pub fn requests(&self, flow: Flow) {
         self.state.rules().flow[Direction::Requests as usize] = flow;
     }
 
-    /// Sets how server-to-client traffic is handled. It also applies to bytes in flight.
+    /// Sets how server-to-client traffic is handled. The setting also applies to bytes in flight.
     pub fn replies(&self, flow: Flow) {
         self.state.rules().flow[Direction::Replies as usize] = flow;
     }
@@ -168,7 +170,7 @@ impl Proxy {
     ///
     /// If that takes more than 5 seconds.
     pub fn cut(&self, how: Cut) {
-        // Hold the lock, so that no connection is accepted in between.
+        // Hold the listener's lock, so that no new connection is accepted until the existing ones have closed.
         let _listener = lock(&self.state.listener);
         for connection in lock(&self.state.connections).drain(..).filter_map(|connection| connection.upgrade()) {
             connection.cut(how);
@@ -179,14 +181,14 @@ impl Proxy {
         );
     }
 
-    /// Blocks all existing connections until [`Self::resume_existing`]. New ones work.
+    /// Blocks all existing connections until [`Self::resume_existing`] is called. New connections are not affected.
     pub fn stall_existing(&self) {
-        self.for_each_connection(|connection| connection.set_stuck(true));
+        self.for_each_connection(|connection| connection.set_stalled(true));
     }
 
     /// Unblocks the connections and forwards their buffered data.
     pub fn resume_existing(&self) {
-        self.for_each_connection(|connection| connection.set_stuck(false));
+        self.for_each_connection(|connection| connection.set_stalled(false));
     }
 
     fn for_each_connection(&self, change: impl Fn(&Connection)) {
@@ -209,7 +211,7 @@ impl Proxy {
         while listener.is_none() {
             match listen(self.port) {
                 Ok(again) => *listener = Some(again),
-                // Retry, because a short-lived client socket may have been assigned this port.
+                // Retry, because the kernel may have assigned this port to a short-lived client socket.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && start.elapsed() < TIMEOUT => {
                     thread::sleep(POLL_INTERVAL);
                 }
@@ -219,7 +221,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Returns the number of accepted connections.
+    /// Returns the total number of connections accepted so far, including those that have since closed.
     pub fn connections(&self) -> usize {
         self.state.accepted.load(Ordering::SeqCst)
     }
@@ -245,7 +247,7 @@ impl Drop for Proxy {
         self.state.stop.store(true, Ordering::SeqCst);
         self.refuse();
         if let Some(acceptor) = self.acceptor.take() {
-            // The thread only panics if it can't spawn another one, and the panic has already been printed.
+            // Ignore the result: if the thread panicked, the panic has already been printed.
             let _ = acceptor.join();
         }
         for connection in lock(&self.state.connections).drain(..).filter_map(|connection| connection.upgrade()) {

@@ -21,7 +21,7 @@ use crate::{servers, user};
 pub const ACCOUNT: &str = "locker";
 /// The key of [`ACCOUNT`].
 pub const KEY: &str = "cHctbG9ja2VyLXB3LWxvY2tlci1wdy1sb2NrZXItcHc=";
-/// The container in all URLs. A test must create it.
+/// The container in all URLs. It doesn't exist at first: [`Azurite::url`] sets `create-container=true`.
 pub const CONTAINER: &str = "locks";
 
 /// The startup timeout. Azurite is a large Node.js program and starts slowly.
@@ -49,12 +49,13 @@ pub enum Mode {
     Tokens,
 }
 
-/// An Azurite on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted on the same
-/// port, but a restart loses its data.
+/// An Azurite server on a loopback port. Dropping it stops the server. It can be killed, frozen and restarted on the
+/// same port, but a restart loses its data.
 #[derive(Debug)]
 pub struct Azurite {
     // Drop order matters: the process must exit before its directory is removed.
     process: Process,
+    /// The paths of Node.js and of Azurite's script.
     programs: [std::path::PathBuf; 2],
     mode: Mode,
     port: u16,
@@ -62,7 +63,7 @@ pub struct Azurite {
 }
 
 impl Azurite {
-    /// Starts an Azurite.
+    /// Starts an Azurite server.
     ///
     /// # Errors
     ///
@@ -87,7 +88,7 @@ impl Azurite {
         Ok(Self { process, programs, mode, port, temp_dir })
     }
 
-    /// `azblob://locks?account=…&account-key=…&endpoint=…&create-container=true`.
+    /// Returns `azblob://locks?account=…&account-key=…&endpoint=…&create-container=true`.
     pub fn url(&self) -> String {
         let key = KEY.replace('=', "%3D");
         format!(
@@ -96,7 +97,7 @@ impl Azurite {
         )
     }
 
-    /// `http://127.0.0.1:PORT/locker`.
+    /// Returns `http://127.0.0.1:PORT/locker`, or `https://…` with [`Mode::Tokens`].
     pub fn endpoint(&self) -> String {
         endpoint(self.mode, self.port)
     }

@@ -115,7 +115,7 @@ impl Scratch {
         Ok(Self { directory: tempfile::Builder::new().prefix("pilotman-server-").tempdir()?, search: search.to_vec() })
     }
 
-    /// Returns an empty directory, which is removed with the server.
+    /// Returns the data directory. It starts empty, and is removed with the server.
     pub fn path(&self) -> &Path {
         self.directory.path()
     }
@@ -124,7 +124,7 @@ impl Scratch {
     ///
     /// # Errors
     ///
-    /// Fails if it is not installed. The error names the package.
+    /// Fails if the program is not installed. The error names the package.
     pub fn program(&self, program: &Program) -> io::Result<PathBuf> {
         needs::find(program, &self.search).ok_or_else(|| not_installed(program))
     }
@@ -134,7 +134,7 @@ impl Scratch {
 ///
 /// # Errors
 ///
-/// Fails if it is not installed. The error names the package.
+/// Fails if the program is not installed. The error names the package.
 pub fn program(program: &Program) -> io::Result<PathBuf> {
     needs::find(program, &search()).ok_or_else(|| not_installed(program))
 }
@@ -153,7 +153,7 @@ fn not_installed(program: &Program) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, message)
 }
 
-/// A server that runs until this is dropped, which also removes its data.
+/// A running server. Dropping this value stops the server and removes its data.
 #[derive(Debug)]
 pub struct Running {
     // Drop order matters: the processes must exit before their data is removed.
@@ -190,7 +190,7 @@ pub fn find(name: &str) -> Option<&'static ServerKind> {
     SERVERS.iter().find(|kind| kind.name == name)
 }
 
-/// Returns the programs of a server that are not installed.
+/// Returns the programs that a server needs and that are not installed.
 pub fn missing(kind: &ServerKind, search: &[PathBuf]) -> Vec<Program> {
     kind.programs.iter().filter(|program| needs::find(program, search).is_none()).copied().collect()
 }
@@ -199,7 +199,7 @@ pub fn missing(kind: &ServerKind, search: &[PathBuf]) -> Vec<Program> {
 ///
 /// # Errors
 ///
-/// Fails if a program is missing, or the server doesn't start. The error contains the end of its log.
+/// Fails if a program is missing, or the server doesn't start. The error contains the end of the server's log.
 pub fn start(kind: &ServerKind, search: &[PathBuf]) -> io::Result<Running> {
     let scratch = Scratch::new(search)?;
     let started = (kind.start)(&scratch)?;

@@ -8,29 +8,29 @@ use crate::net;
 
 /// The maximum number of start attempts, each on a different port.
 const MAX_TRIES: usize = 5;
-/// How long a restarted server waits for its port.
+/// How long a restart waits for the server's previous port to become free.
 const PORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a server on a free port, and tries another one if another process takes it first.
+/// Starts a server on a free port. If another process takes that port first, retries with a different one.
 pub(super) fn start_on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> io::Result<(T, u16)> {
     let mut tries = 1;
     loop {
         let port = net::free_ports(1)?[0];
         match start(port) {
             Ok(started) => return Ok((started, port)),
-            Err(error) if tries < MAX_TRIES && is_taken(&error) => tries += 1,
+            Err(error) if tries < MAX_TRIES && is_port_conflict(&error) => tries += 1,
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Starts a server on its previous port. Retries while the port is in use, because a short-lived client socket may have
-/// been assigned it.
+/// Starts a server on its previous port. Retries while the port is in use, because the kernel may have assigned it to a
+/// short-lived client socket.
 pub(super) fn start_on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begin = Instant::now();
     loop {
         match start() {
-            Err(error) if is_taken(&error) && begin.elapsed() < PORT_TIMEOUT => {
+            Err(error) if is_port_conflict(&error) && begin.elapsed() < PORT_TIMEOUT => {
                 thread::sleep(Duration::from_millis(50))
             }
             result => return result,
@@ -38,7 +38,7 @@ pub(super) fn start_on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::
     }
 }
 
-fn is_taken(error: &io::Error) -> bool {
+fn is_port_conflict(error: &io::Error) -> bool {
     error.to_string().to_lowercase().contains("address already in use")
 }
 

@@ -1,5 +1,5 @@
-//! A server that many test processes share. `cargo xtask test` starts it once. Without that command, each test process
-//! starts its own.
+//! A server that many test processes share. `cargo xtask test` starts it once. If the tests are run in another way,
+//! each test process starts its own.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -15,7 +15,7 @@ pub const SKIP_VARIABLE: &str = "PILOTMAN_TEST_SKIP";
 /// The environment variable with directories to search for programs before `PATH`. It has the format of `PATH`.
 pub const SEARCH_VARIABLE: &str = "PILOTMAN_TEST_PATH";
 
-/// A server that tests use concurrently, so they must not inject faults into it.
+/// A server that many tests use at the same time. A test must not inject faults into it.
 #[derive(Debug, Clone)]
 pub struct Shared {
     urls: Vec<String>,
@@ -38,7 +38,7 @@ impl Shared {
         self.urls.iter().flat_map(|url| ports(url)).collect()
     }
 
-    /// Returns the server's directory, which contains its certificates, if any. Pass it to
+    /// Returns the server's directory, which contains its certificates, if any. To get their paths, call
     /// [`Certificates::of`](crate::certificates::Certificates::of).
     pub fn directory(&self) -> &Path {
         &self.directory
@@ -50,8 +50,9 @@ impl Shared {
 ///
 /// # Errors
 ///
-/// Returns [`Unsupported`](io::ErrorKind::Unsupported) if its tests are skipped, because it is not installed and
-/// `skips.toml` allows that. Returns another kind of error if the server is unknown, not installed, or doesn't start.
+/// Returns [`Unsupported`](io::ErrorKind::Unsupported) if the server's tests are skipped. That happens if the server is
+/// not installed and `skips.toml` lists it. Returns another kind of error if the server is unknown, is not installed
+/// and not skipped, or doesn't start.
 pub fn shared(name: &str) -> io::Result<Shared> {
     let kind =
         find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;
@@ -122,7 +123,8 @@ pub fn search() -> Vec<PathBuf> {
     let mut directories: Vec<PathBuf> =
         env::var_os(SEARCH_VARIABLE).map(|list| env::split_paths(&list).collect()).unwrap_or_default();
     if let Ok(program) = env::current_exe() {
-        // Cargo puts these files into its build directory, but the first one only if it creates the directory itself.
+        // Either file marks Cargo's build directory. Look for both, because Cargo writes `CACHEDIR.TAG` only if it
+        // creates the directory itself.
         let is_build = |path: &&Path| ["CACHEDIR.TAG", ".rustc_info.json"].iter().any(|file| path.join(file).exists());
         let build = program.ancestors().find(is_build);
         directories.extend(build.into_iter().flat_map(installed_in));

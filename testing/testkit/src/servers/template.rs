@@ -9,8 +9,8 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::{process, watchdog};
 
-/// Creates the data directory `data` for the server `program`. The first call runs `initialize`; later calls copy what
-/// it wrote.
+/// Creates the data directory `data` for the server `program`. The first call for each program runs `initialize`; later
+/// calls copy the files that `initialize` wrote.
 pub(super) fn create(program: &Path, data: &Path, initialize: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     static TEMPLATES: Mutex<BTreeMap<PathBuf, PathBuf>> = Mutex::new(BTreeMap::new());
     let templates = || TEMPLATES.lock().unwrap_or_else(PoisonError::into_inner);

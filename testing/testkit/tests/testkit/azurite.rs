@@ -1,4 +1,4 @@
-//! Tests that Azurite starts, and can be put through faults and recovered.
+//! Tests that Azurite starts, and can be restored after injected faults.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Tests that MariaDB and MySQL start, and can be put through faults and recovered.
+//! Tests that MariaDB and MySQL start, and can be restored after injected faults.
 
 use std::fs;
 use std::io::Read;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql};
 use pilotman_testkit::servers::{is_skipped, shared};
 
-/// Returns the installed flavours.
+/// Returns the flavours whose tests are not skipped.
 fn flavours() -> Vec<Flavour> {
     let all = [("mariadb", Flavour::MariaDb), ("mysql", Flavour::MySql)];
     all.into_iter().filter(|(name, _)| !is_skipped(name)).map(|(_, flavour)| flavour).collect()
@@ -97,7 +97,7 @@ fn a_server_can_be_frozen_killed_restarted_and_stopped() {
     }
 }
 
-/// Checks whether clients with and without TLS can connect.
+/// Asserts that the server accepts exactly the clients that `encryption` allows: with TLS, without it, or both.
 fn check_tls(server: &MySql, encryption: Encryption) {
     let ca = server.certificates().map_or_else(|| "/nowhere".into(), |certificates| certificates.ca);
     let ca = format!("--ssl-ca={}", ca.display());

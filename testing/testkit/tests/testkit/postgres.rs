@@ -1,4 +1,4 @@
-//! Tests that PostgreSQL and PgBouncer start in all modes, and can be put through faults and recovered.
+//! Tests that PostgreSQL and PgBouncer start in all modes, and can be restored after injected faults.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -65,7 +65,7 @@ impl Drop for Session {
     }
 }
 
-/// Returns the one-letter kernel states of a server and its child processes. Each connection has such a child.
+/// Returns the one-letter kernel states of a server and its child processes. The server forks one for each connection.
 fn process_states(server: &mut Postgres) -> Vec<char> {
     let pid = server.process().id().to_string();
     let entries = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path().join("stat"));
@@ -162,7 +162,7 @@ fn a_killed_server_keeps_its_port_settings_and_data() {
 }
 
 #[test]
-fn freeze_stops_all_connections() {
+fn freeze_stops_the_process_of_every_connection() {
     let mut server = Postgres::start(&[]).unwrap();
     let mut session = Session::open(&server.url());
     assert_eq!(session.query("SELECT 1"), "1");
@@ -237,9 +237,9 @@ fn tls_is_required_offered_or_refused() {
         }
         assert_eq!(server.sql("SELECT 1").unwrap(), "1", "admin connections must work without TLS");
     }
-    let [_, (_, offered), (_, demanded), _] = &servers;
+    let [_, (_, offered), (_, required), _] = &servers;
     let other_ca = offered.certificates().unwrap().ca;
-    let url = format!("{}?sslmode=verify-full&sslrootcert={}", demanded.url_by_name(), other_ca.display());
+    let url = format!("{}?sslmode=verify-full&sslrootcert={}", required.url_by_name(), other_ca.display());
     let refusal = query(&url, "SELECT 1").unwrap_err();
     assert!(refusal.contains("SSL error"), "{refusal}");
 }
@@ -297,7 +297,7 @@ fn frozen_connections_are_killed_with_the_test_process() {
             stat.is_empty() || stat.contains(") Z ")
         });
     }
-    // The killed test could not clean up.
+    // The child test was killed before it could clean up, so do that here.
     let shared_memory = shared_memory_id(Path::new(fields[2]));
     assert!(Command::new("ipcrm").args(["-m", &shared_memory]).status().unwrap().success());
     fs::remove_dir_all(fields[2]).unwrap();

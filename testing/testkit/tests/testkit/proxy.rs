@@ -196,7 +196,7 @@ fn a_delay_does_not_limit_throughput() {
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(client.receive(200, TIMEOUT).unwrap(), "X\n".repeat(100));
-    // If the delays added up, this would take 15 seconds.
+    // If the delays of the 100 requests added up, this would take 15 seconds.
     assert!(start.elapsed() < Duration::from_secs(7), "{:?}", start.elapsed());
 }
 

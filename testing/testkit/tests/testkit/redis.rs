@@ -1,4 +1,4 @@
-//! Tests that Redis servers start in all topologies, and can be put through faults and recovered.
+//! Tests that Redis servers start in all topologies, and can be restored after injected faults.
 
 use std::path::Path;
 use std::process::Command;
@@ -111,7 +111,7 @@ fn lock_user_connects_over_tls_with_restricted_permissions() {
 }
 
 #[test]
-fn the_port_requires_tls() {
+fn tls_server_rejects_plaintext_and_clients_verify_its_certificate() {
     let server = Tls::start(&[]).unwrap();
     let plain = Client::connect(server.node.port()).unwrap().call(&["PING"]);
     assert!(plain.is_err(), "{plain:?}");

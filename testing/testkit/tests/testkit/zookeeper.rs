@@ -1,4 +1,4 @@
-//! Tests that ZooKeeper starts, and can be put through faults and recovered.
+//! Tests that ZooKeeper starts, and can be restored after injected faults.
 
 use std::time::{Duration, Instant};
 

@@ -80,7 +80,7 @@ impl Programs {
         // other servers.
         command.arg("--no-defaults").env("TMPDIR", directory);
         if self.flavour == Flavour::MySql {
-            // This option defaults to a system directory, which MySQL would require to exist.
+            // Clear this option: it defaults to a system directory, and MySQL doesn't start if that is missing.
             command.arg("--secure-file-priv=");
             // MySQL 5.7 from conda-forge needs this to find its log messages, including the one that says it is ready.
             command.arg("--lc-messages-dir").arg(self.server.with_file_name("../share/mysql"));
@@ -106,7 +106,8 @@ impl Programs {
         command
     }
 
-    /// Returns the client command for use once the administrator's password is set.
+    /// Returns a command that runs statements as the administrator, logging in with [`ADMIN_PASSWORD`]. It works only
+    /// after that password has been set.
     pub(super) fn admin(&self, socket: &Path, sql: &str) -> Command {
         self.client(socket, Some(ADMIN_PASSWORD), sql)
     }

@@ -14,13 +14,14 @@ use super::{Scratch, ServerKind, Started};
 use crate::needs::{Package, Program};
 use flavour::Programs;
 
-/// The user in all URLs. Like an application, it has all permissions in the database [`DATABASE`], and none elsewhere.
+/// The user in all URLs. Like a typical application user, it has all permissions in the database [`DATABASE`], and none
+/// elsewhere.
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const PASSWORD: &str = "pw-locker";
 /// The database in all URLs. It starts empty.
 pub const DATABASE: &str = "locks";
-/// The user with all permissions, who can also connect from 127.0.0.1.
+/// The user with all permissions. It can connect through the Unix socket and from 127.0.0.1.
 pub const ADMIN: &str = "root";
 /// The password of [`ADMIN`].
 pub const ADMIN_PASSWORD: &str = "pw-admin";

@@ -103,7 +103,7 @@ impl MySql {
         format!("mysql://{ADMIN}:{ADMIN_PASSWORD}@127.0.0.1:{}/{DATABASE}", self.port)
     }
 
-    /// Returns whether it is MariaDB or MySQL.
+    /// Returns whether the server is MariaDB or MySQL.
     pub fn flavour(&self) -> Flavour {
         self.programs.flavour
     }
@@ -258,7 +258,8 @@ fn spawn_server(
     ]);
     match programs.flavour {
         Flavour::MariaDb => command.arg("--innodb-log-file-size=8M"),
-        // The X plugin would listen on a second, fixed port. MySQL 5.7 has neither option, hence `--loose-`.
+        // The X plugin would listen on a second, fixed port. MySQL 5.7 has neither of these options; the `--loose-`
+        // prefix makes it ignore them.
         Flavour::MySql => command.args(["--loose-mysqlx=OFF", "--loose-innodb-redo-log-capacity=8M"]),
     };
     if encryption == Encryption::Off {

@@ -56,8 +56,8 @@ impl Installation {
         self.command(&self.server, directory)
     }
 
-    /// Returns a command that runs this version's `pg_basebackup`. A newer version writes connection options that the
-    /// standby rejects.
+    /// Returns a command that runs this version's `pg_basebackup`. A newer `pg_basebackup` would write connection
+    /// options that a standby of this version rejects.
     pub(super) fn base_backup(&self, directory: &Path) -> io::Result<Command> {
         Ok(self.command(&self.server.canonicalize()?.with_file_name(super::BASEBACKUP.command), directory))
     }
@@ -65,9 +65,9 @@ impl Installation {
     /// Returns a command that runs statements as the superuser through the socket in `directory`.
     pub(super) fn psql(&self, directory: &Path, port: u16, sql: &str) -> Command {
         let mut command = Command::new(&self.psql);
-        // Ignore the current user's settings.
+        // `-X` ignores the current user's `.psqlrc`.
         command.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-c", sql]);
-        connection(&mut command, directory, port);
+        set_connection_options(&mut command, directory, port);
         command.args(["-d", DATABASE]);
         command
     }
@@ -80,7 +80,7 @@ impl Installation {
 }
 
 /// Sets up a client to connect through the socket in `directory`, bypassing TLS and the host rules of `pg_hba.conf`.
-pub(super) fn connection(command: &mut Command, directory: &Path, port: u16) {
+pub(super) fn set_connection_options(command: &mut Command, directory: &Path, port: u16) {
     for (name, _) in std::env::vars_os() {
         // Remove settings of the current user, such as PGOPTIONS.
         if name.to_string_lossy().starts_with("PG") {

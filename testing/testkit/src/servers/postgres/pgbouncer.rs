@@ -21,7 +21,7 @@ use crate::{servers, user};
 pub enum Pooling {
     /// Until the client disconnects.
     Session,
-    /// For one transaction, so clients end up sharing session-level locks.
+    /// For one transaction. Clients then take turns on the same connections, and so share their session-level locks.
     Transaction,
 }
 

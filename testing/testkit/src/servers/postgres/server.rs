@@ -100,7 +100,7 @@ impl Postgres {
         user::make_directory(directory)?;
         let mut copy = self.installation.base_backup(directory)?;
         copy.arg("-D").arg(data_directory(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
-        installation::connection(&mut copy, &self.directory, self.port);
+        installation::set_connection_options(&mut copy, &self.directory, self.port);
         process::output(&mut copy)?;
         if self.encryption != Encryption::Off {
             let (from, to) = (Certificates::of(&self.directory), Certificates::of(directory));
@@ -184,7 +184,8 @@ impl Postgres {
         process::output(&mut self.installation.psql(&self.directory, self.port, text))
     }
 
-    /// Freezes the server and all its connections with `SIGSTOP`: the sockets stay open, but it doesn't respond.
+    /// Freezes the server and the processes of all its connections with `SIGSTOP`. The sockets stay open, but the
+    /// server doesn't respond.
     ///
     /// # Errors
     ///
@@ -202,7 +203,7 @@ impl Postgres {
         self.process.thaw()
     }
 
-    /// Kills the server and all its connections with `SIGKILL`.
+    /// Kills the server and the processes of all its connections with `SIGKILL`.
     ///
     /// # Errors
     ///
@@ -213,13 +214,14 @@ impl Postgres {
         Ok(status)
     }
 
-    /// Shuts the server down with `SIGINT`, which doesn't wait for clients, and waits for it to exit.
+    /// Shuts the server down with `SIGINT`, and waits for it to exit. With this signal, the server doesn't wait for its
+    /// clients to disconnect.
     ///
     /// # Errors
     ///
     /// Fails if the signal can't be sent.
     pub fn terminate(&mut self) -> io::Result<ExitStatus> {
-        self.process.end_with(Signal::INT)
+        self.process.terminate_with(Signal::INT)
     }
 
     /// Kills the server if it is running, and restarts it with the same port, settings and data.
@@ -316,7 +318,7 @@ fn spawn_server(
 /// segment behind, and removing the directory would not remove it.
 fn remove_shared_memory(data_directory: &Path) {
     let text = fs::read_to_string(data_directory.join("postmaster.pid")).unwrap_or_default();
-    // The key and the id are in the seventh line.
+    // The seventh line holds the segment's key and id.
     if let Some(id) = text.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
         // Ignore a failure: a new server on the same data also removes the segment.
         let _ = Command::new("ipcrm").args(["-m", id]).output();

@@ -41,8 +41,8 @@ impl Clock {
 
     /// Returns the environment variables that make a process use this clock. The monotonic clock is not affected.
     pub(super) fn variables(&self) -> [(&'static str, OsString); 4] {
-        // Redis's allocator reads the time before libfaketime can allocate memory, which deadlocks. Use libc's `malloc`
-        // instead.
+        // Redis's allocator reads the time, which calls libfaketime, which in turn allocates memory. At startup, that
+        // deadlocks. Preload libc as well, so that its `malloc` replaces Redis's allocator.
         let mut preload = self.preload.clone().into_os_string();
         preload.push(" libc.so.6");
         [
@@ -57,7 +57,7 @@ impl Clock {
 /// Removes libfaketime's shared memory, which remains after a kill.
 pub(super) fn remove_shared_memory(pid: u32) {
     for name in [format!("faketime_shm_{pid}"), format!("sem.faketime_sem_{pid}")] {
-        // Other versions of the library may not create any.
+        // Ignore errors: other versions of the library might not create these files.
         let _ = fs::remove_file(Path::new("/dev/shm").join(name));
     }
 }

@@ -40,7 +40,7 @@ impl Cluster {
         launch(setup, temp_dir.path(), Some(temp_dir.clone()))
     }
 
-    /// Returns `redis-cluster://h:p,h:p,h:p`.
+    /// Returns a URL that lists all nodes: `redis-cluster://HOST:PORT,HOST:PORT,…`.
     pub fn url(&self) -> String {
         let hosts: Vec<String> = self.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
         format!("redis-cluster://{}", hosts.join(","))
@@ -85,7 +85,7 @@ impl Cluster {
             if self.nodes[replica].info("role")? == "master" {
                 return Ok(true);
             }
-            // Repeat the request if needed. The node rejects it until the node knows that it is a replica. A failover
+            // Repeat the request if needed. A node rejects `FAILOVER` until it knows that it is a replica. A failover
             // also fails if the other nodes don't vote within five seconds, which can happen on a busy machine.
             if requested_at.is_none_or(|requested_at| requested_at.elapsed() > FAILOVER_TIMEOUT) {
                 self.nodes[replica].cli(&["CLUSTER", "FAILOVER"])?;
@@ -113,7 +113,7 @@ impl Cluster {
     pub fn slot(&self, key: &str) -> io::Result<u16> {
         let reply = self.nodes[0].cli(&["CLUSTER", "KEYSLOT", key])?;
         let slot = reply.integer().and_then(|slot| u16::try_from(slot).ok());
-        slot.ok_or_else(|| io::Error::other(format!("no slot: {reply}")))
+        slot.ok_or_else(|| io::Error::other(format!("expected a slot number, got {reply}")))
     }
 
     /// Returns the index in `nodes` of the primary that owns a slot, according to the first live node.
@@ -146,7 +146,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts to move a slot. From now on, `from` redirects requests for missing keys to `to` (`ASK`).
+    /// Starts to move a slot. If a request then names a key that node `from` doesn't have, that node redirects the
+    /// client to node `to` with an `ASK` reply.
     ///
     /// # Errors
     ///
@@ -186,7 +187,7 @@ impl Cluster {
     pub fn finish_move(&self, slot: u16, from: usize, to: usize) -> io::Result<()> {
         self.move_keys(slot, from, to)?;
         let (slot, target) = (slot.to_string(), self.id(to)?);
-        // Notify the new owner first, before any node redirects clients to it.
+        // Notify the new owner first, so that it owns the slot before any node redirects clients to it.
         for node in [to, from] {
             self.nodes[node].cli(&["CLUSTER", "SETSLOT", &slot, "NODE", &target])?;
         }
@@ -211,11 +212,11 @@ impl Cluster {
             ids.push(node.cli(&["CLUSTER", "MYID"])?.to_string());
         }
         for node in &responding {
-            eventually("the cluster is complete", || {
+            eventually("the cluster is healthy and its nodes know each other", || {
                 let mut client = node.connect()?;
                 let info = client.call(&["CLUSTER", "INFO"])?.to_string();
                 let known = client.call(&["CLUSTER", "NODES"])?.to_string();
-                // A node that has not joined yet has a temporary id.
+                // Look for the real ids: a node that is still joining is listed under a temporary id.
                 Ok(info.contains("cluster_state:ok") && ids.iter().all(|id| known.contains(id.as_str())))
             })?;
         }
@@ -223,14 +224,14 @@ impl Cluster {
     }
 
     fn call_any(&self, command: &[&str]) -> io::Result<Reply> {
-        let mut last = io::Error::other("the cluster has no nodes");
+        let mut last_error = io::Error::other("the cluster has no nodes");
         for node in &self.nodes {
             match node.cli(command) {
                 Ok(reply) => return Ok(reply),
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 

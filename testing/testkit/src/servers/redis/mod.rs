@@ -56,7 +56,7 @@ impl ServerVersion {
             Self::NewestValkey => super::is_skipped(VALKEY.name),
         };
         let all = [Self::OldestRedis, Self::Debian, Self::NewestRedis, Self::NewestValkey];
-        all.into_iter().filter(|one| !is_skipped(one)).collect()
+        all.into_iter().filter(|version| !is_skipped(version)).collect()
     }
 
     fn setup(self, extra: &[&str]) -> io::Result<Setup> {
@@ -139,7 +139,7 @@ fn program(program: &Program) -> io::Result<PathBuf> {
     super::program(program)
 }
 
-/// Repeats a check until it succeeds. After a timeout, the error contains the description and the last result.
+/// Repeats a check until it succeeds. After a timeout, the error contains `what` and the last check's result.
 fn eventually(what: &str, mut check: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
     let start = Instant::now();
     loop {
@@ -158,7 +158,7 @@ fn eventually(what: &str, mut check: impl FnMut() -> io::Result<bool>) -> io::Re
     }
 }
 
-/// Returns whether a replica is connected to its primary and has all of its data.
+/// Returns whether a replica is connected to its primary and has finished its initial sync.
 fn is_synced(replica: &Node) -> io::Result<bool> {
     Ok(replica.info("role")? == "slave" && replica.info("master_link_status")? == "up")
 }

@@ -26,10 +26,11 @@ const PORT_TRIES: usize = 5;
 #[derive(Debug, Clone)]
 pub(super) struct Setup {
     pub(super) program: PathBuf,
+    /// Additional command-line arguments.
     pub(super) extra: Vec<OsString>,
     /// If the node is a sentinel, its configuration file. Sentinels need one, because they write to it.
     pub(super) sentinel: Option<PathBuf>,
-    /// Whether it is part of a cluster. If so, it has a second port for the cluster bus.
+    /// Whether the node is part of a cluster. If so, it has a second port for the cluster bus.
     pub(super) cluster: bool,
     /// Whether the port uses TLS. If so, admin connections use the Unix socket.
     pub(super) tls: bool,
@@ -114,7 +115,7 @@ impl Node {
                         _temp_dir: temp_dir,
                     });
                 }
-                Err(error) if tries < PORT_TRIES && port_taken(&error) => tries += 1,
+                Err(error) if tries < PORT_TRIES && is_port_conflict(&error) => tries += 1,
                 Err(error) => return Err(error),
             }
         }
@@ -149,7 +150,7 @@ impl Node {
         connect(&self.setup, &self.directory, self.port)
     }
 
-    /// Runs a command on a new connection.
+    /// Runs a command on a new admin connection. Despite the name, this doesn't start `redis-cli`.
     ///
     /// # Errors
     ///
@@ -232,8 +233,8 @@ impl Node {
                     self.process = process;
                     return Ok(());
                 }
-                // Retry, because a short-lived client socket may have been assigned this port.
-                Err(error) if port_taken(&error) && start.elapsed() < STARTUP_TIMEOUT => {
+                // Retry, because the kernel may have assigned this port to a short-lived client socket.
+                Err(error) if is_port_conflict(&error) && start.elapsed() < STARTUP_TIMEOUT => {
                     thread::sleep(Duration::from_millis(50))
                 }
                 Err(error) => return Err(error),
@@ -263,7 +264,7 @@ fn connect(setup: &Setup, directory: &Path, port: u16) -> io::Result<Client> {
     Ok(client)
 }
 
-fn port_taken(error: &io::Error) -> bool {
+fn is_port_conflict(error: &io::Error) -> bool {
     error.to_string().contains("Address already in use")
 }
 
@@ -285,7 +286,7 @@ fn spawn_server(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io
     }
     if setup.cluster {
         command.args(["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf", "--cluster-node-timeout"]);
-        // Without this option, the bus uses the port plus 10 000, which may be out of range.
+        // Without `--cluster-port`, the bus uses the port plus 10 000, which may be out of range.
         command.args(["1000", "--cluster-port", &bus_text]);
     }
     command.args(&setup.extra);
@@ -303,8 +304,8 @@ fn spawn_server(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io
     Ok(process)
 }
 
-/// Returns whether the server responds and is the right one: another server may have taken the port. (A replica without
-/// a primary is ready, too.)
+/// Returns whether the server responds and is the right one: another server may have taken the port. A replica counts
+/// as ready even if it isn't connected to its primary.
 fn is_ready(setup: &Setup, directory: &Path, port: u16, pid: u32) -> bool {
     let Ok(mut client) = connect(setup, directory, port) else { return false };
     let mut info_contains = |section: &str, line: &str| {

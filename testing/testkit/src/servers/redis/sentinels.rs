@@ -31,7 +31,7 @@ impl Sentinels {
     ///
     /// # Errors
     ///
-    /// Fails if Redis is not installed or they don't start.
+    /// Fails if Redis is not installed or a server doesn't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
         Self::start_version(ServerVersion::Debian, extra)
     }
@@ -46,7 +46,7 @@ impl Sentinels {
         launch(version.setup(&[])?, extra, temp_dir.path(), Some(temp_dir.clone()))
     }
 
-    /// Returns `redis-sentinel://h:p,h:p,h:p/SERVICE`.
+    /// Returns a URL that lists the sentinels, followed by [`SERVICE`]: `redis-sentinel://HOST:PORT,…/mymaster`.
     pub fn url(&self) -> String {
         let hosts: Vec<String> = self.sentinels.iter().map(|node| format!("127.0.0.1:{}", node.port())).collect();
         format!("redis-sentinel://{}/{SERVICE}", hosts.join(","))
@@ -89,8 +89,8 @@ impl Sentinels {
     }
 
     /// Fails over to the replica while both servers run, and waits until all sentinels agree. The old primary accepts
-    /// writes for another ten seconds, and those writes are lost. [`Self::wait_ready`] waits until it has become a
-    /// replica.
+    /// writes for another ten seconds, and those writes are lost. [`Self::wait_ready`] waits until the old primary has
+    /// become a replica.
     ///
     /// # Errors
     ///

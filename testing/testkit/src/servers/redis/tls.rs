@@ -1,4 +1,4 @@
-//! A server with required TLS and two users.
+//! A server that requires TLS and has two users.
 
 use std::fs;
 use std::io;
@@ -13,7 +13,7 @@ use crate::servers::{Scratch, Started};
 
 /// The password of the user `default`, which has all permissions.
 pub const ADMIN_PASSWORD: &str = "admin-secret";
-/// The user with the permissions for locks, on keys `lock:*` and channels `lock:*`.
+/// The user that has only the permissions that locking needs, on keys and channels that match `lock:*`.
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const LOCKER_PASSWORD: &str = "locker-secret";
@@ -73,7 +73,7 @@ fn launch(setup: Setup, extra: &[&str], directory: &Path, temp_dir: Option<Arc<T
     Ok(Tls { node: Node::launch(setup, directory, temp_dir)?, certificates })
 }
 
-/// Returns the ACL file. `+info` and `+role` come last, because `-@dangerous` would revoke both.
+/// Returns the contents of the ACL file. `+info` and `+role` come last, because `-@dangerous` would revoke both.
 fn acl_rules() -> String {
     format!(
         "user default on >{ADMIN_PASSWORD} ~* &* +@all\n\

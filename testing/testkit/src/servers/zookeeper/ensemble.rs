@@ -37,8 +37,10 @@ impl Ensemble {
         Self::start_with(|_, _, port| port)
     }
 
-    /// Starts an ensemble with proxies between its members. `quorum_port(follower, leader, real_port)` returns the port
-    /// through which one member reaches the other. The first two arguments are indexes into `members`.
+    /// Starts an ensemble, and lets the caller put proxies between its members.
+    ///
+    /// `quorum_port(from, to, real_port)` returns the port that member `from` connects to when member `to` is the
+    /// leader: a proxy's port, or `real_port` for a direct connection. `from` and `to` are indexes into `members`.
     ///
     /// # Errors
     ///
@@ -47,7 +49,8 @@ impl Ensemble {
         Self::start_configured(&[], quorum_port)
     }
 
-    /// Starts an ensemble with proxies, and these additional lines in the configuration of each member.
+    /// Starts an ensemble with these additional lines in the configuration of each member. [`Self::start_with`]
+    /// describes `quorum_port`.
     ///
     /// # Errors
     ///
@@ -65,7 +68,7 @@ impl Ensemble {
         Err(last_error.unwrap_or_else(|| io::Error::other("no ensemble was started")))
     }
 
-    /// Returns `zookeeper://h:p,h:p,h:p`.
+    /// Returns a URL that lists all members: `zookeeper://HOST:PORT,HOST:PORT,HOST:PORT`.
     pub fn url(&self) -> String {
         format!("zookeeper://{}", self.addresses().join(","))
     }

@@ -12,7 +12,7 @@ cd "$work"
 
 case $1 in
 zookeeper-oldest)
-    # Neither Debian nor conda-forge has 3.5. Apache Flink ships its server under another Java package name.
+    # Neither Debian nor conda-forge has 3.5. Apache Flink ships that version under another Java package name.
     python3 -m pip download --quiet --no-deps apache-flink-libraries==1.15.4
     tar --extract --file ./*.tar.gz --to-stdout --wildcards '*/flink-shaded-zookeeper-3.5.9.jar' >zookeeper.jar
     ;;

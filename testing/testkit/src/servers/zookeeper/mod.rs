@@ -1,5 +1,5 @@
 //! Starts Debian's ZooKeeper 3.8, standalone or as an ensemble of three. Most tests share servers; fault tests start
-//! their own. The full test suite also runs the oldest and the newest version.
+//! their own. The full tier (`cargo xtask test --full`) also runs the oldest and the newest supported version.
 
 mod ensemble;
 mod server;
@@ -112,7 +112,8 @@ fn java(name: &str, find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Resul
         }
         "zookeeper-newest" => {
             let jar = find(&NEWEST_JAR)?;
-            // The manifest refers to the system's older `zookeeper-jute.jar`, so the matching one must come first.
+            // The manifest refers to the system's older `zookeeper-jute.jar`. To override that, this version's own
+            // copy must come first in the class path.
             (format!("{}:{}:{MAIN_JAR}", jar.with_file_name("zookeeper-jute.jar").display(), jar.display()), "")
         }
         _ => return Err(io::Error::other(format!("{VERSION_VARIABLE} names the unknown server {name}"))),

@@ -78,7 +78,7 @@ impl ZooKeeper {
         Self::start_with(Security::Open, lines)
     }
 
-    /// Starts a server with this kind of login, and these additional lines in its configuration.
+    /// Starts a server with this security mode, and these additional lines in its configuration.
     ///
     /// # Errors
     ///
@@ -93,17 +93,22 @@ impl ZooKeeper {
     /// Starts a server with its files in `directory`, on free ports.
     pub(super) fn launch(java: Java, lines: &[&str], security: Security, directory: &Path) -> io::Result<Self> {
         user::make_directory(directory)?;
-        let mut all = match security {
+        let mut all_lines = match security {
             Security::Open => Vec::new(),
             Security::Sasl => sasl_lines(directory)?,
             Security::Tls => tls_lines(directory)?,
         };
         // If a key appears twice, the last line wins.
-        all.extend(lines.iter().map(|&line| line.to_owned()));
+        all_lines.extend(lines.iter().map(|&line| line.to_owned()));
         let (started, _) = port::start_on_free(|port| {
             let secure_port = if security == Security::Tls { Some(net::free_ports(1)?[0]) } else { None };
-            let setup =
-                Setup { java: java.clone(), directory: directory.to_owned(), port, secure_port, lines: all.clone() };
+            let setup = Setup {
+                java: java.clone(),
+                directory: directory.to_owned(),
+                port,
+                secure_port,
+                lines: all_lines.clone(),
+            };
             Ok((setup.run(|mode| mode == Mode::Standalone)?, setup))
         })?;
         Ok(Self { process: started.0, setup: started.1, _temp_dir: None })
@@ -134,7 +139,8 @@ impl ZooKeeper {
         self.setup.secure_port
     }
 
-    /// Returns the server's certificates, if it has any, and the CA that a client must trust.
+    /// Returns the paths of the server's certificates, and of the CA that a client must trust. The files exist only
+    /// with [`Security::Tls`].
     pub fn certificates(&self) -> Certificates {
         Certificates::of(&self.setup.directory)
     }
@@ -149,7 +155,8 @@ impl ZooKeeper {
         words::mode(self.port())
     }
 
-    /// Returns the number of packets that the server has received from clients since its start, including this request.
+    /// Returns the number of packets that the server has received from clients since its start. The request for the
+    /// number counts too.
     ///
     /// # Errors
     ///
@@ -215,7 +222,7 @@ impl Setup {
         Ok(process)
     }
 
-    /// Starts the process.
+    /// Writes the configuration file and starts the process, without waiting until it is ready.
     pub(super) fn spawn(&self) -> io::Result<Process> {
         let data = self.directory.join("data");
         user::make_directory(&data)?;
@@ -267,7 +274,7 @@ impl Setup {
     }
 }
 
-/// Writes the user file, and returns the configuration lines that make clients log in with SASL.
+/// Writes the file of SASL users, and returns the configuration lines that make clients log in with SASL.
 fn sasl_lines(directory: &Path) -> io::Result<Vec<String>> {
     let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
     let text = format!("Server {{\n  {module} required user_{SASL_USER}=\"{SASL_PASSWORD}\";\n}};\n");

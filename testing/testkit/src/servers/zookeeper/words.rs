@@ -1,4 +1,4 @@
-//! The four-letter commands of ZooKeeper.
+//! ZooKeeper's admin commands, which it calls "four-letter words".
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -10,7 +10,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The current role of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Standalone.
+    /// A single server that belongs to no ensemble.
     Standalone,
     /// The leader of an ensemble.
     Leader,
@@ -18,7 +18,7 @@ pub enum Mode {
     Follower,
 }
 
-/// Sends a command to the server on this port on 127.0.0.1, such as `ask(port, "srvr")`, and returns the response.
+/// Sends a four-letter command, such as `srvr`, to the server on this port on 127.0.0.1, and returns the response.
 ///
 /// # Errors
 ///
