@@ -178,6 +178,7 @@ impl Faults {
     }
 
     /// Ends the running calls with this error, like a server that kills queries or sessions. Later calls are forwarded.
+    /// It doesn't end renewals, releases and abandons, nor calls that another fault is holding back.
     pub fn interrupt(&self, error: Error) {
         self.0.interruption.send_replace(Some(error));
     }

@@ -14,8 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum size of the log excerpt in an error, in bytes.
 const LOG_TAIL_BYTES: usize = 2000;
 
-/// A running child process, whose output goes to a file. Dropping it kills the process, and on Unix also its group. On
-/// Unix, the group is also killed if the test process is killed.
+/// A running child process, whose output goes to a file. Dropping it calls [`kill`](Self::kill). On Unix, the
+/// process's group is also killed if the test process is killed.
 #[derive(Debug)]
 pub struct Process {
     name: String,

@@ -129,10 +129,11 @@ fn a_hung_renewal_does_not_delay_others() {
     world.advance_to(5 * SECOND);
     let second = world.take("b");
     world.faults.hang(Operation::Renew);
-    world.advance_to(11 * SECOND);
+    world.advance_to(15 * SECOND);
+    assert_eq!(world.times(Operation::Renew).last(), Some(&15_000), "the second renewal was not sent on time");
     world.faults.heal_one(Operation::Renew);
     world.advance_to(15 * SECOND + MILLI);
-    assert_eq!(second.remaining(), Some(LEASE - DRIFT - MILLI), "renewed on time");
+    assert_eq!(second.remaining(), Some(LEASE - DRIFT - MILLI));
     assert_eq!(first.state(), HoldState::Held);
 }
 
