@@ -20,7 +20,7 @@ pub struct LockRow {
     pub resource: String,
     /// `@DbPrincipal`.
     pub principal: String,
-    /// The database that it belongs to.
+    /// The database that the lock belongs to.
     pub database: String,
     /// The mode that is held, or that a waiter would hold.
     pub mode: Mode,

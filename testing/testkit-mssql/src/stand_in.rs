@@ -38,7 +38,7 @@ pub struct StandIn {
 }
 
 impl StandIn {
-    /// Starts a server with one login, which may do everything.
+    /// Starts a server with one login, which has all permissions.
     ///
     /// # Errors
     ///
@@ -231,7 +231,7 @@ impl StandIn {
         self.server.set(|settings| settings.idle_limit = limit);
     }
 
-    /// Waits until `done` returns `true`. Returns `false` if `limit` passes first.
+    /// Waits until `done` returns `true`. Returns `false` if that takes longer than `limit`.
     pub fn wait_until(&self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let deadline = Instant::now() + limit;
         loop {

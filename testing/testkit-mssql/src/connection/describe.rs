@@ -5,17 +5,17 @@ use std::fmt::Write;
 use crate::wire::request::{Body, Call, Parameter, TransactionRequest};
 use crate::wire::types::Value;
 
-pub(super) fn text(body: &Body) -> String {
+pub(super) fn request_text(body: &Body) -> String {
     match body {
         Body::Batch(text) => text.clone(),
-        Body::Call(call) => describe(call),
+        Body::Call(call) => call_text(call),
         Body::Transaction(TransactionRequest::Begin) => "TM_BEGIN_XACT".to_owned(),
         Body::Transaction(TransactionRequest::Commit) => "TM_COMMIT_XACT".to_owned(),
         Body::Transaction(TransactionRequest::Rollback) => "TM_ROLLBACK_XACT".to_owned(),
     }
 }
 
-fn describe(call: &Call) -> String {
+fn call_text(call: &Call) -> String {
     let mut text = format!("EXEC {}", call.procedure);
     for (index, Parameter { name, value, out, .. }) in call.parameters.iter().enumerate() {
         text.push_str(if index == 0 { " " } else { ", " });

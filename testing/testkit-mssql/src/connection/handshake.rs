@@ -28,7 +28,8 @@ const MIN_PACKET_SIZE: usize = 512;
 pub(super) struct Accepted {
     pub(super) identity: Identity,
     pub(super) packet_size: usize,
-    /// The login reply. The caller sends it, because the packet header needs the session id.
+    /// The login reply. The caller sends it, because its packet header needs the id of the session, which doesn't
+    /// exist yet.
     pub(super) login_reply: Vec<u8>,
 }
 
@@ -114,7 +115,7 @@ fn login_reply(settings: &Settings, login: &Login, database: &str, packet_size: 
         reply.federated_ack();
     }
     if let Some((host, port)) = &settings.route {
-        reply.routed(host, *port);
+        reply.redirect(host, *port);
     }
     reply.done(None);
     reply.finish().0

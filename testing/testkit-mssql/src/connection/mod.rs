@@ -95,8 +95,8 @@ impl Connection {
         }
     }
 
-    /// Acknowledges an attention in a separate message, whether or not it cut a reply short. Returns `false` if the
-    /// connection has ended.
+    /// Acknowledges an attention in a separate message, whether or not the attention cut a reply short. Returns `false`
+    /// if the connection has ended.
     fn acknowledge(&mut self) -> bool {
         self.session.mark_attentions_acknowledged();
         let mut reply = Reply::default();
@@ -120,7 +120,7 @@ impl Connection {
                 return false;
             }
         };
-        let text = describe::text(&request.body);
+        let text = describe::request_text(&request.body);
         self.server.log(self.session.id, text.clone());
         let fault = self.server.faults.take(&text);
         if fault == Some(Fault::CutBefore) {
@@ -141,7 +141,7 @@ impl Connection {
     fn execute(&mut self, request: &Request, reset: bool, mut fault: Option<Fault>) -> bool {
         let mut reply = Reply::new(matches!(request.body, Body::Call(_)));
         let error = fault.take_if(|fault| matches!(fault, Fault::Error(_)));
-        let mut flush = |part: &[u8]| self.outgoing.part(part, fault.take());
+        let mut flush = |part: &[u8]| self.outgoing.send_partial_reply(part, fault.take());
         let mut run = Run::new(&self.server, &self.session, &mut self.state, &mut reply, &mut flush);
         if reset {
             run.reset();
@@ -154,7 +154,7 @@ impl Connection {
             _ => run.execute_request(&request.body, request.transaction),
         };
         if reset {
-            reply.was_reset();
+            reply.reset_ack();
         }
         match result {
             Err(Stop::Interrupted(Interrupt::Attention)) => {

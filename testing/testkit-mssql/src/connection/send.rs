@@ -41,7 +41,7 @@ impl PendingFault {
 
 impl PendingFault {
     /// Cancels a planned pause, because the attention that would end it has already arrived.
-    fn forget_pause(&mut self) {
+    fn cancel_pause(&mut self) {
         if matches!(self.fault, Some(Fault::PauseAfter(_))) {
             (self.fault, self.bytes_left) = (None, usize::MAX);
         }
@@ -81,7 +81,7 @@ impl Outgoing {
                 rest.cancelled();
                 body.extend(rest.finish().0);
                 is_cancelled = true;
-                pending.forget_pause();
+                pending.cancel_pause();
             }
             let end = body.len().min(sent + max_payload);
             let last = end == body.len();
@@ -108,7 +108,7 @@ impl Outgoing {
     }
 
     /// Sends the first tokens of a reply, without ending the message.
-    pub(super) fn part(&mut self, tokens: &[u8], fault: Option<Fault>) -> io::Result<()> {
+    pub(super) fn send_partial_reply(&mut self, tokens: &[u8], fault: Option<Fault>) -> io::Result<()> {
         let packets = tokens.chunks(self.packet_size - HEADER_LENGTH).enumerate();
         let bytes: Vec<_> = packets
             .flat_map(|(nth, body)| packet(Kind::Reply, packet_number(nth), self.session.id, false, body))

@@ -15,7 +15,8 @@ pub(crate) const DEADLOCK_VICTIM: i32 = -3;
 pub(crate) const BAD_CALL: i32 = -999;
 
 impl Server {
-    /// Requests a lock and waits up to `timeout`. `None` waits forever, and zero doesn't wait.
+    /// Requests a lock and waits up to `timeout`. `None` waits forever, and zero doesn't wait. The result is
+    /// the return code of `sp_getapplock`.
     pub(crate) fn acquire(
         &self,
         session: &Session,

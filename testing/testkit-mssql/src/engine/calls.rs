@@ -21,7 +21,7 @@ const GETAPPLOCK_STATEMENTS: usize = 9;
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) status: i32,
-    /// An error that the procedure raised.
+    /// An error or informational message that the procedure raised.
     pub(super) error: Option<SqlError>,
     /// The position, type and value of each OUT parameter, in the order of the call.
     pub(super) returned: Vec<(usize, Type, Value)>,
@@ -44,8 +44,8 @@ fn unqualified_name(name: &str) -> String {
 
 impl Run<'_> {
     /// Executes an RPC request. The reply has the status and the OUT parameters.
-    pub(super) fn remote_call(&mut self, call: &Call) -> Result<(), Stop> {
-        let result = self.procedure(&call.procedure, &call.parameters);
+    pub(super) fn execute_rpc(&mut self, call: &Call) -> Result<(), Stop> {
+        let result = self.call_procedure(&call.procedure, &call.parameters);
         let outcome = match result {
             Ok(outcome) => outcome,
             Err(Stop::Failed(error)) => {
@@ -61,17 +61,17 @@ impl Run<'_> {
                 self.rollback()?;
             }
         }
-        self.reply.status(outcome.status);
+        self.reply.return_status(outcome.status);
         for (ordinal, kind, value) in &outcome.returned {
             let name = call.parameters.get(*ordinal).map_or("", |parameter| &parameter.name);
-            self.reply.returned(u16::try_from(*ordinal).unwrap_or(0), name, *kind, value);
+            self.reply.return_value(u16::try_from(*ordinal).unwrap_or(0), name, *kind, value);
         }
         self.reply.done_procedure();
         Ok(())
     }
 
-    /// Executes an `EXEC` statement in a batch.
-    pub(super) fn local_call(
+    /// Executes an `EXEC` statement in a batch. `result` names the variable that receives the return status.
+    pub(super) fn execute_exec_statement(
         &mut self,
         result: Option<&str>,
         procedure: &str,
@@ -82,7 +82,7 @@ impl Run<'_> {
             let value = self.value(&argument.value)?;
             parameters.push(Parameter { name: argument.name.clone(), value, out: argument.out });
         }
-        let outcome = self.procedure(procedure, &parameters)?;
+        let outcome = self.call_procedure(procedure, &parameters)?;
         if let Some(error) = outcome.error {
             // With XACT_ABORT, this error also aborts the transaction.
             if self.state.xact_abort && error.class > MAX_INFO_SEVERITY {
@@ -93,7 +93,7 @@ impl Run<'_> {
         if let Some(result) = result {
             self.assign(result, &Value::Int(outcome.status.into()))?;
         }
-        self.reply.status(outcome.status);
+        self.reply.return_status(outcome.status);
         self.reply.done_procedure();
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Run<'_> {
         }
     }
 
-    fn procedure(&mut self, name: &str, parameters: &[Parameter]) -> Result<Outcome, Stop> {
+    fn call_procedure(&mut self, name: &str, parameters: &[Parameter]) -> Result<Outcome, Stop> {
         match unqualified_name(name).as_str() {
             "sp_getapplock" => {
                 let outcome = self.get_applock(parameters)?;
@@ -139,7 +139,7 @@ impl Run<'_> {
         }
     }
 
-    /// Resets the session. Pools request this when they reuse a connection.
+    /// Resets the session. Connection pools request this when they reuse a connection.
     pub(crate) fn reset(&mut self) {
         if self.state.transactions > 0 {
             // This can't fail, because a transaction is open.

@@ -1,4 +1,4 @@
-//! Infers the column types of a `SELECT`. The values aren't enough, because NULL has no type.
+//! Infers the column types of a `SELECT` from its expressions. The result values aren't enough: NULL has no type.
 
 use super::run::Run;
 use super::views::Column;

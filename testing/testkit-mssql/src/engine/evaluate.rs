@@ -57,7 +57,7 @@ impl Run<'_> {
             Expression::Cast(inner, kind) => Ok(cast(&self.evaluate(inner, row)?, *kind)),
             Expression::Case { when, otherwise } => self.case(when, otherwise.as_deref(), row),
             Expression::NextValue(name) => Ok(Value::Int(self.draw(name, 1)?)),
-            Expression::Exists(select) => Ok(Value::Bit(!self.rows(select)?.1.is_empty())),
+            Expression::Exists(select) => Ok(Value::Bit(!self.run_query(select)?.1.is_empty())),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 /// A fault in one reply. Byte counts include packet headers and exclude TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// The connection is cut before the statement is executed.
+    /// Closes the connection without executing the statement.
     CutBefore,
     /// Executes the statement, sends this many bytes of the reply, and closes the connection.
     CutAfter(usize),

@@ -39,7 +39,7 @@ impl Run<'_> {
                 }
                 return Ok(Value::Null);
             }
-            // Style 126 formats a time. The views already store times as text, so there is nothing to convert.
+            // Style 126 formats a time as text. The views already store times as text, so nothing needs converting.
             ("CONVERT", [_, time, Expression::Value(Value::Int(126))]) => return self.evaluate(time, row),
             ("DATEDIFF", [Expression::Column(None, part), from, to]) => {
                 let (from, to) = (self.evaluate(from, row)?, self.evaluate(to, row)?);
@@ -90,7 +90,7 @@ impl Run<'_> {
         }
     }
 
-    /// Returns the lock that the arguments name, or `None` if one is NULL.
+    /// Returns the owner and key that the arguments name, or `None` if an argument is NULL.
     fn resolve_lock(
         &self,
         function: &str,
@@ -159,6 +159,7 @@ fn now() -> Value {
     Value::DateTime(days, ticks)
 }
 
+/// The number of days from 1900-01-01, the epoch of `datetime`, to the Unix epoch.
 const DAYS_BEFORE_1970: i32 = 25_567;
 
 /// Converts a time to `datetime` parts: days since 1900-01-01, and 1/300 s ticks since midnight.

@@ -14,7 +14,7 @@ use crate::wire::types::Value;
 const GET: &str = "sp_getapplock";
 const RELEASE: &str = "sp_releaseapplock";
 
-/// The principals that every database has. A lock belongs to one of them.
+/// The name and id of each principal that every database has. A lock belongs to one of them.
 pub(super) const PRINCIPALS: [(&str, i64); 4] = [("public", 0), ("dbo", 1), ("guest", 2), ("db_owner", 16384)];
 
 /// The named and positional arguments of a call.
@@ -126,8 +126,8 @@ impl Run<'_> {
         if self.server.settings().permissions.execute { Ok(()) } else { Err(denied("EXECUTE", procedure)) }
     }
 
-    /// Returns the lock owner, by default the transaction. Returns `None` if the owner should be the transaction, but
-    /// no transaction is open.
+    /// Returns the owner that `@LockOwner` names, by default the transaction. Returns `None` if that owner is the
+    /// transaction, but no transaction is open.
     fn applock_owner(&self, procedure: &str, argument: Option<&Value>) -> Result<Option<Owner>, Outcome> {
         let argument = match argument {
             None | Some(Value::Null) => "Transaction".to_owned(),

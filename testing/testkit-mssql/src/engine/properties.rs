@@ -50,17 +50,17 @@ impl Run<'_> {
 
     fn object_id(&self, name: &str) -> Value {
         let name = name.replace(['[', ']'], "");
-        let sequence = self.server.sequences().get(&self.state.database, &name).map(|sequence| sequence.object);
+        let sequence = self.server.sequences().get(&self.state.database, &name).map(|sequence| sequence.object_id);
         sequence.map_or(Value::Null, Value::Int)
     }
 
-    /// Returns 1 or 0, or NULL for an unknown permission.
+    /// Returns 1 if the permission is granted, 0 if it is denied, and NULL if it is unknown.
     fn has_permission(&self, object: &Value, permission: &str) -> Value {
         let permissions = self.server.settings().permissions;
         let is_granted = match permission.to_uppercase().as_str() {
             "EXECUTE" if object.text().to_lowercase().contains("applock") => permissions.execute,
             "VIEW SERVER STATE" | "VIEW SERVER PERFORMANCE STATE" => permissions.view_server_state,
-            // Azure SQL Database (edition 5) uses `KILL DATABASE CONNECTION` instead.
+            // Azure SQL Database (edition 5) uses `KILL DATABASE CONNECTION` instead of `ALTER ANY CONNECTION`.
             "ALTER ANY CONNECTION" if self.server.settings().engine_edition != 5 => permissions.kill,
             "KILL DATABASE CONNECTION" if self.server.settings().engine_edition == 5 => permissions.kill,
             "CREATE SEQUENCE" => permissions.create_sequence,

@@ -17,7 +17,7 @@ use crate::wire::types::{Type, Value};
 /// The documented nesting limit of batches.
 const MAX_DEPTH: u32 = 32;
 
-/// The iteration limit, which stops endless loops. Each iteration also checks for interrupts.
+/// The iteration limit of `WHILE`, which stops endless loops. Each iteration also checks for interrupts.
 const MAX_ITERATIONS: u64 = 10_000_000;
 
 /// Sends a part of a reply while the request runs.
@@ -50,7 +50,7 @@ impl<'a> Run<'a> {
     pub(crate) fn execute_request(&mut self, body: &Body, transaction_descriptor: u64) -> Result<(), Stop> {
         let result = self.check_transaction(transaction_descriptor).map_err(Stop::from).and_then(|()| match body {
             Body::Batch(text) => self.execute_batch(text),
-            Body::Call(call) => self.remote_call(call),
+            Body::Call(call) => self.execute_rpc(call),
             Body::Transaction(request) => self.transaction_request(request).map_err(Stop::from),
         });
         match result {
@@ -90,7 +90,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Executes a nested batch.
+    /// Executes a nested batch with its own `variables`, and returns their final values.
     pub(super) fn execute_nested(
         &mut self,
         text: &str,
@@ -159,7 +159,7 @@ impl<'a> Run<'a> {
             Statement::Option(option, values) => self.set_option(option, values)?,
             Statement::Select(select) => return self.select_statement(select),
             Statement::Call { result, procedure, arguments } => {
-                return self.local_call(result.as_deref(), procedure, arguments);
+                return self.execute_exec_statement(result.as_deref(), procedure, arguments);
             }
             Statement::Begin => self.begin(),
             Statement::Commit => self.commit()?,

@@ -13,7 +13,7 @@ type Headers = Vec<(String, Type)>;
 impl Run<'_> {
     /// Executes a top-level `SELECT` and sends its rows to the client.
     pub(super) fn select_statement(&mut self, select: &Select) -> Result<(), Stop> {
-        let (headers, rows) = self.rows(select)?;
+        let (headers, rows) = self.run_query(select)?;
         self.reply.columns(&headers);
         for row in &rows {
             self.reply.row(&headers, row);
@@ -23,7 +23,7 @@ impl Run<'_> {
     }
 
     /// Runs a query and returns its columns and rows.
-    pub(super) fn rows(&mut self, select: &Select) -> Result<(Headers, Vec<Vec<Value>>), Stop> {
+    pub(super) fn run_query(&mut self, select: &Select) -> Result<(Headers, Vec<Vec<Value>>), Stop> {
         let views = select.from.iter().map(|source| self.view(&source.view)).collect::<Result<Vec<_>, _>>()?;
         let source_columns: Vec<(&str, &[Column])> = select
             .from

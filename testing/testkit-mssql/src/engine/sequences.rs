@@ -10,7 +10,7 @@ use crate::wire::types::Type;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Sequence {
-    pub(crate) object: i64,
+    pub(crate) object_id: i64,
     pub(crate) kind: Type,
     pub(crate) start: i64,
     pub(crate) increment: i64,
@@ -86,9 +86,9 @@ impl Run<'_> {
         if settings.read_only {
             return Err(read_only(&database));
         }
-        let object = i64::try_from(self.server.next_id()).unwrap_or(i64::MAX) + 1_000_000;
+        let object_id = i64::try_from(self.server.next_id()).unwrap_or(i64::MAX) + 1_000_000;
         let NewSequence { kind, start, increment, min_value, max_value, cycles, .. } = *new;
-        let sequence = Sequence { object, kind, start, increment, min_value, max_value, cycles, last: None };
+        let sequence = Sequence { object_id, kind, start, increment, min_value, max_value, cycles, last: None };
         if self.server.sequences().create(&database, name, sequence) {
             return Ok(());
         }

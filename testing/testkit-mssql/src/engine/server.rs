@@ -97,8 +97,8 @@ impl Server {
         }
     }
 
-    /// Wakes a session. The wake-up can't be missed, because the session holds the lock table's mutex while it checks
-    /// for interrupts.
+    /// Wakes a session. The session can't miss the wake-up: this method takes the lock table's mutex, and the session
+    /// holds that mutex from its check for interrupts until its wait begins.
     pub(crate) fn wake_session(&self, session: &Session) {
         let _table = self.locks();
         session.woken.notify_all();
@@ -120,7 +120,7 @@ impl Server {
         }
     }
 
-    /// Opens a session with the lowest free number, like the real server.
+    /// Opens a session with the lowest free id, like the real server.
     pub(crate) fn login(&self, identity: Identity, stream: TcpStream, client: SocketAddr) -> Arc<Session> {
         let mut sessions = locked(&self.sessions);
         let taken: BTreeSet<i32> = sessions.keys().copied().collect();

@@ -22,7 +22,9 @@ pub(crate) enum Item {
 /// The cause of an interrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Interrupt {
+    /// The client cancelled its request.
     Attention,
+    /// The client disconnected or sent invalid TDS.
     Gone,
     Killed,
 }
@@ -32,6 +34,7 @@ pub(crate) enum Interrupt {
 pub(crate) struct Activity {
     pub(crate) database: String,
     pub(crate) running: bool,
+    /// `@@TRANCOUNT`.
     pub(crate) transactions: u32,
     pub(crate) idle_since: Instant,
 }
@@ -57,6 +60,7 @@ pub(crate) struct Session {
     gone: AtomicBool,
     killed: AtomicBool,
     inbox: Mutex<VecDeque<Item>>,
+    /// Signals a new item in the inbox.
     arrived: Condvar,
 }
 
@@ -133,7 +137,7 @@ impl Session {
         self.acknowledged.load(Ordering::SeqCst) >= attention
     }
 
-    /// Queues an item. The caller must wake the session if it may be waiting for a lock.
+    /// Queues an item. If the session might be waiting for a lock, the caller must also wake the session.
     pub(crate) fn post(&self, item: Item) {
         // A waiting thread holds the inbox's mutex between its check and its wait, so it can't miss this change.
         let mut inbox = locked(&self.inbox);

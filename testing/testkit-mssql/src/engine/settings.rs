@@ -46,6 +46,7 @@ pub(crate) struct Settings {
     pub(crate) encryption: Encryption,
     pub(crate) permissions: Permissions,
     pub(crate) read_only: bool,
+    /// The error with which all logins fail, if any.
     pub(crate) login_failure: Option<SqlError>,
     /// The host and port to which logins are redirected.
     pub(crate) route: Option<(String, u16)>,

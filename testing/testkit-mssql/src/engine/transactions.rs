@@ -10,7 +10,7 @@ impl Run<'_> {
         if self.state.transactions == 1 {
             let transaction = self.server.next_id();
             self.state.transaction = Some(transaction);
-            self.reply.began(transaction);
+            self.reply.transaction_began(transaction);
         }
         self.publish_transaction_count();
     }
@@ -45,7 +45,7 @@ impl Run<'_> {
             self.server.end_transaction(owner);
         }
         if let Some(transaction) = self.state.transaction.take() {
-            self.reply.ended(transaction, committed);
+            self.reply.transaction_ended(transaction, committed);
         }
     }
 

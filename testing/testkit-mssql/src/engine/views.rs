@@ -130,7 +130,7 @@ impl Run<'_> {
         let sequences = self.server.sequences().in_database(&self.state.database);
         let rows = sequences.into_iter().map(|sequence| {
             vec![
-                number(sequence.object),
+                number(sequence.object_id),
                 number(sequence.increment),
                 number(sequence.min_value),
                 number(sequence.max_value),
@@ -143,7 +143,8 @@ impl Run<'_> {
     }
 }
 
-/// Formats `resource_description`: the principal, the first 32 characters of the resource, and a hash of all of it.
+/// Formats `resource_description`: the principal's id, the first 32 characters of the resource, and a hash of the whole
+/// resource.
 fn description(key: &Key) -> String {
     let principal = PRINCIPALS.iter().find(|(name, _)| *name == key.principal).map_or(0, |(_, id)| *id);
     // The documented length is in UTF-16 units, so a surrogate pair may be split.

@@ -36,7 +36,7 @@ fn truncate(resource: &str) -> String {
 /// The owner of a lock: a session or its transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Owner {
-    /// The session's number (`@@SPID`).
+    /// The session's id (`@@SPID`).
     pub session: i32,
     /// The transaction's id, if `@LockOwner` is `Transaction`.
     pub transaction: Option<u64>,

@@ -33,8 +33,8 @@ impl Queue {
         self.holders.iter().find(|holder| holder.owner == owner)
     }
 
-    /// Returns whether `owner` could hold `mode` now. `ahead` lists the waiters that are queued before it. A session
-    /// and its transaction are separate owners, but don't block each other.
+    /// Returns whether `owner` could hold `mode` now. `ahead` lists the waiters that are queued before this request. A
+    /// session and its transaction are separate owners, but don't block each other.
     pub(super) fn can_grant(&self, owner: Owner, mode: Mode, converts: bool, ahead: &[Waiter]) -> bool {
         let holders_allow =
             self.holders.iter().all(|held| held.owner.session == owner.session || held.mode.is_compatible_with(mode));

@@ -58,11 +58,13 @@ pub struct Table {
     last_ticket: u64,
     /// The results of finished waits, kept until they are collected.
     decided: HashMap<Ticket, Waiting>,
+    /// The sessions whose waits have ended, and that the caller must still wake.
     woken: Vec<i32>,
 }
 
 impl Table {
-    /// Requests a lock. An owner that already holds it gets another reference and the union of both modes.
+    /// Requests a lock. If the owner already holds the lock, a grant increments its reference count, and the mode
+    /// becomes the union of the held and the requested mode.
     pub fn ask(&mut self, owner: Owner, key: &Key, mode: Mode, may_wait: bool) -> RequestOutcome {
         let queue = self.queues.entry(key.clone()).or_default();
         let held = queue.held(owner).map(|holder| holder.mode);
@@ -94,7 +96,7 @@ impl Table {
         self.decided.get(&ticket).copied().unwrap_or(Waiting::Still)
     }
 
-    /// Ends a wait and returns its status. A lock that was granted just before stays held.
+    /// Ends a wait and returns its status. If the lock has already been granted, it stays held.
     pub fn end_wait(&mut self, key: &Key, ticket: Ticket) -> Waiting {
         if let Some(decided) = self.decided.remove(&ticket) {
             return decided;
@@ -172,7 +174,7 @@ impl Table {
         victims
     }
 
-    /// Whether anybody waits.
+    /// Returns whether any request is queued.
     pub fn has_waiters(&self) -> bool {
         self.queues.values().any(|queue| !queue.waiters.is_empty())
     }
@@ -203,6 +205,7 @@ impl Table {
         graph
     }
 
+    /// Grants the queued requests for `key` that can proceed, and removes the queue if it is empty.
     fn serve(&mut self, key: &Key) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         for waiter in queue.serve() {

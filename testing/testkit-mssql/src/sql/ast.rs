@@ -20,6 +20,7 @@ pub(crate) enum Statement {
     Option(String, Vec<String>),
     Select(Box<Select>),
     Call {
+        /// The variable that receives the return status.
         result: Option<String>,
         procedure: String,
         arguments: Vec<Argument>,
@@ -71,7 +72,7 @@ pub(crate) struct Select {
     pub(crate) condition: Option<Expression>,
 }
 
-/// A view to read from, with the condition of its left join.
+/// A view to read from, with its `ON` condition if it is left-joined.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) view: String,
@@ -85,6 +86,7 @@ pub(crate) enum Expression {
     Variable(String),
     /// `@@NAME`.
     Global(String),
+    /// A column: the alias of its view, if given, and its name.
     Column(Option<String>, String),
     Call(String, Vec<Self>),
     Not(Box<Self>),

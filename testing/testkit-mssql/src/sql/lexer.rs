@@ -16,7 +16,7 @@ pub(super) enum Token {
 
 const SYMBOLS: [&str; 17] = ["<>", "<=", ">=", "!=", "(", ")", ",", ";", ".", "=", "<", ">", "+", "-", "*", "/", "%"];
 
-/// Returns the tokens of `text`, or the part that is invalid.
+/// Returns the tokens of `text`, or an error that contains the invalid part.
 pub(super) fn tokens(text: &str) -> Result<Vec<Token>, String> {
     let characters: Vec<char> = text.chars().collect();
     let mut tokens = Vec::new();

@@ -60,14 +60,15 @@ pub(crate) struct Header {
     pub(crate) kind: Kind,
     pub(crate) status: u8,
     /// The length of the body, in bytes.
-    pub(crate) body: usize,
+    pub(crate) body_length: usize,
 }
 
 impl Header {
     pub(crate) fn parse(bytes: [u8; HEADER_LENGTH]) -> io::Result<Self> {
         let length = usize::from(u16::from_be_bytes([bytes[2], bytes[3]]));
-        let body = length.checked_sub(HEADER_LENGTH).ok_or_else(|| malformed("a packet is shorter than its header"))?;
-        Ok(Self { kind: Kind::from_byte(bytes[0])?, status: bytes[1], body })
+        let body_length =
+            length.checked_sub(HEADER_LENGTH).ok_or_else(|| malformed("a packet is shorter than its header"))?;
+        Ok(Self { kind: Kind::from_byte(bytes[0])?, status: bytes[1], body_length })
     }
 
     pub(crate) fn ends_message(self) -> bool {

@@ -85,7 +85,7 @@ pub(crate) fn transaction(body: &[u8]) -> io::Result<Request> {
     Ok(Request { transaction, body: Body::Transaction(request) })
 }
 
-/// Reads the headers of a request and returns its transaction.
+/// Reads the headers of a request and returns the id of the transaction that they name, or 0 for none.
 fn read_headers(bytes: &mut Bytes<'_>, body: &[u8]) -> io::Result<u64> {
     let total = bytes.u32()? as usize;
     if total < 4 || total > body.len() {

@@ -16,7 +16,8 @@ pub(crate) fn config(directory: &Path) -> io::Result<Arc<ServerConfig>> {
     let files = Certificates::of(directory);
     let certificate = CertificateDer::from_pem_slice(&fs::read(&files.server)?).map_err(io::Error::other)?;
     let key = PrivateKeyDer::from_pem_slice(&fs::read(&files.server_key)?).map_err(io::Error::other)?;
-    // TLS 1.3 needs TDS 8, because its post-handshake messages can't be wrapped in TDS packets.
+    // TDS 7.4 wraps the TLS handshake in TDS packets. That doesn't work for the post-handshake messages of TLS 1.3,
+    // so TLS 1.3 needs TDS 8.
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS12])
         .map_err(io::Error::other)?

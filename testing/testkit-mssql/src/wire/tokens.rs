@@ -3,6 +3,8 @@
 use super::bytes::to_utf16;
 use super::types::{COLLATION, Type, Value, put_type, put_value};
 
+// The status bits of a DONE token.
+
 /// More tokens of this reply follow.
 const MORE: u16 = 0x01;
 const ERROR: u16 = 0x02;
@@ -10,6 +12,7 @@ const COUNT: u16 = 0x10;
 const ATTENTION: u16 = 0x20;
 const SERVER_ERROR: u16 = 0x100;
 
+/// The command that a DONE token names when it has a row count.
 const SELECT: u16 = 0xc1;
 
 /// An error or informational message from the server.
@@ -65,6 +68,7 @@ enum Done {
 #[derive(Debug, Default)]
 pub(crate) struct Reply {
     tokens: Vec<Vec<u8>>,
+    /// Whether the next DONE token gets the error bit.
     failed: bool,
     /// Whether the reply is to a procedure call rather than a batch.
     pub(crate) is_rpc_reply: bool,
@@ -143,14 +147,14 @@ impl Reply {
         self.end(Done::Statement, ERROR | SERVER_ERROR, 0);
     }
 
-    pub(crate) fn status(&mut self, status: i32) {
+    pub(crate) fn return_status(&mut self, status: i32) {
         let mut token = vec![0x79];
         token.extend(status.to_le_bytes());
         self.tokens.push(token);
     }
 
     /// Appends the value of an OUT parameter.
-    pub(crate) fn returned(&mut self, ordinal: u16, name: &str, kind: Type, value: &Value) {
+    pub(crate) fn return_value(&mut self, ordinal: u16, name: &str, kind: Type, value: &Value) {
         let mut token = vec![0xac];
         token.extend(ordinal.to_le_bytes());
         put_short_string(&mut token, name);
@@ -239,25 +243,26 @@ impl Reply {
         self.push_with_length(0xe3, &body);
     }
 
-    pub(crate) fn began(&mut self, transaction: u64) {
+    pub(crate) fn transaction_began(&mut self, transaction: u64) {
         let mut body = vec![8, 8];
         body.extend(transaction.to_le_bytes());
         body.push(0);
         self.push_with_length(0xe3, &body);
     }
 
-    pub(crate) fn ended(&mut self, transaction: u64, committed: bool) {
+    pub(crate) fn transaction_ended(&mut self, transaction: u64, committed: bool) {
         let mut body = vec![if committed { 9 } else { 10 }, 0, 8];
         body.extend(transaction.to_le_bytes());
         self.push_with_length(0xe3, &body);
     }
 
-    pub(crate) fn was_reset(&mut self) {
+    /// Acknowledges a reset of the session.
+    pub(crate) fn reset_ack(&mut self) {
         self.push_with_length(0xe3, &[18, 0, 0]);
     }
 
     /// Redirects the client to another server.
-    pub(crate) fn routed(&mut self, host: &str, port: u16) {
+    pub(crate) fn redirect(&mut self, host: &str, port: u16) {
         let mut route = vec![0];
         route.extend(port.to_le_bytes());
         route.extend(u16::try_from(host.encode_utf16().count()).unwrap_or(0).to_le_bytes());

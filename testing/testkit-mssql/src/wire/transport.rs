@@ -67,7 +67,7 @@ impl Receiver {
             return Ok(None);
         }
         let header = Header::parse(header)?;
-        let mut body = vec![0; header.body];
+        let mut body = vec![0; header.body_length];
         if !self.fill(&mut body)? {
             return Ok(None);
         }
@@ -175,7 +175,7 @@ impl Sender {
     /// Sends bytes without packet framing, encrypting them if TLS is on.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.gate.pass();
-        // Don't send grants for locks that the server's shutdown has freed.
+        // Shutting down ends the holders' sessions, which frees their locks. Waiters must not receive those grants.
         if self.gate.ended() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
@@ -196,7 +196,7 @@ impl Sender {
     /// Sends a whole message in packets of at most `size` bytes.
     pub(crate) fn message(&mut self, kind: Kind, session: i32, size: usize, body: &[u8]) -> io::Result<()> {
         let mut packets = Vec::new();
-        for (number, (part, last)) in parts(body, size).into_iter().enumerate() {
+        for (number, (part, last)) in split_into_payloads(body, size).into_iter().enumerate() {
             packets.extend(packet(kind, packet_number(number), session, last, part));
         }
         self.bytes(&packets)
@@ -209,7 +209,7 @@ impl Sender {
 }
 
 /// Splits `body` into packet payloads, and flags the last one.
-pub(crate) fn parts(body: &[u8], size: usize) -> Vec<(&[u8], bool)> {
+pub(crate) fn split_into_payloads(body: &[u8], size: usize) -> Vec<(&[u8], bool)> {
     let max_payload = size.saturating_sub(HEADER_LENGTH).max(1);
     let count = body.len().div_ceil(max_payload).max(1);
     (0..count).map(|n| (&body[n * max_payload..body.len().min((n + 1) * max_payload)], n + 1 == count)).collect()

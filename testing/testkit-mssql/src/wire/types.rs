@@ -177,7 +177,7 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
     })
 }
 
-/// Reads a value that has a maximum width and an actual width. A width of 0 means NULL.
+/// Reads a value that is preceded by its maximum width and its actual width. An actual width of 0 means NULL.
 fn length_prefixed<'a>(bytes: &mut Bytes<'a>) -> io::Result<&'a [u8]> {
     let _max_width = bytes.u8()?;
     let width = bytes.u8()?;

@@ -3,7 +3,7 @@
 //
 //     node recorded.mjs PORT USER PASSWORD DATABASE
 //
-// It prints each answer that differs, and fails if there is one.
+// It prints each answer that differs, and fails if any does.
 
 import { createRequire } from "node:module";
 import { setTimeout as delay } from "node:timers/promises";
@@ -16,7 +16,7 @@ const { Connection, Request, TYPES } = createRequire(import.meta.url)("tedious")
 /** @typedef {{ status: unknown, messages: string[], steps: number, failure: string | undefined }} Returned */
 
 const [port, userName, password, database] = process.argv.slice(2);
-let asked = 0;
+let compared = 0;
 let different = 0;
 
 /**
@@ -26,7 +26,7 @@ let different = 0;
  * @param {unknown} recorded
  */
 function compare(what, answer, recorded) {
-  asked += 1;
+  compared += 1;
   if (JSON.stringify(answer) !== JSON.stringify(recorded)) {
     different += 1;
     console.log(`${what}: ${JSON.stringify(answer)}, but SQL Server answers ${JSON.stringify(recorded)}`);
@@ -157,7 +157,7 @@ async function oneSession(a) {
     ["an unknown mode", get("foo", "Bogus"), [-999], ["I15625/1/0"]],
     ["an unknown owner", get("foo", "Shared", { owner: "Bogus" }), [-999], ["I15625/1/0"]],
     ["a release with an unknown owner", free("foo", "Bogus"), [-999], ["I15625/1/0"]],
-    ["a transaction release outside a transaction", free("foo", "Transaction"), [-999], ["E3918/1/16"]],
+    ["a Transaction-owned release, no transaction", free("foo", "Transaction"), [-999], ["E3918/1/16"]],
     ["a timeout of -2", get("foo", "Shared", { timeout: -2 }), [-999], ["E1227/2/16"]],
     ["no resource", returning("sp_getapplock NULL, 'Shared', 'Session', 0"), [-999], ["E1224/5/16"]],
     ["an unknown principal", get("foo", "Shared", { principal: "nobody" }), [-999], ["E1202/1/16"]],
@@ -215,9 +215,9 @@ async function modes(a, b) {
     compare(`${held} is held`, await query(a, `SELECT ${modeOf("m")}`), { rows: [held], messages: [] });
     for (const [at, mode] of asked.entries()) {
       const test = await query(b, `SELECT ${testOf("m", mode)}`);
-      compare(`a test for ${mode} beside ${held}`, test, { rows: [answers[at] + 1], messages: [] });
+      compare(`a test for ${mode} while ${held} is held`, test, { rows: [answers[at] + 1], messages: [] });
       const got = await query(b, get("m", mode));
-      compare(`${mode} beside ${held}`, got, { rows: [answers[at]], messages: [] });
+      compare(`${mode} while ${held} is held`, got, { rows: [answers[at]], messages: [] });
       if (got.rows[0] === 0) await query(b, free("m"));
     }
     for (let left = parts.length; left > 0; left -= 1) await query(a, free("m"));
@@ -264,7 +264,7 @@ async function waits(a, b, d) {
   await checkResult("a lock of a transaction", query(b, get("t", "Shared")), -1);
   const inside = `SELECT CAST(XACT_STATE() AS int), ${modeOf("t")}, CASE WHEN XACT_STATE() <> 0 THEN ${modeOf("t", "Transaction")} END`;
   await checkResult("a CASE in a transaction", query(a, inside), [1, "NoLock", "Exclusive"]);
-  await checkResult("the session beside its transaction", query(a, get("t", "Exclusive")), 0);
+  await checkResult("a session's request for its own transaction's lock", query(a, get("t", "Exclusive")), 0);
   await query(a, free("t"));
   wait = query(b, get("t", "Shared", long));
   await delay(300);
@@ -284,7 +284,7 @@ async function waits(a, b, d) {
 
   await query(a, get("cv", "Shared"));
   await query(b, get("cv", "Shared"));
-  await checkResult("a conversion beside another reader", query(a, get("cv", "Exclusive")), -1);
+  await checkResult("a conversion while another reader holds the lock", query(a, get("cv", "Exclusive")), -1);
   wait = query(a, get("cv", "Exclusive", long));
   await delay(300);
   await checkResult("a reader behind a conversion", query(d, get("cv", "Shared")), -1);
@@ -347,5 +347,5 @@ await modes(a, b);
 await waits(a, b, d);
 await deadlock(a, b);
 await calls(a, b);
-console.log(`${different} of ${asked} answers differ`);
+console.log(`${different} of ${compared} answers differ`);
 process.exit(different ? 1 : 0);

@@ -37,7 +37,7 @@ fn attention_after_the_reply_is_acknowledged_in_a_separate_message() {
     assert_eq!(raw.reply().len(), 3);
     raw.attention();
     assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
-    // An attention is acknowledged even without a request, and repeatedly.
+    // An attention is acknowledged even if no request precedes it, and so is every further one.
     for _ in 0..2 {
         raw.attention();
         assert_eq!(raw.reply(), [Token::Done { kind: 0xfd, status: 0x20 }]);
@@ -46,7 +46,7 @@ fn attention_after_the_reply_is_acknowledged_in_a_separate_message() {
 }
 
 #[test]
-fn a_sleep_is_cancelled() {
+fn attention_interrupts_waitfor_delay() {
     let server = server();
     let mut raw = RawClient::login(&server, 4096);
     raw.batch("WAITFOR DELAY '01:00:00'");
@@ -96,7 +96,7 @@ fn cancel_during_grant_reply_keeps_lock_and_connection() {
 #[test]
 fn long_reply_cancelled_at_any_byte_ends_on_a_token_boundary() {
     let server = server();
-    // Small packets, so that the reply has many, and tokens span packet boundaries.
+    // Use small packets, so that the reply needs several and its tokens span packet boundaries.
     let mut raw = RawClient::login(&server, 512);
     let text = format!("SELECT N'{}'; SELECT N'{}'; SELECT 3", "a".repeat(300), "b".repeat(400));
     raw.batch(&text);
@@ -119,7 +119,8 @@ fn long_reply_cancelled_at_any_byte_ends_on_a_token_boundary() {
             // The first packet ends inside the first row. The server completes that row and skips the rest.
             assert_eq!(messages[0], [Token::Columns(1), Token::Row, Token::Done { kind: 0xfd, status: 0x02 }]);
         }
-        // The acknowledgement is a separate message. The reply is complete only if its last packet had started.
+        // The acknowledgement is a separate message. The reply is complete only if the server had begun to send its
+        // last packet.
         assert_eq!(messages.len(), 2);
         let is_whole = messages[0].last() == Some(&Token::Done { kind: 0xfd, status: 0x10 });
         assert!(!is_whole || count > reply_length - 512, "{count} of {reply_length}: {messages:?}");
@@ -159,15 +160,15 @@ async fn no_lock_is_left_after_a_cancel_races_with_a_grant() {
         let waiting = lock(&mut two, "x", "Exclusive", -1);
         assert!(tokio::time::timeout(Duration::from_millis(5), waiting).await.is_err());
         // The release races with the cancellation, in varying order.
-        let freed = tokio::spawn(async move {
+        let releasing = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_micros(round * 20)).await;
             (release(&mut one, "x").await.unwrap(), one)
         });
         // Either the cancel is acknowledged, or the reply arrived first and the driver may be out of sync.
         let cancelled = tokio::time::timeout(TIMEOUT, two.cancel_query()).await.expect("the cancel should finish");
-        let (status, back) = freed.await.unwrap();
+        let (status, holder) = releasing.await.unwrap();
         assert_eq!(status, 0);
-        one = back;
+        one = holder;
         drop((cancelled, two));
         until_free(&server).await;
     }

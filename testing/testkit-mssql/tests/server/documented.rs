@@ -105,7 +105,7 @@ async fn mode_compatibility_matches_the_documentation_over_the_wire() {
 }
 
 #[tokio::test]
-async fn uncontended_conversion_succeeds() {
+async fn conversion_succeeds_without_other_holders_and_lasts_until_the_last_release() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Shared", 0).await, 0);
@@ -132,12 +132,13 @@ async fn deadlock_victim_gets_minus_3_and_the_other_session_gets_the_lock() {
     assert_eq!(lock(&mut two, "b", "Exclusive", 0).await, 0);
     let first = tokio::spawn(async move { (lock(&mut one, "b", "Exclusive", -1).await, one) });
     until_waiting(&server, "b", 1).await;
-    let second = tokio::time::timeout(TIMEOUT, lock(&mut two, "a", "Exclusive", -1)).await.expect("still deadlocked");
+    let second =
+        tokio::time::timeout(TIMEOUT, lock(&mut two, "a", "Exclusive", -1)).await.expect("the deadlock should end");
     // The victim is the most recent waiter, and it keeps its locks.
     assert_eq!(second, -3);
     assert_eq!(server.locks().iter().filter(|row| row.granted).count(), 2);
     assert_eq!(release(&mut two, "b").await.unwrap(), 0);
-    let (status, _one) = tokio::time::timeout(TIMEOUT, first).await.expect("still deadlocked").unwrap();
+    let (status, _one) = tokio::time::timeout(TIMEOUT, first).await.expect("the deadlock should end").unwrap();
     assert_eq!(status, 1);
 }
 
@@ -157,8 +158,8 @@ async fn transaction_lock_needs_a_transaction_and_ends_with_it() {
         let result = command.exec(&mut one).await.unwrap().into_command_result().await.unwrap();
         assert_eq!(result.return_code().cast_signed(), -999);
     }
-    let status = "DECLARE @r int; EXEC @r = sp_getapplock @Resource = 'x', @LockMode = 'Exclusive'; SELECT @r";
-    assert_eq!(query_int(&mut one, status).await, -999);
+    let sql = "DECLARE @r int; EXEC @r = sp_getapplock @Resource = 'x', @LockMode = 'Exclusive'; SELECT @r";
+    assert_eq!(query_int(&mut one, sql).await, -999);
     for end in ["COMMIT", "ROLLBACK", "COMMIT TRANSACTION", "ROLLBACK TRAN"] {
         batch(&mut one, "BEGIN TRANSACTION").await.unwrap();
         assert_eq!(get(&mut one, "x", "Exclusive", "Transaction", Some(0)).await, 0);
@@ -202,8 +203,8 @@ async fn only_the_owner_can_release() {
     assert_eq!(error_number(release(&mut two, "x").await), 1223);
     let holder_spid = spid(&mut one).await;
     assert_eq!(server.holds(holder_spid, "x"), Some(Mode::Exclusive));
-    let status = "DECLARE @r int; EXEC @r = sp_releaseapplock 'y', 'Session'; SELECT 1 WHERE @r = -999";
-    assert_eq!(error_number(two.simple_query(status).await.unwrap().into_results().await), 1223);
+    let sql = "DECLARE @r int; EXEC @r = sp_releaseapplock 'y', 'Session'; SELECT 1 WHERE @r = -999";
+    assert_eq!(error_number(two.simple_query(sql).await.unwrap().into_results().await), 1223);
 }
 
 /// With `XACT_ABORT`, releasing a lock that isn't held aborts the transaction.

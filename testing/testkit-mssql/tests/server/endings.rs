@@ -113,7 +113,7 @@ async fn frozen_server_is_silent_until_thawed() {
 }
 
 #[tokio::test]
-async fn dropping_the_server_ends_everything_even_when_it_is_frozen() {
+async fn dropping_even_a_frozen_server_closes_its_connections_and_port() {
     for frozen in [false, true] {
         let server = server();
         let (mut one, mut two) = (connect(&server).await, connect(&server).await);

@@ -83,7 +83,7 @@ async fn logins_can_be_refused_or_redirected() {
 #[tokio::test]
 async fn every_kind_of_encryption_works_with_the_driver() {
     let cases = [
-        // The server's setting, the client's, whether it works, and whether everything is encrypted.
+        // The server's setting, the client's setting, whether the login succeeds, and whether all traffic is encrypted.
         (Encryption::NotSupported, EncryptionLevel::NotSupported, true, false),
         (Encryption::NotSupported, EncryptionLevel::Required, false, false),
         (Encryption::Off, EncryptionLevel::NotSupported, true, false),
@@ -97,7 +97,8 @@ async fn every_kind_of_encryption_works_with_the_driver() {
     ];
     for (setting, level, works, encrypted) in cases {
         let server = StandIn::builder().encryption(setting).start().unwrap();
-        let result = tokio::time::timeout(TIMEOUT, connect_with(tls_config(&server, level))).await.expect("no hang");
+        let result =
+            tokio::time::timeout(TIMEOUT, connect_with(tls_config(&server, level))).await.expect("should not hang");
         assert_eq!(result.is_ok(), works, "{setting:?} {level:?}: {:?}", result.err());
         if let Ok(mut driver) = result {
             assert_eq!(server.sessions()[0].encrypted, encrypted, "{setting:?} {level:?}");
@@ -117,7 +118,7 @@ async fn certificate_from_an_untrusted_ca_is_rejected() {
     let mut config = config(&server);
     config.encryption(EncryptionLevel::Required);
     config.trust_cert_ca(other.ca_file().to_str().unwrap().to_owned());
-    let refused = tokio::time::timeout(TIMEOUT, connect_with(config)).await.expect("no hang");
+    let refused = tokio::time::timeout(TIMEOUT, connect_with(config)).await.expect("should not hang");
     assert!(refused.is_err());
     assert!(server.wait_until(TIMEOUT, |server| server.sessions().is_empty()));
 }

@@ -95,6 +95,7 @@ async fn views_show_holders_and_waiters() {
     task.abort();
 }
 
+/// Runs the kind of query with which `pilotman doctor` checks permissions and server properties.
 #[tokio::test]
 async fn doctor_queries_reflect_the_settings() {
     let server = StandIn::start().expect("a server");

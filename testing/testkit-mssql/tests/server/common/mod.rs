@@ -88,6 +88,7 @@ pub(crate) fn error_number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u
     }
 }
 
+/// Returns the session's id (`@@SPID`).
 pub(crate) async fn spid(driver: &mut Driver) -> i32 {
     query_int(driver, "SELECT CAST(@@SPID AS int)").await
 }

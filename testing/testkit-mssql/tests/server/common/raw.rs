@@ -118,6 +118,7 @@ impl RawClient {
         self.send(RPC, LAST, &body);
     }
 
+    /// Requests an exclusive lock for the session, without reading the reply.
     pub(crate) fn lock(&mut self, resource: &str, timeout: i32) {
         let parameters = [
             ("@Resource", Parameter::Text(resource)),
@@ -128,6 +129,7 @@ impl RawClient {
         self.call("sp_getapplock", &parameters);
     }
 
+    /// Builds the headers that start every request. They name the open transaction.
     pub(crate) fn headers(&self) -> Vec<u8> {
         let mut headers = 22_u32.to_le_bytes().to_vec();
         headers.extend(18_u32.to_le_bytes());
