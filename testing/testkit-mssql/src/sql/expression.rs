@@ -13,7 +13,7 @@ impl Parser {
         self.or(0)
     }
 
-    fn or(&mut self, depth: usize) -> Parsed<Expression> {
+    pub(super) fn or(&mut self, depth: usize) -> Parsed<Expression> {
         if depth > MAX_DEPTH {
             return Err(self.unexpected());
         }

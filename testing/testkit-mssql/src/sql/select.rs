@@ -14,18 +14,18 @@ impl Parser {
         self.expect_word("SELECT")?;
         let mut items = Vec::new();
         loop {
-            items.push(self.item()?);
+            items.push(self.item(depth)?);
             if !self.eat_symbol(",") {
                 break;
             }
         }
-        let from = if self.eat_word("FROM") { self.sources()? } else { Vec::new() };
-        let condition = if self.eat_word("WHERE") { Some(self.expression()?) } else { None };
+        let from = if self.eat_word("FROM") { self.sources(depth)? } else { Vec::new() };
+        let condition = if self.eat_word("WHERE") { Some(self.or(depth + 1)?) } else { None };
         Ok(Select { items, from, condition })
     }
 
-    fn item(&mut self) -> Parsed<(Expression, String)> {
-        let value = self.expression()?;
+    fn item(&mut self, depth: usize) -> Parsed<(Expression, String)> {
+        let value = self.or(depth + 1)?;
         let name = if self.eat_word("AS") {
             self.name()?
         } else if let Expression::Column(_, name) = &value {
@@ -36,18 +36,18 @@ impl Parser {
         Ok((value, name))
     }
 
-    fn sources(&mut self) -> Parsed<Vec<Source>> {
-        let mut sources = vec![self.source()?];
+    fn sources(&mut self, depth: usize) -> Parsed<Vec<Source>> {
+        let mut sources = vec![self.source(depth)?];
         while self.eat_words(&["LEFT", "JOIN"]) {
-            sources.push(self.source()?);
+            sources.push(self.source(depth)?);
         }
         Ok(sources)
     }
 
-    fn source(&mut self) -> Parsed<Source> {
+    fn source(&mut self, depth: usize) -> Parsed<Source> {
         let view = self.path()?.join(".");
         let alias = if self.eat_word("AS") { self.name()? } else { view.clone() };
-        let on = self.eat_word("ON").then(|| self.expression()).transpose()?;
+        let on = self.eat_word("ON").then(|| self.or(depth + 1)).transpose()?;
         Ok(Source { view, alias, on })
     }
 }

@@ -258,6 +258,7 @@ fn deep_nesting_is_a_syntax_error() {
         format!("SELECT {}1", "- ".repeat(1900)),
         format!("SELECT 1 WHERE {}1 = 1", "NOT ".repeat(900)),
         format!("{}SELECT 1{}", "BEGIN ".repeat(300), " END".repeat(300)),
+        format!("{}SELECT 1{}", "SELECT 1 WHERE EXISTS (".repeat(150), ")".repeat(150)),
         format!("{}SELECT 1", "IF 1 = 1 ".repeat(400)),
     ] {
         assert!(text.len() < 4000);

@@ -1,7 +1,5 @@
 //! Helpers for tests with the real driver.
 
-#![allow(dead_code, reason = "every test program uses its own part")]
-
 pub(crate) mod raw;
 
 use std::time::Duration;
