@@ -70,7 +70,8 @@ pub enum Attempted<C> {
     Granted(Granted<C>),
     /// Others hold the lock.
     Contended,
-    /// This session can't decide the attempt, so it should be repeated on another session.
+    /// This session can't make the attempt, for example because it already holds the lock. The pool repeats the attempt
+    /// on another session.
     Elsewhere,
 }
 
@@ -173,7 +174,7 @@ pub trait Session: Send + 'static {
     ///
     /// Without `stop`, the call doesn't wait. Otherwise it waits until the upgrade succeeds or `stop` is requested.
     /// Returns `false` if the hold is unchanged. If the server grants the upgrade just as the wait is stopped, the
-    /// session keeps it until the hold is released.
+    /// session keeps the write lock until the hold is released.
     ///
     /// # Errors
     ///

@@ -18,7 +18,8 @@ pub fn signed_token(fence: &Fence) -> Result<i64> {
         .map_err(|_| Error::misconfigured(format!("the fencing token {token} is too large for a bigint")))
 }
 
-/// Returns the error for a missing table. `backend` is the name of the module with `create_table`.
+/// Returns the error for a missing `pilotman_fence` table. `backend` names the submodule of `pilotman::fence` that has
+/// this database's `create_table` function.
 pub fn missing_table(backend: &str) -> Error {
     Error::misconfigured("the table pilotman_fence is missing or not visible to this user")
         .with_advice(format!("create it once, with pilotman::fence::{backend}::create_table or its SQL"))

@@ -11,8 +11,9 @@ use pilotman_core::{Error, Result};
 
 use crate::stagger::{first_success, host_list_error, race};
 
-/// How long to wait for an address or a host before the next one is tried as well.
+/// How long to wait for one address of a host before the host's next address is tried as well.
 const ADDRESS_HEAD_START: Duration = Duration::from_millis(250);
+/// How long to wait for a host before the next host is tried as well.
 const HOST_HEAD_START: Duration = Duration::from_millis(1000);
 
 /// The address of a server.

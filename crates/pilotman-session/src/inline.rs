@@ -39,8 +39,9 @@ struct State {
     is_finished: bool,
 }
 
-/// Runs the background task of a connection, and lets a caller poll that task on its own thread when its attempt or
-/// release wakes the task. Spawn the returned future on a Tokio runtime. A panic ends `future`.
+/// Runs `future`, the background task of a connection. When a caller's attempt or release wakes the task, the caller
+/// may poll it on the caller's own thread. Spawn the returned future on a Tokio runtime. If `future` panics, the task
+/// ends, but the caller is unaffected.
 ///
 /// `future` must not block, yield to the runtime, or depend on its thread.
 pub async fn allow_inline(future: impl Future<Output = ()> + Send + 'static) {
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn caller_without_coop_budget_runs_the_task() {
+    async fn caller_runs_the_task_even_if_its_coop_budget_is_used_up() {
         let ((requests, _task), (reply, mut answer)) = (responder().await, oneshot::channel());
         while coop::has_budget_remaining() {
             coop::consume_budget().await;
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn wake_up_during_a_poll_of_a_caller_is_not_lost() {
+    async fn wake_up_is_not_lost_while_a_caller_polls_the_task() {
         let ((start, started), (enter, entered)) = (oneshot::channel(), oneshot::channel());
         let (resume, resumed) = std::sync::mpsc::channel();
         let task = tokio::spawn(allow_inline(async move {

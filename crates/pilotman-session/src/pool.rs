@@ -93,7 +93,7 @@ impl<D: Driver> Pool<D> {
         self.runtime.get_or_init(Handle::current).spawn(task)
     }
 
-    /// Returns whether a session is open, so that any thread can make an attempt.
+    /// Returns whether a session is open. If so, any thread can make an attempt, not only the engine's.
     pub(crate) fn has_open_session(&self) -> bool {
         self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
@@ -102,6 +102,7 @@ impl<D: Driver> Pool<D> {
         Error::new(ErrorKind::Closed, "the locks are closed")
     }
 
+    /// Returns a timer for the pause between two polls of a lock.
     pub(crate) fn pause(&self) -> Result<Sleep> {
         self.environment.sleep(next_pause(
             self.environment.random(),
@@ -219,7 +220,7 @@ impl<D: Driver> Pool<D> {
             idle: self.options.idle,
         };
         self.registry.handles().push(handle);
-        // The task ends with its session.
+        // The task ends with its session, so its join handle is not needed.
         let run = Box::pin(task.run());
         drop(if self.driver.allows_inline() { self.spawn(allow_inline(run)) } else { self.spawn(run) });
         // If `close` ran after the check in `open_unless_full`, it missed this session.
@@ -243,7 +244,7 @@ impl<D: Driver> Pool<D> {
                 None => match self.open_unless_full(Self::reserve_idle).await? {
                     Opened::Found(reserved) => Some(reserved),
                     Opened::Added => self.reserve_idle(),
-                    // Most sessions are busy only for a moment.
+                    // Most sessions are busy only for a moment, so wait for one to become free.
                     Opened::Full => {
                         tokio::select! {
                             () = freed => {}
@@ -259,6 +260,7 @@ impl<D: Driver> Pool<D> {
         }
     }
 
+    /// Asks all sessions to end. Each returned receiver completes when its session has ended.
     pub(crate) fn end_all(&self) -> Vec<oneshot::Receiver<()>> {
         let handles: Vec<_> = self.registry.handles().clone();
         let mut ended = Vec::new();

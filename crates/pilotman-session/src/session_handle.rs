@@ -30,6 +30,7 @@ pub(crate) struct Held<S: Session> {
 
 type Key<S> = <<S as Session>::Request as Request>::Key;
 
+/// The state that a session's task shares with its callers.
 pub(crate) struct State<S: Session> {
     /// The session has ended.
     is_over: bool,
@@ -38,6 +39,7 @@ pub(crate) struct State<S: Session> {
     /// The number of commands that were sent and haven't finished.
     pub(crate) unfinished_commands: usize,
     holds: HashMap<AttemptId, Held<S>>,
+    /// The ids in `holds`, grouped by lock.
     keys: HashMap<Key<S>, Vec<AttemptId>>,
     /// Attempts that were sent but not answered. Each may become a hold.
     pending: Vec<(AttemptId, S::Request)>,

@@ -66,7 +66,8 @@ impl<D: Driver> fmt::Debug for Sessions<D> {
 /// A session, and the positions of its holds in a batch of releases.
 type SessionHolds<S> = (Arc<SessionHandle<S>>, Vec<usize>);
 
-/// Returns whether a retry on another session may succeed: this session has ended, and not through misconfiguration.
+/// Returns whether a retry on another session may succeed: this session has ended, and the error is not
+/// `Misconfigured`.
 pub(crate) fn is_session_failure<S: Session>(error: &Error, handle: &SessionHandle<S>) -> bool {
     handle.is_over() && error.kind() != ErrorKind::Misconfigured
 }
@@ -136,7 +137,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, [`Self::abandon`] releases what the attempt was or will be granted.
+    /// If the future is dropped, [`Self::abandon`] releases any lock that the attempt acquires, even later.
     ///
     /// # Cost
     ///
@@ -154,12 +155,13 @@ impl<D: Driver> Sessions<D> {
             let Some(handle) = self.0.choose(request, &tried) else {
                 let (wanted, already_tried) = (request.clone(), tried.clone());
                 if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &already_tried).map(drop)).await {
-                    // A session of this process has the lock, or is about to release it.
+                    // The pool is full, so no session can make the attempt. But if one of the sessions holds the lock
+                    // or is trying to acquire it, the lock is known to be contended.
                     if self.0.is_full() && self.0.is_held(request) {
                         self.contended(attempt.id);
                         return Ok(Outcome::Contended { retry_after: None });
                     }
-                    // The lock may have been released meanwhile.
+                    // A release in the meantime may have made a session suitable.
                     if self.0.choose(request, &tried).is_some() {
                         continue;
                     }
@@ -187,8 +189,8 @@ impl<D: Driver> Sessions<D> {
                     return Err(error);
                 }
                 SessionReply::Gone if !handle.is_over() || timeouts >= 2 || tried.len() >= max_tries => {
-                    // If the session is still open, another attempt took it first. It may become suitable again, so
-                    // don't add it to `tried`.
+                    // If the session is still open, another attempt took it first. The session may become suitable
+                    // again, so don't add it to `tried`.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -284,7 +286,7 @@ impl<D: Driver> Sessions<D> {
     /// # Errors
     ///
     /// `Unavailable` for holds whose session hasn't answered in time. If a session has ended, its holds are reported as
-    /// *gone*.
+    /// [`Released::Gone`].
     ///
     /// # Cancel safety
     ///
@@ -376,8 +378,8 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future ends the wait on the server. If the server grants the upgrade just then, it lasts until the
-    /// hold is released.
+    /// Dropping the future ends the wait on the server. If the server grants the upgrade just then, the session keeps
+    /// the write lock until the hold is released.
     ///
     /// # Cost
     ///

@@ -9,7 +9,8 @@ use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::task::JoinSet;
 
-/// The advice for a standby or replica. An error with this advice never hides the error of another host.
+/// The advice in the error for a host that is a standby or replica. Such an error never hides the error of another
+/// host.
 pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
 
 /// Calls `attempt` for the items, such as hosts, and returns the first success. If all fail, returns one error:
@@ -85,8 +86,8 @@ where
 pub(crate) fn host_list_error(errors: &[Error]) -> Option<Error> {
     let (position, error) = errors.iter().enumerate().min_by_key(|(_, error)| rank(error))?;
     let summary = match errors[..position].iter().find(|earlier| earlier.is_retryable() && !is_standby(earlier)) {
-        // The host that is down may be the primary, and the host that refused us may be just a standby with different
-        // access rules. So a retry can still succeed.
+        // An earlier host is down. It may be the primary, and the host that refused the session may be just a standby
+        // with different access rules. So a retry can still succeed.
         Some(down) => format!("{down}; a later host failed too"),
         // During a switchover, all hosts are read-only for a moment.
         None if errors.len() > 1 && is_standby(error) => "no host is the primary".to_owned(),

@@ -27,6 +27,7 @@ pub(crate) struct Task<S: Session> {
 
 enum EndReason {
     Requested,
+    /// The connection has ended.
     Closed,
     /// A statement wasn't answered, or its result is unknown.
     Unknown,
@@ -47,7 +48,9 @@ type Releases = (Vec<AttemptId>, oneshot::Sender<Vec<Result<Released>>>);
 /// The task's state, kept separate from the session because a running statement borrows the session.
 struct State {
     clock: Arc<dyn Clock>,
+    /// How long the server may take to answer one statement.
     limit: Duration,
+    /// Completes when the connection has ended.
     closed: BoxFuture<'static, ()>,
     /// When the server last answered.
     last_reply_at: Time,
@@ -100,13 +103,13 @@ impl<S: Session> Task<S> {
                 command => self.perform(command, &mut state, &mut backlog).await,
             };
             {
-                let mut handle = self.drop_guard.state();
-                handle.finish_command();
+                let mut shared = self.drop_guard.state();
+                shared.finish_command();
                 if reason.is_some() || !self.session.is_usable() {
-                    handle.close();
+                    shared.close();
                 }
             }
-            // Only now is the session idle again for callers that wait for one.
+            // The session counts as idle only after `finish_command`, so wake the callers that need one now.
             if let Some(registry) = self.drop_guard.registry.upgrade() {
                 registry.freed.notify_waiters();
             }
@@ -135,7 +138,8 @@ impl<S: Session> Task<S> {
         backlog.make_contiguous().sort_by_key(|command| !matches!(command, Command::Release { .. }));
     }
 
-    /// Returns the next command, or `None` after a periodic check.
+    /// Waits for the next command. If none comes in time, pings the server and returns `None`, or ends a surplus
+    /// session.
     async fn next(&mut self, state: &mut State) -> Result<Option<Command<S>>, EndReason> {
         let has_holds = self.drop_guard.state().has_holds();
         let pause = match has_holds {
@@ -148,11 +152,11 @@ impl<S: Session> Task<S> {
             biased;
             command = self.commands.recv() => command.map(Some).ok_or(EndReason::Requested),
             () = &mut state.closed => Err(EndReason::Closed),
-            () = timer => self.ping_or_retire(state, has_holds).await.map(|()| None),
+            () = timer => self.ping_or_end_surplus(state, has_holds).await.map(|()| None),
         }
     }
 
-    async fn ping_or_retire(&mut self, state: &mut State, has_holds: bool) -> Result<(), EndReason> {
+    async fn ping_or_end_surplus(&mut self, state: &mut State, has_holds: bool) -> Result<(), EndReason> {
         if !has_holds
             && self
                 .drop_guard
@@ -172,6 +176,7 @@ impl<S: Session> Task<S> {
         }
     }
 
+    /// Runs one command. Returns a reason if the session must end.
     async fn perform(
         &mut self,
         command: Command<S>,
@@ -237,7 +242,7 @@ impl<S: Session> Task<S> {
     ) -> Option<Command<S>> {
         let next = backlog.pop_front()?;
         if is_wanted(&next) {
-            // This command is answered together with the previous one.
+            // This command joins the running batch, for which `finish_command` is called only once.
             self.drop_guard.state().unfinished_commands -= 1;
             return Some(next);
         }
@@ -262,12 +267,12 @@ impl<S: Session> Task<S> {
             batch.push((id, request, reply));
         }
         let (batch, refused, requests) = {
-            let mut handle = self.drop_guard.state();
+            let mut shared = self.drop_guard.state();
             // The server would grant a session the same lock twice, so refuse requests that conflict with this
             // session's own holds.
-            let (sent, refused) = batch.into_iter().partition::<Vec<_>, _>(|(_, request, _)| handle.can_join(request));
-            refused.iter().for_each(|(id, ..)| handle.remove_pending(*id));
-            let with_cookies = |(_, request, _): &QueuedAttempt<S>| (request.clone(), handle.cookies(request.key()));
+            let (sent, refused) = batch.into_iter().partition::<Vec<_>, _>(|(_, request, _)| shared.can_join(request));
+            refused.iter().for_each(|(id, ..)| shared.remove_pending(*id));
+            let with_cookies = |(_, request, _): &QueuedAttempt<S>| (request.clone(), shared.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
             (sent, refused, requests)
         };
@@ -298,12 +303,12 @@ impl<S: Session> Task<S> {
         for (id, request, reply) in batch {
             let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
             {
-                let mut handle = self.drop_guard.state();
-                handle.remove_pending(id);
+                let mut shared = self.drop_guard.state();
+                shared.remove_pending(id);
                 match &answer {
-                    Ok(Attempted::Granted(granted)) => handle.add(id, request, granted.cookie.clone()),
+                    Ok(Attempted::Granted(granted)) => shared.add(id, request, granted.cookie.clone()),
                     // Mark the session as closed before the caller sees the error.
-                    Err(_) if !is_usable => handle.close(),
+                    Err(_) if !is_usable => shared.close(),
                     _ => {}
                 }
             }
@@ -361,10 +366,10 @@ impl<S: Session> Task<S> {
                     command = self.commands.recv() => {
                         match command {
                             Some(Command::Abandon { id: other, reply }) => {
-                                // This command is answered as part of the wait.
+                                // This command is handled here, so `finish_command` is not called for it.
                                 self.drop_guard.state().unfinished_commands -= 1;
                                 if other != id {
-                                    // A session that waits has no other hold.
+                                    // A session that waits has no holds, so there is nothing to release.
                                     let _ = reply.send(());
                                     continue;
                                 }
@@ -490,20 +495,20 @@ impl<S: Session> Task<S> {
 
     /// Releases the holds of these attempts.
     async fn release(&mut self, ids: &[AttemptId], state: &mut State) -> Result<Vec<Result<Released>>, EndReason> {
-        let (mut known, mut holds) = (Vec::new(), Vec::new());
+        let (mut was_held, mut holds) = (Vec::new(), Vec::new());
         {
-            let mut handle = self.drop_guard.state();
+            let mut shared = self.drop_guard.state();
             for id in ids {
-                let held = handle.remove(*id);
-                known.push(held.is_some());
+                let held = shared.remove(*id);
+                was_held.push(held.is_some());
                 holds.extend(held.map(|held| (held.request, held.cookie)));
             }
         }
-        let mut found = Vec::new();
+        let mut server_answers = Vec::new();
         // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
         for part in holds.chunks(self.session.releases_at_once().max(1)) {
             match state.run(self.session.unlock(part)).await {
-                Step::Answered(Ok(answers)) => found.extend(answers),
+                Step::Answered(Ok(answers)) => server_answers.extend(answers),
                 Step::Answered(Err(error)) => {
                     tracing::debug!(%error, "a release failed; closing the session");
                     return Err(EndReason::Unknown);
@@ -511,10 +516,10 @@ impl<S: Session> Task<S> {
                 Step::Ended(reason) => return Err(reason),
             }
         }
-        let mut found = found.into_iter();
-        Ok(known
+        let mut server_answers = server_answers.into_iter();
+        Ok(was_held
             .into_iter()
-            .map(|known| match known && found.next().unwrap_or(false) {
+            .map(|was_held| match was_held && server_answers.next().unwrap_or(false) {
                 true => Ok(Released::Free { others_wait: false }),
                 false => Ok(Released::Gone(LossReason::Gone)),
             })

@@ -72,7 +72,7 @@ impl Certificates {
             .with_custom_certificate_verifier(Arc::new(verifier));
         let Some(client) = &self.client else { return Ok(builder.with_no_client_auth()) };
         let (certificate, key) = client.read()?;
-        let certificates = read(&certificate, "the client's certificate")?;
+        let certificates = parse_certificates(&certificate, "the client's certificate")?;
         let key =
             PrivateKeyDer::from_pem_slice(&key).map_err(|_| config_error("the client's key is not in PEM format"))?;
         certified_key(certificates, key, &provider)
@@ -94,7 +94,7 @@ impl Certificates {
 
     fn configured_authorities(&self) -> Result<Vec<CertificateDer<'static>>> {
         match &self.authorities {
-            Some(authorities) => read(&authorities.read()?, "the certificate authority"),
+            Some(authorities) => parse_certificates(&authorities.read()?, "the certificate authority"),
             None => Ok(Vec::new()),
         }
     }
@@ -118,7 +118,7 @@ impl Certificates {
         roots.add_parsable_certificates(self.usable_authorities(pins.clone()));
         let authorities =
             match roots.is_empty() {
-                // A certificate that isn't an authority may still be a pinned server certificate.
+                // Without a usable authority, a server can be accepted only by its pinned certificate.
                 true if pins.is_empty() => return Err(no_authority()),
                 true => None,
                 false => {
@@ -164,12 +164,13 @@ fn system_authorities() -> &'static [CertificateDer<'static>] {
     })
 }
 
+/// Returns whether the TLS library accepts the certificate as an authority.
 fn is_usable(certificate: &CertificateDer<'static>) -> bool {
     RootCertStore::empty().add(certificate.clone()).is_ok()
 }
 
 /// Parses a PEM bundle or a single DER certificate.
-fn read(file: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
+fn parse_certificates(file: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
     match CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if file.first() == Some(&SEQUENCE) => Ok(vec![file.to_vec().into()]),
@@ -215,7 +216,7 @@ impl ServerCertVerifier for Verifier {
         let matches_common_name =
             || Certificate::read(end_entity).is_some_and(|certificate| certificate.matches_host(&server_name.to_str()));
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // The name is checked last, so all other checks have passed.
+            // The TLS library checks the name last, so all other checks have passed.
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )) if self.check == CertificateCheck::Authority || matches_common_name() => {
@@ -236,12 +237,12 @@ impl ServerCertVerifier for Verifier {
             Err(_) if self.check == CertificateCheck::Nothing => Ok(HandshakeSignatureValid::assertion()),
             // The TLS library can't read X.509 version 1, and has no raw key check for TLS 1.2.
             Err(error) if ParsedCertificate::try_from(cert).is_err() => {
-                let (kind, key) =
+                let (key_algorithm, key) =
                     Certificate::read(cert).and_then(|certificate| certificate.split_key()).ok_or(error)?;
                 let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
                 let is_valid = schemes
                     .flat_map(|(_, algorithms)| *algorithms)
-                    .filter(|algorithm| algorithm.public_key_alg_id().as_ref() == kind)
+                    .filter(|algorithm| algorithm.public_key_alg_id().as_ref() == key_algorithm)
                     .any(|algorithm| algorithm.verify_signature(key, message, signed.signature()).is_ok());
                 is_valid.then(HandshakeSignatureValid::assertion).ok_or(CertificateError::BadSignature.into())
             }
@@ -290,7 +291,7 @@ mod tests {
     fn handshake(pinned: &[u8], key: &[u8], version: &'static SupportedProtocolVersion) -> Result<(), rustls::Error> {
         install_crypto_provider();
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&PrivateKeyDer::from_pem_slice(key).unwrap())?;
-        let presented = SingleCertAndKey::from(CertifiedKey::new(read(pinned, "the pin").unwrap(), key));
+        let presented = SingleCertAndKey::from(CertifiedKey::new(parse_certificates(pinned, "the pin").unwrap(), key));
         let server = ServerConfig::builder().with_no_client_auth().with_cert_resolver(Arc::new(presented));
         let client = Certificates { authorities: Some(Source::given(pinned.to_vec())), ..Certificates::default() };
         let client = client.config(CertificateCheck::AuthorityAndName, &[version]).unwrap();

@@ -7,11 +7,11 @@ use pilotman_core::backend::{Finding, Severity};
 /// Validates the values of a database counter for use as fencing tokens. Each token is greater than all before it,
 /// unless the server's clock goes back.
 ///
-/// A counter can lose numbers in a crash, a failover or a restore, or if somebody drops it. So the counter follows the
-/// server's clock. Its value never exceeds the current time in microseconds since 1970, so only a value below the
-/// session's start time can have been issued before the session began. On seeing such a value, the driver *raises* the
-/// counter to the current time. This happens once for each session that creates tokens; later tokens only increment the
-/// counter.
+/// A counter can lose numbers in a crash, a failover or a restore, or if somebody drops it. To recover from that, the
+/// counter is tied to the server's clock: its value never exceeds the current time in microseconds since 1970. So only
+/// a value below the session's start time can have been issued before the session began. On seeing such a value, the
+/// driver *raises* the counter to the current time. This happens once for each session that creates tokens; later
+/// tokens only increment the counter.
 ///
 /// ```
 /// let tokens = pilotman_session::Tokens::default();
@@ -47,8 +47,8 @@ impl TokenFloor {
 
 impl Tokens {
     /// Returns the lower bound of the next token. Call it before sending the statement, because others may get greater
-    /// tokens meanwhile. `began` is the session's start in microseconds since 1970 by the server's clock, or 0 if the
-    /// counter itself follows the clock.
+    /// tokens meanwhile. `began` is the session's start in microseconds since 1970 by the server's clock. If it is 0,
+    /// the bound depends only on the tokens that were recorded here.
     pub fn floor(&self, began: u64) -> TokenFloor {
         TokenFloor { last: self.last.load(Ordering::Acquire), began }
     }

@@ -12,7 +12,7 @@ use crate::pool::RETRY_INTERVAL;
 use crate::session_handle::Command;
 use crate::sessions::{SessionReply, Sessions, grant, is_session_failure};
 
-/// A wait that lasted this long shows that the server works, however it ended.
+/// A wait that lasted at least this long shows that the server was working, even if the wait then failed.
 const STABLE_WAIT: Duration = Duration::from_secs(1);
 
 /// The shortest pause between polls.
@@ -41,7 +41,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, [`Self::abandon`] ends the wait on the server and releases what it was granted.
+    /// If the future is dropped, [`Self::abandon`] ends the wait on the server and releases any lock it acquired.
     ///
     /// # Cost
     ///
