@@ -68,6 +68,7 @@ impl Builtin {
             variables: BTreeMap::new(),
         };
         let result = execution.execute(sql);
+        // These codes mean: invalid statement, unknown table, and PL/SQL that doesn't compile.
         if result.as_ref().is_err_and(|error| matches!(error.code, 900 | 942 | 6550)) {
             self.state().unknown_statements.push(sql.into());
         }
@@ -84,7 +85,7 @@ impl Builtin {
         self.state().denied.insert(privilege);
     }
 
-    /// Returns the logged statements that the stand-in doesn't know.
+    /// Returns the statements received so far that the stand-in doesn't know.
     pub(crate) fn unknown_statements(&self) -> Vec<String> {
         self.state().unknown_statements.clone()
     }
@@ -128,6 +129,7 @@ impl Execution<'_> {
                 found.1 = step.parse().map_err(|_| OraError::new(1722, "invalid number"))?;
                 Ok(Outcome::Done)
             }
+            // Opens a `REF CURSOR` for a quoted query. The first bind is the cursor; the query gets the others.
             ["BEGIN", "OPEN", _, "FOR", ..] => {
                 let query = sql.split_once('\'').and_then(|(_, rest)| rest.rsplit_once('\'')).unwrap_or_default().0;
                 self.binds = self.binds.get(1..).unwrap_or_default();
@@ -136,11 +138,12 @@ impl Execution<'_> {
             ["SELECT", "VERSION", "FROM", "PRODUCT_COMPONENT_VERSION", ..] => {
                 self.select(&[("VERSION".into(), Expression::Text("19.0.0.0.0".into()))])
             }
-            // Answer as if V$CONTAINERS were empty.
+            // The query for the time at which the database was opened. Answer as if V$CONTAINERS were empty.
             ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(LEAST(MAX(OPEN_TIME),", ..] => {
                 self.select(&[("COLUMN1".into(), Expression::Null)])
             }
-            // Answer as if ALL_SEQUENCES didn't list the sequence, as happens when its name is a synonym.
+            // The query for a sequence's settings. Answer as if ALL_SEQUENCES didn't list the sequence, as happens when
+            // its name is a synonym.
             ["SELECT", "MAX(INCREMENT_BY", ..] => self.select(&[("COLUMN1".into(), Expression::Null)]),
             ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(SYSTIMESTAMP),", "'J", "SSSSS", "FF6')", ..] => {
                 let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -42,7 +42,7 @@ struct Connection {
     received: Vec<u8>,
     max_packet_size: usize,
     /// The key-value pairs of the first login message, plus the user name.
-    login: HashMap<String, String>,
+    login_pairs: HashMap<String, String>,
     challenge: Option<Challenge>,
     sid: Arc<OnceLock<Sid>>,
     cursors: Cursors,
@@ -64,8 +64,8 @@ pub(crate) fn serve(shared: &Arc<Shared>, connection_id: u64, stream: TcpStream)
     let _ = reader.join();
 }
 
-/// Forwards the client's packets to the thread that executes calls. Applies an interrupt itself, because that thread
-/// may be waiting for a lock.
+/// Forwards the client's packets to the thread that executes calls. Passes an interrupt directly to the lock table,
+/// because that thread may be waiting for a lock.
 fn read_packets(
     shared: &Shared,
     connection_id: u64,
@@ -103,13 +103,13 @@ impl Connection {
         shared.injector.wait_while_blocked(connection_id);
         let body = first.body;
         let number_at = |at: usize| body.get(at..at + 2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]).into());
-        let (packet::CONNECT, Some(sdu), Some(length), Some(offset)) =
+        let (packet::CONNECT, Some(size_bytes), Some(length), Some(offset)) =
             (first.kind, body.get(50..54), number_at(16), number_at(18))
         else {
             shared.record_protocol_error("the first packet is not a valid connect packet".into());
             return Err(Disconnected);
         };
-        let sdu = sdu.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
+        let requested_packet_size = size_bytes.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
         // Long connect data arrives in later packets. The offset counts from the beginning of the header.
         let mut data = body.get(usize::max(offset, 8) - 8..).unwrap_or_default().to_vec();
         while data.len() < length {
@@ -123,8 +123,8 @@ impl Connection {
             stream,
             packets,
             received: Vec::new(),
-            max_packet_size: sdu.clamp(512, shared.settings.largest_packet.max(512)),
-            login: HashMap::new(),
+            max_packet_size: requested_packet_size.clamp(512, shared.settings.largest_packet.max(512)),
+            login_pairs: HashMap::new(),
             challenge: None,
             sid: Arc::clone(sid),
             cursors: Cursors::new(),
@@ -159,13 +159,13 @@ impl Connection {
             self.cursors.remove(&cursor);
         }
         if let Some(sid) = self.sid.get() {
-            self.shared.label(*sid, piggybacks.labels);
+            self.shared.set_labels(*sid, piggybacks.labels);
         }
         let (reply, answer) = match call {
             Call::Protocol => (Reply::Protocol, message::protocol()),
             Call::DataTypes => (Reply::DataTypes, message::data_types()),
-            Call::Login { second: false, user, pairs } => (Reply::Challenge, self.challenge(&user, pairs)),
-            Call::Login { second: true, pairs, .. } => match self.login(&pairs) {
+            Call::Login { is_second: false, user, pairs } => (Reply::Challenge, self.challenge(&user, pairs)),
+            Call::Login { is_second: true, pairs, .. } => match self.login(&pairs) {
                 Some(answer) => (Reply::Login, answer),
                 None => {
                     let error = OraError::new(1017, "invalid username/password; logon denied");
@@ -217,13 +217,14 @@ impl Connection {
                     self.await_reset()?;
                 }
                 self.reply(reply, message::failed(&error, cursor))?;
+                // ORA-00028 means that the session was killed, so close its connection.
                 if error.code == 28 { Err(Disconnected) } else { Ok(()) }
             }
         }
     }
 
     fn challenge(&mut self, user: &str, pairs: HashMap<String, String>) -> Writer {
-        self.login = pairs;
+        self.login_pairs = pairs;
         // An unknown user gets the same kind of challenge as a known one.
         let verifier = self.shared.verifier(user);
         let challenge = verifier.challenge();
@@ -241,7 +242,7 @@ impl Connection {
             ("AUTH_PBKDF2_VGEN_COUNT", password::ITERATIONS.to_string(), 0),
             ("AUTH_PBKDF2_SDER_COUNT", password::SESSION_ITERATIONS.to_string(), 0),
         ]);
-        self.login.insert("user".into(), user.to_uppercase());
+        self.login_pairs.insert("user".into(), user.to_uppercase());
         self.challenge = Some(challenge);
         answer
     }
@@ -250,7 +251,7 @@ impl Connection {
     fn login(&mut self, pairs: &HashMap<String, String>) -> Option<Writer> {
         let challenge = self.challenge.take()?;
         let binary = |key: &str| pairs.get(key).and_then(|value| password::unhex(value));
-        let verifier = self.shared.verifier(self.login.get("user")?);
+        let verifier = self.shared.verifier(self.login_pairs.get("user")?);
         let key = verifier.shared_key(&challenge, &binary("AUTH_SESSKEY")?)?;
         let password = password::decrypt_password(&key, &binary("AUTH_PASSWORD")?)?;
         if password != self.shared.settings.password.as_bytes() {
@@ -258,7 +259,7 @@ impl Connection {
         }
         let sid = self.shared.database.locks.open();
         let serial = Builtin::serial(sid);
-        let label = |key: &str| self.login.get(key).cloned().unwrap_or_default();
+        let label = |key: &str| self.login_pairs.get(key).cloned().unwrap_or_default();
         let session =
             Session { sid, serial, user: label("user"), program: label("AUTH_PROGRAM_NM"), labels: HashMap::new() };
         self.shared.begin_session(self.connection_id, session);
@@ -321,8 +322,8 @@ impl Connection {
             if !self.received.is_empty() {
                 let mut reader = Reader::new(&self.received);
                 match message::read(&mut reader, &self.cursors) {
-                    Ok(_) if reader.left() > 0 => {
-                        self.shared.record_protocol_error(format!("{} bytes after a message", reader.left()));
+                    Ok(_) if reader.remaining() > 0 => {
+                        self.shared.record_protocol_error(format!("{} bytes after a message", reader.remaining()));
                         return Err(Disconnected);
                     }
                     Ok(message) => {
@@ -333,7 +334,7 @@ impl Connection {
                         self.shared.record_protocol_error(description);
                         return Err(Disconnected);
                     }
-                    Err(ReadError::Short) => {}
+                    Err(ReadError::Incomplete) => {}
                 }
             }
             let packet = self.packets.recv().map_err(|_| Disconnected)?;
@@ -351,7 +352,7 @@ impl Connection {
                     }
                 }
                 other => {
-                    self.shared.record_protocol_error(format!("a packet of type {other}"));
+                    self.shared.record_protocol_error(format!("unsupported packet type {other}"));
                     return Err(Disconnected);
                 }
             }

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 /// A session's number.
 pub type Sid = u32;
 
-/// The return codes of the functions.
+/// The return codes of `REQUEST`, `CONVERT` and `RELEASE`.
 pub mod answer {
     /// Granted, or released.
     pub const SUCCESS: i64 = 0;
     /// Not granted in time.
     pub const TIMEOUT: i64 = 1;
-    /// Waiting would have been a deadlock.
+    /// Waiting would have caused a deadlock.
     pub const DEADLOCK: i64 = 2;
     /// A parameter is outside its range.
     pub const PARAMETER: i64 = 3;
@@ -85,7 +85,7 @@ pub enum Lock<'a> {
     Handle(&'a str),
 }
 
-/// Why a call ended without an answer.
+/// Why a call failed instead of producing a return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// The call was interrupted by [`LockTable::interrupt`].
@@ -121,6 +121,7 @@ pub struct LockTable {
 #[derive(Default)]
 struct State {
     last_sid: Sid,
+    /// The open sessions. The value is `None` while a session can make calls, and otherwise says why it can't.
     sessions: HashMap<Sid, Option<Ended>>,
     names: HashMap<String, i64>,
     locks: BTreeMap<i64, Queue>,
@@ -223,8 +224,8 @@ impl LockTable {
             return Ok(answer::OWNERSHIP);
         }
         queue.waiting.push((sid, mode));
-        let granted = self.wait(state, sid, id, timeout);
-        self.finish_wait(sid, id, granted, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
+        let wait_result = self.wait(state, sid, id, timeout);
+        self.finish_wait(sid, id, wait_result, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
     }
 
     /// Implements `CONVERT`. Blocks the calling thread while it waits, and keeps the old mode on failure.
@@ -243,8 +244,8 @@ impl LockTable {
             return Ok(answer::OWNERSHIP);
         }
         queue.converting.push((sid, mode));
-        let granted = self.wait(state, sid, id, timeout);
-        self.finish_wait(sid, id, granted, |queue| {
+        let wait_result = self.wait(state, sid, id, timeout);
+        self.finish_wait(sid, id, wait_result, |queue| {
             queue.owners.iter_mut().filter(|owner| owner.sid == sid).for_each(|owner| owner.mode = mode);
         })
     }
@@ -333,17 +334,17 @@ impl LockTable {
         &self,
         sid: Sid,
         id: i64,
-        (mut state, granted): WaitResult<'_>,
+        (mut state, result): WaitResult<'_>,
         grant: impl FnOnce(&mut Queue),
     ) -> Result<i64, Ended> {
         let queue = state.locks.entry(id).or_default();
         queue.waiting.retain(|(waiter, _)| *waiter != sid);
         queue.converting.retain(|(waiter, _)| *waiter != sid);
-        if granted == Ok(answer::SUCCESS) {
+        if result == Ok(answer::SUCCESS) {
             grant(queue);
         }
         self.changed.notify_all();
-        granted
+        result
     }
 }
 
@@ -358,6 +359,7 @@ impl State {
         }
     }
 
+    /// Validates the parameters of a call. Returns the lock id and the mode, or the return code of the failure.
     fn parameters(&self, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<(i64, Mode), i64> {
         let id = self.id(lock)?;
         let mode = Mode::from_number(mode).ok_or(answer::PARAMETER)?;
@@ -407,6 +409,7 @@ impl State {
         false
     }
 
+    /// Removes a session's holds and waits from all queues.
     fn forget(&mut self, sid: Sid) {
         for queue in self.locks.values_mut() {
             queue.owners.retain(|owner| owner.sid != sid);

@@ -86,7 +86,7 @@ impl FaultInjector {
     }
 
     /// Unblocks a connection that was closed.
-    pub(crate) fn release(&self, connection: u64) {
+    pub(crate) fn unblock(&self, connection: u64) {
         self.lock().stalled.remove(&connection);
         self.changed.notify_all();
     }

@@ -41,7 +41,7 @@ pub(crate) enum Call {
     DataTypes,
     /// Either of the two login messages.
     Login {
-        second: bool,
+        is_second: bool,
         user: String,
         pairs: HashMap<String, String>,
     },
@@ -106,7 +106,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<(Piggyb
                 reader.u8()?;
                 return Ok((piggybacks, read_function(function, reader, cursors)?));
             }
-            other => return Err(ReadError::Malformed(format!("message {other}"))),
+            other => return Err(ReadError::Malformed(format!("unsupported message type {other}"))),
         }
     }
 }
@@ -147,13 +147,14 @@ fn read_piggyback(reader: &mut Reader<'_>, piggybacks: &mut Piggybacks) -> Resul
                 piggybacks.labels.push((label, if length > 0 { reader.text()? } else { String::new() }));
             }
         }
-        other => return Err(ReadError::Malformed(format!("piggyback {other}"))),
+        other => return Err(ReadError::Malformed(format!("unsupported piggyback {other}"))),
     }
     Ok(())
 }
 
 fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Call, ReadError> {
     Ok(match function {
+        // The first (118) and the second (115) login message.
         118 | 115 => {
             reader.u8()?;
             reader.skip_ubs(2)?;
@@ -167,7 +168,7 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
                 pairs.insert(key, reader.counted_text()?);
                 reader.ub()?;
             }
-            Call::Login { second: function == 115, user, pairs }
+            Call::Login { is_second: function == 115, user, pairs }
         }
         94 => Call::Execute(read_execute(reader, cursors)?),
         // Execute an existing cursor again.
@@ -195,7 +196,7 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
         14 => Call::Commit,
         15 => Call::Rollback,
         147 => Call::Ping,
-        other => return Err(ReadError::Malformed(format!("function {other}"))),
+        other => return Err(ReadError::Malformed(format!("unsupported function {other}"))),
     })
 }
 
@@ -257,7 +258,7 @@ fn read_execute(reader: &mut Reader<'_>, cursors: &Cursors) -> Result<Execute, R
 fn read_row_start(reader: &mut Reader<'_>) -> Result<(), ReadError> {
     match reader.u8()? {
         ROW => Ok(()),
-        other => Err(ReadError::Malformed(format!("message {other} for a row of binds"))),
+        other => Err(ReadError::Malformed(format!("expected a row of binds, got message type {other}"))),
     }
 }
 

@@ -9,8 +9,10 @@ use sha2::{Digest, Sha512};
 pub(crate) const VERIFIER_12C: u64 = 0x4815;
 /// Identifies an 11g verifier.
 pub(crate) const VERIFIER_11G: u64 = 0x1B25;
-/// A real server uses 4096 iterations. This one uses fewer because tests log in often.
+/// The number of PBKDF2 iterations for the verifier. A real server uses 4096; this one uses fewer because tests log in
+/// often.
 pub(crate) const ITERATIONS: u32 = 128;
+/// The number of PBKDF2 iterations for the shared key of one login.
 pub(crate) const SESSION_ITERATIONS: u32 = 3;
 const BLOCK_SIZE: usize = 16;
 

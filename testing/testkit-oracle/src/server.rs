@@ -85,6 +85,7 @@ struct State {
     last_connection: u64,
     connections: BTreeMap<u64, TcpStream>,
     threads: Vec<JoinHandle<()>>,
+    /// The logged-in sessions, each with the number of its connection.
     sessions: BTreeMap<Sid, (u64, Session)>,
     protocol_errors: Vec<String>,
 }
@@ -130,7 +131,7 @@ impl StandIn {
         self.address
     }
 
-    /// `oracle://user:password@host:port/service`
+    /// Returns the URL of this server, in the form `oracle://user:password@host:port/service`.
     #[must_use]
     pub fn url(&self) -> String {
         let Settings { user, password, service, .. } = &self.shared.settings;
@@ -177,7 +178,7 @@ impl StandIn {
         true
     }
 
-    /// Freezes the server. It answers nothing and notices nothing; new connections are neither accepted nor refused.
+    /// Freezes the server. It answers nothing and notices nothing; new connections get no reply.
     pub fn freeze(&self) {
         self.shared.injector.freeze();
     }
@@ -204,7 +205,7 @@ impl StandIn {
         self.shared.database.deny(privilege);
     }
 
-    /// Returns the logged statements that the stand-in doesn't know. They were answered with an error.
+    /// Returns the statements received so far that the stand-in doesn't know. They were answered with an error.
     #[must_use]
     pub fn unknown_statements(&self) -> Vec<String> {
         self.shared.database.unknown_statements()
@@ -273,7 +274,7 @@ impl Shared {
         self.state().sessions.insert(session.sid, (connection, session));
     }
 
-    pub(crate) fn label(&self, sid: Sid, labels: Vec<(&'static str, String)>) {
+    pub(crate) fn set_labels(&self, sid: Sid, labels: Vec<(&'static str, String)>) {
         if let Some((_, session)) = self.state().sessions.get_mut(&sid) {
             session.labels.extend(labels);
         }
@@ -289,7 +290,7 @@ impl Shared {
         if let Some(stream) = self.state().connections.remove(&connection) {
             let _ = stream.shutdown(Shutdown::Both);
         }
-        self.injector.release(connection);
+        self.injector.unblock(connection);
     }
 
     /// Records a protocol error.

@@ -4,7 +4,7 @@
 #[derive(Debug)]
 pub(crate) enum ReadError {
     /// The message continues in the next packet.
-    Short,
+    Incomplete,
     /// The message is invalid or unsupported.
     Malformed(String),
 }
@@ -25,12 +25,12 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    pub(crate) fn left(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.rest.len()
     }
 
     pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
-        let (read, rest) = self.rest.split_at_checked(count).ok_or(ReadError::Short)?;
+        let (read, rest) = self.rest.split_at_checked(count).ok_or(ReadError::Incomplete)?;
         self.rest = rest;
         Ok(read)
     }
@@ -226,7 +226,7 @@ mod tests {
                 writer.into_bytes()
             };
             assert_eq!(Reader::new(&bytes).string().unwrap(), string);
-            assert!(matches!(Reader::new(&bytes[..bytes.len() - 1]).string(), Err(ReadError::Short)), "truncated");
+            assert!(matches!(Reader::new(&bytes[..bytes.len() - 1]).string(), Err(ReadError::Incomplete)), "truncated");
         }
     }
 }

@@ -47,13 +47,13 @@ fn modes_are_compatible_as_documented() {
             let table = LockTable::default();
             let (holder, other) = (table.open(), table.open());
             assert_eq!(table.request(holder, LOCK, held, 0, false), Ok(SUCCESS));
-            assert_eq!(table.request(other, LOCK, wanted, 0, false), Ok(expected), "{wanted} under {name}");
+            assert_eq!(table.request(other, LOCK, wanted, 0, false), Ok(expected), "mode {wanted}, {name} held");
             // The same rules apply to conversions.
             let table = LockTable::default();
             let (holder, other) = (table.open(), table.open());
             assert_eq!(table.request(other, LOCK, 1, 0, false), Ok(SUCCESS));
             assert_eq!(table.request(holder, LOCK, held, 0, false), Ok(SUCCESS));
-            assert_eq!(table.convert(other, LOCK, wanted, 0), Ok(expected), "{wanted} under {name}, converted");
+            assert_eq!(table.convert(other, LOCK, wanted, 0), Ok(expected), "conversion to mode {wanted}, {name} held");
         }
     }
 }
@@ -64,9 +64,9 @@ fn return_codes_are_as_documented() {
     let (one, two) = (table.open(), table.open());
     for (id, answer) in [(-1, PARAMETER), (1_073_741_824, PARAMETER), (1_073_741_823, SUCCESS), (0, SUCCESS)] {
         assert_eq!(table.request(one, Lock::Id(id), X, 0, false), Ok(answer), "{id}");
-        let other = if answer == SUCCESS { OWNERSHIP } else { answer };
-        assert_eq!(table.convert(two, Lock::Id(id), X, 0), Ok(other), "{id}");
-        assert_eq!(table.release(two, Lock::Id(id)), Ok(other), "{id}");
+        let non_owner_answer = if answer == SUCCESS { OWNERSHIP } else { answer };
+        assert_eq!(table.convert(two, Lock::Id(id), X, 0), Ok(non_owner_answer), "{id}");
+        assert_eq!(table.release(two, Lock::Id(id)), Ok(non_owner_answer), "{id}");
         assert_eq!(table.release(one, Lock::Id(id)), Ok(answer), "{id}");
     }
     for (mode, timeout) in [(0, 0), (7, 0), (X, -1)] {
@@ -84,7 +84,7 @@ fn return_codes_are_as_documented() {
 }
 
 #[test]
-fn names_have_handles() {
+fn each_valid_name_gets_its_own_handle() {
     let table = LockTable::default();
     let (one, two) = (table.open(), table.open());
     let handle = table.allocate_unique("name").unwrap();
@@ -110,11 +110,11 @@ fn timeouts_are_in_whole_seconds() {
     assert_eq!(table.request(waiter, LOCK, X, 0, false), Ok(TIMEOUT));
     assert_eq!(table.request(waiter, LOCK, X, 1, false), Ok(TIMEOUT));
     assert!(start.elapsed() >= Duration::from_secs(1));
-    assert_eq!(table.locks().len(), 1, "nothing is left of the wait");
+    assert_eq!(table.locks().len(), 1, "the waiter has left the queue");
 }
 
 #[test]
-fn waiters_are_served_in_order_after_conversions() {
+fn conversions_are_served_first_then_requests_in_order() {
     let table = Arc::new(LockTable::default());
     let (writer, reader) = (table.open(), table.open());
     table.request(writer, LOCK, S, 0, false).unwrap();
@@ -135,7 +135,7 @@ fn waiters_are_served_in_order_after_conversions() {
     let (first, second) = (table.open(), table.open());
     let first_waits = wait(first, X, false);
     let second_waits = wait(second, S, false);
-    assert_eq!(table.request(table.open(), LOCK, S, 0, false), Ok(TIMEOUT), "nobody overtakes");
+    assert_eq!(table.request(table.open(), LOCK, S, 0, false), Ok(TIMEOUT), "a new request doesn't overtake waiters");
     let writer_waits = wait(writer, X, true);
     assert_eq!(held(&table, writer), [Some(Mode::S)], "a session keeps its mode while waiting to convert");
     assert_eq!(table.release(reader, LOCK), Ok(SUCCESS));
@@ -161,7 +161,7 @@ fn a_conversion_that_fails_keeps_the_mode() {
 }
 
 #[test]
-fn request_that_closes_a_cycle_gets_the_deadlock() {
+fn request_that_closes_a_cycle_fails_with_deadlock() {
     let table = Arc::new(LockTable::default());
     let (one, two) = (table.open(), table.open());
     table.request(one, LOCK, X, 0, false).unwrap();

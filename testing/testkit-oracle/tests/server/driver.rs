@@ -1,4 +1,6 @@
 //! Tests logins, statements and locks through the real driver.
+//!
+//! `DBMS_LOCK` returns 0 for success and 1 for a timeout. The module `dbms_lock::answer` lists all its return codes.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,7 +19,7 @@ fn assert_all_understood(stand_in: &StandIn) {
 }
 
 #[test]
-fn logs_in_and_off() {
+fn driver_logs_in_and_logs_off() {
     let stand_in = StandIn::start().unwrap();
     let mut connection = connect(&stand_in);
     let sessions = stand_in.sessions();
@@ -212,7 +214,7 @@ fn waiters_get_the_lock_in_queue_order() {
                 assert_eq!(release(&waiter, handle).unwrap(), 0);
                 granted
             }));
-            wait_until("it waits", || stand_in.locks().len() == 1 + waiter_count);
+            wait_until("the session is waiting", || stand_in.locks().len() == 1 + waiter_count);
         }
         assert_eq!(release(&holder, &handle).unwrap(), 0);
         let granted: Vec<Instant> = waiters.into_iter().map(|waiter| waiter.join().unwrap()).collect();
@@ -235,7 +237,7 @@ fn a_session_that_ends_frees_its_locks() {
         |stand_in, connection| {
             let sid = connection.session_id().unwrap() as u32;
             assert!(stand_in.kill(sid));
-            assert!(stand_in.locks().is_empty(), "killed, and the locks are free at once");
+            assert!(stand_in.locks().is_empty(), "a kill frees the locks at once");
             assert_eq!(code(&connection.ping().unwrap_err()), 28);
             assert!(matches!(
                 connection.ping().unwrap_err().kind(),
@@ -268,7 +270,7 @@ fn a_waiter_can_be_killed_by_another_session() {
     let (sid, serial) = (waiter.session_id().unwrap(), waiter.serial_num().unwrap());
     thread::scope(|scope| {
         let waiting = scope.spawn(|| request(&waiter, &handle, X, 32_767));
-        wait_until("it waits", || stand_in.locks().len() == 2);
+        wait_until("the session is waiting", || stand_in.locks().len() == 2);
         let kill = |serial: usize| {
             holder.execute(
                 &format!("BEGIN EXECUTE IMMEDIATE 'ALTER SYSTEM KILL SESSION ''{sid},{serial},@1'' IMMEDIATE'; END;"),
@@ -292,7 +294,7 @@ fn dropping_the_stand_in_ends_all_sessions() {
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
     let waiting = thread::spawn(move || request(&waiter, &handle, X, 32_767).unwrap_err().to_string());
-    wait_until("it waits", || stand_in.locks().len() == 2);
+    wait_until("the session is waiting", || stand_in.locks().len() == 2);
     drop(stand_in);
     waiting.join().unwrap();
     holder.ping().unwrap_err();

@@ -42,7 +42,7 @@ fn log_in(stand_in: &StandIn) -> Result<Connection, Error> {
 }
 
 /// Runs `case` for all numbers with limited concurrency, and returns the results.
-fn for_each<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>, case: fn(usize) -> T) -> Vec<T> {
+fn map_concurrently<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>, case: fn(usize) -> T) -> Vec<T> {
     let mut results = Vec::new();
     for numbers in numbers.into_iter().collect::<Vec<_>>().chunks(CLIENTS) {
         let cases: Vec<_> = numbers
@@ -143,12 +143,13 @@ fn stall_reply(reply: Reply, count: usize) -> bool {
 
 #[test]
 fn stalled_reply_fails_the_call_and_closes_the_connection() {
-    // The replies are about 60 and 13 bytes long. Only a complete reply may succeed.
+    // The reply to a statement is about 60 bytes long, and the others about 13. Each range includes the length of its
+    // reply. A call may succeed only if its reply is complete.
     for (reply, lengths) in [(Reply::Execute, 50..90), (Reply::Ping, 12..20), (Reply::Transaction, 12..20)] {
         let is_whole = match reply {
-            Reply::Execute => for_each(0..lengths.end, |count| stall_reply(Reply::Execute, count)),
-            Reply::Ping => for_each(0..lengths.end, |count| stall_reply(Reply::Ping, count)),
-            _ => for_each(0..lengths.end, |count| stall_reply(Reply::Transaction, count)),
+            Reply::Execute => map_concurrently(0..lengths.end, |count| stall_reply(Reply::Execute, count)),
+            Reply::Ping => map_concurrently(0..lengths.end, |count| stall_reply(Reply::Ping, count)),
+            _ => map_concurrently(0..lengths.end, |count| stall_reply(Reply::Transaction, count)),
         };
         assert!(!is_whole[..lengths.start].contains(&true), "{reply:?}: {is_whole:?}");
         assert!(is_whole.contains(&true), "{reply:?}: {is_whole:?}");
@@ -157,7 +158,7 @@ fn stalled_reply_fails_the_call_and_closes_the_connection() {
 
 #[test]
 fn late_reply_is_never_mistaken_for_another() {
-    let results = for_each(0..70, |count| {
+    let results = map_concurrently(0..70, |count| {
         let stand_in = Arc::new(StandIn::start().unwrap());
         let mut connection = connect(&stand_in);
         let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
@@ -261,8 +262,8 @@ fn check_faulty_interrupt_reply(fault: Fault) {
 
 #[test]
 fn cut_or_stalled_reply_to_an_interrupt_is_an_error() {
-    for_each(0..110, |count| check_faulty_interrupt_reply(Fault::Cut(count)));
-    for_each(0..110, |count| check_faulty_interrupt_reply(Fault::Stall(count)));
+    map_concurrently(0..110, |count| check_faulty_interrupt_reply(Fault::Cut(count)));
+    map_concurrently(0..110, |count| check_faulty_interrupt_reply(Fault::Stall(count)));
 }
 
 #[test]
@@ -278,7 +279,7 @@ fn stalled_login_never_times_out() {
                 thread::spawn(move || log_in(&stand_in).map(drop))
             })
             .collect();
-        wait_until("all stall", || stand_in.stalled() == counts.len());
+        wait_until("all logins are stalled", || stand_in.stalled() == counts.len());
         thread::sleep(Duration::from_secs(1));
         assert!(logins.iter().all(|login| !login.is_finished()), "none of the driver's timeouts applies to a login");
         stand_in.thaw();
@@ -313,7 +314,7 @@ fn frozen_server_fails_calls_and_hangs_logins_and_logoffs() {
     wait_until("the locks are free", || stand_in.locks().is_empty());
 }
 
-/// The variable that marks the child process, which is expected to abort.
+/// The environment variable that marks the child process, which is expected to abort.
 const CHILD_VARIABLE: &str = "PILOTMAN_TESTKIT_ORACLE_VICTIM";
 
 #[test]

@@ -21,7 +21,7 @@ fn install_driver() -> PathBuf {
 #[test]
 #[ignore = "long: installs a driver from PyPI"]
 fn python_oracledb_takes_awaits_cancels_and_releases_locks() {
-    let stand_in = StandIn::start().expect("a port");
+    let stand_in = StandIn::start().expect("the stand-in should start");
     let Settings { user, password, service, .. } = stand_in.settings();
     let mut python = Command::new("python3");
     python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/official/locks.py"));

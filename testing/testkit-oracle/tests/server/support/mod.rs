@@ -18,7 +18,9 @@ pub const CONVERT: &str =
     "BEGIN :answer := SYS.DBMS_LOCK.CONVERT(lockhandle => :handle, lockmode => :lockmode, timeout => :timeout); END;";
 pub const RELEASE: &str = "BEGIN :answer1 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle1); END;";
 pub const RELEASE_TWO: &str = "BEGIN :answer1 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle1); :answer2 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle2); END;";
+/// Releases a lock that nobody holds, to check that the user has permission to call `DBMS_LOCK`.
 pub const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
+/// Allocates the handle for a name without requesting the lock.
 pub const REFRESH: &str = "DECLARE handle VARCHAR2(128); BEGIN SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; END;";
 pub const TOKEN: &str = "DECLARE token NUMBER; BEGIN EXECUTE IMMEDIATE 'SELECT \"PILOTMAN_FENCING_TOKEN\".NEXTVAL FROM DUAL' INTO token; :token := token; END;";
 pub const CREATE_SEQUENCE: &str = "BEGIN EXECUTE IMMEDIATE 'CREATE SEQUENCE \"PILOTMAN_FENCING_TOKEN\" START WITH 1 INCREMENT BY 1 NOCYCLE CACHE 20 ORDER'; END;";
