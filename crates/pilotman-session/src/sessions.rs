@@ -19,6 +19,7 @@ use crate::driver::{Attempted, Driver, Granted, Session};
 use crate::inline::run_inline;
 use crate::pool::Pool;
 use crate::session_handle::{Command, SessionHandle};
+use crate::task::session_ended_error;
 
 /// A release returns within this time even if a session hangs. The engine's own timeout is a little longer.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -176,6 +177,7 @@ impl<D: Driver> Sessions<D> {
                 continue;
             };
             let begun = clock.now();
+            let is_last_try = timeouts >= 2 || tried.len() >= max_tries;
             match self.try_on(&handle, attempt, request).await {
                 SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
                     return Ok(Outcome::Granted(grant(&handle, granted)));
@@ -183,17 +185,16 @@ impl<D: Driver> Sessions<D> {
                 SessionReply::Answer(Ok(Attempted::Contended)) => return Ok(Outcome::Contended { retry_after: None }),
                 // The session may have broken while it was idle, so its failure normally leads to another try. Give up
                 // after any other error, after repeated timeouts, or after too many sessions.
-                SessionReply::Answer(Err(error))
-                    if !is_session_failure(&error, &handle) || timeouts >= 2 || tried.len() >= max_tries =>
-                {
+                SessionReply::Answer(Err(error)) if is_last_try || !is_session_failure(&error, &handle) => {
                     return Err(error);
                 }
-                SessionReply::Gone if !handle.is_over() || timeouts >= 2 || tried.len() >= max_tries => {
+                SessionReply::Gone if !handle.is_over() => {
                     // If the session is still open, another attempt took it first. The session may become suitable
                     // again, so don't add it to `tried`.
                     tokio::task::yield_now().await;
                     continue;
                 }
+                SessionReply::Gone if is_last_try => return Err(session_ended_error()),
                 SessionReply::Answer(Err(_)) | SessionReply::Gone => {
                     timeouts += u32::from(clock.now() >= begun.after(self.0.options.heartbeat));
                 }

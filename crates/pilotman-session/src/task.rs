@@ -585,7 +585,7 @@ fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
 }
 
 /// Returns the error for a session that ended before the server answered.
-fn session_ended_error() -> Error {
+pub(crate) fn session_ended_error() -> Error {
     Error::unavailable("the session ended before the server answered")
         .with_advice("check whether the server restarted, or an administrator or proxy ends its sessions")
 }
