@@ -139,7 +139,7 @@ pub(crate) struct WaitOptions {
     pub(crate) conflict_exit_code: Option<u8>,
 }
 
-/// Parses one name of a list, which may have spaces after its commas.
+/// Parses one name of a comma-separated list. Trims the name, so that `a, b` means `a,b`.
 #[cfg(unix)]
 fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
     Ok(name.trim().to_owned())

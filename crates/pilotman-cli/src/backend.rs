@@ -145,10 +145,12 @@ impl Backend {
         }
     }
 
-    /// Returns the forms in which nested calls compare the server. None has a secret.
+    /// Returns the spellings of the server's address. Nested calls compare them to decide whether they use the same
+    /// server. No spelling contains a secret.
     pub(crate) fn server_spellings(&self) -> BTreeSet<String> {
         let (server, mut all) = (self.server(), BTreeSet::from([identity::servers(&self.url)]));
-        // Older versions compare only these two forms. They can't tell quorums apart whose nodes are redacted.
+        // Add the two spellings that older versions compare. Omit them if the nodes are redacted, because different
+        // quorums would then look the same.
         if !server.to_lowercase().contains("node=***") {
             all.extend([identity::canonical(&server), server]);
         }

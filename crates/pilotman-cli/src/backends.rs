@@ -9,7 +9,7 @@ use crate::duration::format_duration;
 use crate::events::millis;
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
-use crate::table::{text, with_header};
+use crate::table::{render, with_header};
 
 pub(crate) fn backends(args: &Backends) -> Result<Ending, Failure> {
     let all = pilotman::backends();
@@ -40,7 +40,7 @@ fn as_text(all: &[BackendInfo]) -> String {
             table.add_row([info.kind.into(), info.example_url.into(), missing]);
         }
     }
-    let mut page = text(&table);
+    let mut page = render(&table);
     for info in all {
         if let Some(unverified) = info.capabilities.as_ref().and_then(|caps| caps.unverified) {
             page += &format!("{}: not verified: {unverified}\n", info.kind);

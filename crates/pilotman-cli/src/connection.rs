@@ -42,7 +42,8 @@ impl Connection {
     }
 
     /// Runs one cleanup step. Returns `None` if a server takes longer than `limit`, or than the cleanup time left.
-    /// If no thread can start, drops the step, which releases its holds in the background, and returns `None` too.
+    /// Also returns `None` if no thread can start. The step is then dropped without running, and any holds that it owns
+    /// are released in the background.
     pub(crate) fn clean_up<T: Send + 'static>(
         &self,
         limit: Duration,
@@ -111,7 +112,8 @@ impl Drop for Connection {
     fn drop(&mut self) {
         let locks = self.locks.clone();
         if self.clean_up(self.close_timeout.get(), move || locks.close()).is_none() && self.lacked_thread() {
-            // Nothing reports the end of a background release, and the exit would cut it short.
+            // A release may be running in the background, and exiting would cut it short. Nothing reports when it ends,
+            // so wait for the rest of the cleanup time.
             thread::sleep(self.cleanup_time_left.get());
         }
     }

@@ -25,7 +25,7 @@ pub(crate) use reporter::Reporter;
 pub(crate) enum Event<'a> {
     /// The wait has begun. `inspection` is `None` if the holders are unknown.
     Waiting { backend: &'a str, inspection: Option<&'a Inspection> },
-    /// The backend is unreachable, and the wait retries.
+    /// The backend is unreachable, and `pilotman` tries again.
     Unreachable(&'a Failure),
     /// The lock was acquired.
     Acquired { backend: &'a str, waited: Duration, token: Option<u64>, owner: &'a str },

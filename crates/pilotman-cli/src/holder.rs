@@ -43,7 +43,7 @@ fn holder_kinds(primitive: Primitive) -> &'static [&'static str] {
     }
 }
 
-/// Returns whether the holder has one of these kinds. A holder of an unknown kind always matches.
+/// Returns whether the holder's primitive is one of `kinds`. A holder whose primitive is unknown always matches.
 fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
     match holder.primitive {
         Some(kind @ ("mutex" | "read" | "write" | "permit")) => kinds.contains(&kind),
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_holders_of_same_lock_exclude() {
+    fn only_holders_of_same_lock_conflict() {
         let holders = |kinds: &[&'static str]| -> Vec<Holder> {
             let holder = |kind: &&'static str| {
                 let mut holder = Holder::default();

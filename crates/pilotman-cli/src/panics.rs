@@ -1,5 +1,5 @@
-//! Turns panics into errors. The default hook prints every panic, even one that the library catches. Printing would
-//! block on a terminal stopped with Ctrl-S.
+//! Turns panics into errors. Replaces the default panic hook, which prints every panic, even one that the library
+//! catches. Printing would block on a terminal stopped with Ctrl-S.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook};

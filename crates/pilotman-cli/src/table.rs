@@ -16,7 +16,7 @@ pub(crate) fn with_header(header: &[&str]) -> Table {
 }
 
 /// Renders the table without outer padding.
-pub(crate) fn text(table: &Table) -> String {
+pub(crate) fn render(table: &Table) -> String {
     table.lines().map(|line| line.trim().to_owned() + "\n").collect()
 }
 
@@ -44,10 +44,10 @@ pub(crate) fn render_locks(inspections: &[Inspection]) -> String {
             ]);
         }
     }
-    text(&table)
+    render(&table)
 }
 
-/// Returns the logical name if it is known, else the physical name.
+/// Returns the name that the user gave the lock if it is known, else the physical name.
 pub(crate) fn name(inspection: &Inspection) -> &str {
     inspection.name.as_deref().unwrap_or(&inspection.physical)
 }

@@ -3,14 +3,15 @@
 use super::namespace;
 use super::secret::decoded;
 
-/// The options that may select other locks without changing the physical name, which is that of a quorum's first node.
-/// [`namespace::options`] has the rest.
+/// The options that can select different locks without changing the physical name. (A quorum reports only its first
+/// node's physical name, so even `prefix` on another node has that effect.) [`namespace::options`] handles the
+/// remaining such options.
 const SELECTING_OPTIONS: [&str; 7] = ["key-format", "layout", "prefix", "rw", "semaphore", "server-name", "wallet"];
 
 /// The options of a StackExchange.Redis connection string that select a server or database.
 const SELECTING_CONNECTION_OPTIONS: [&str; 4] = ["defaultdatabase", "servicename", "ssl", "sslhost"];
 
-/// Returns the servers of a valid URL, sorted, and without passwords and options that only tune the client.
+/// Returns the servers of a valid URL, sorted. Omits passwords, and options that only tune the client.
 pub(super) fn servers(url: &str) -> String {
     let mut options = Vec::new();
     let (scheme, user, mut hosts, path): (_, _, Vec<&str>, _) = match url.split_once("://") {
@@ -20,7 +21,7 @@ pub(super) fn servers(url: &str) -> String {
             options.extend(query.split('&').filter_map(selecting_option));
             let (authority, path) = address.split_at(address.find('/').unwrap_or(address.len()));
             let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
-            // With SQL, the user selects the default database, and a pooler may route by it.
+            // On SQL backends, the user name matters: it selects the default database, and a pooler may route by it.
             let ignores_user = ["red", "valkey", "zookeeper"].iter().any(|family| scheme.starts_with(family));
             let user = if ignores_user { "" } else { login.split(':').next().unwrap_or_default() };
             (scheme, user, hosts.split(',').collect(), path)

@@ -59,7 +59,8 @@ fn is_value(before: &str, after: &str) -> bool {
     is_quoted || before.ends_with([':', '=']) && !after.starts_with(char::is_alphanumeric)
 }
 
-/// Masks each secret of `url` where it is a value in `text`, or everywhere if `masks_everywhere` says so.
+/// Masks the secrets of `url` in `text`. Masks a secret only where it is a whole value (see [`is_value`]), unless
+/// `masks_everywhere` returns `true` for that secret.
 fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> String {
     let mut secret_ranges = Vec::new();
     for secret in secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]) {

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_that_leaves_closes_the_sink() {
+    fn sink_closes_when_reader_is_gone() {
         let (reader, mut sink) = pipe();
         drop(reader);
         sink.send("x\n".into());

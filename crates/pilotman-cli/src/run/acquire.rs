@@ -108,7 +108,7 @@ pub(crate) fn open(
 #[derive(Debug)]
 enum AcquireResult {
     Held(Hold),
-    /// Others held the lock until the limit. Contains the holders, if known.
+    /// Others held the lock until the wait limit. Contains the holders, if known.
     TimedOut(Option<Inspection>),
     /// This signal ended the wait. Nothing is held.
     Interrupted(Signal),
@@ -221,7 +221,7 @@ impl Acquire<'_> {
                     let current = reporter.shows_holders().then(|| inspect(request, self.locks, limit)).flatten();
                     return Ok(AcquireResult::TimedOut(current.or_else(|| progress.recent_holders())));
                 }
-                // The server stopped responding. If it reported a holder earlier, treat this as contention.
+                // The wait ran out during an outage. If the server reported a holder earlier, treat this as contention.
                 Ok(Report::End(Err(failure)))
                     if failure.code == Code::Unavailable && until.is_some_and(|until| until.remaining().is_zero()) =>
                 {
@@ -271,7 +271,7 @@ impl Progress {
         Err(self.outage.take().unwrap_or(failure))
     }
 
-    /// Returns the holders from the start of the wait, unless that was so long ago that they may have left.
+    /// Returns the holders from the start of the wait, unless that list is older than [`MAX_HOLDERS_AGE`].
     fn recent_holders(&mut self) -> Option<Inspection> {
         self.holders.take().filter(|(_, seen)| seen.elapsed() <= MAX_HOLDERS_AGE).map(|(inspection, _)| inspection)
     }

@@ -134,7 +134,7 @@ fn die_with_parent(parent: u32) {
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     if parent_id() != parent {
-        // The parent died before the death signal was set, so another process may get the lock soon.
+        // The parent died before the parent-death signal was set. Its lock may soon be free, so don't start the job.
         let _ = nix::sys::signal::kill(Pid::this(), Signal::SIGKILL);
     }
 }

@@ -17,8 +17,8 @@ use crate::backend::{Inheritance, VARIABLE, WITHHELD_VARIABLE};
 /// them to the wrapper's pid, so they are rewritten to the job's.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 
-/// The variable that accompanies `LISTEN_PID`, and identifies the same process by the id of its pidfd. The job's id is
-/// unknown here, so the variable is removed.
+/// The variable that accompanies `LISTEN_PID`, and identifies the same process by the id of its pidfd. That id is
+/// not known for the job's process, so the variable is removed.
 const PIDFD_VARIABLE: &str = "LISTEN_PIDFDID";
 
 /// Space for a pid and its NUL terminator.

@@ -15,7 +15,7 @@ use super::clock::Moment;
 use crate::connection::{Connection, is_local, run_with_timeout};
 use crate::holder::holders_of_lock;
 
-/// How long a release may take. After that, the hold ends with its lease or connection.
+/// How long to wait for a release. An unreleased hold ends when its lease expires or its connection closes.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long [`Hold::is_listed`] may take. Signals are not handled during that time.

@@ -181,7 +181,7 @@ impl LockRequest {
         })
     }
 
-    /// Returns the holders, if known. For several locks, returns those of the first held one.
+    /// Returns the holders, if known. For several locks, returns the holders of the first lock that is held.
     pub(crate) fn inspect(&self, locks: &Locks) -> Option<Inspection> {
         // Ignore errors: the result is only used in a message, and the attempt itself reports an unreachable backend.
         let inspect = |name: &str, primitive| {

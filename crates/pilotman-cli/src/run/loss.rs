@@ -78,7 +78,7 @@ pub(crate) enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Holding,
-    /// The child was notified. It is killed `kill_at` after the acquire, or never if that is `None`.
+    /// The child was notified. `kill_at` is when to kill it, measured from the acquire. `None` means never.
     Notified {
         kill_at: Option<Duration>,
     },
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_fits_into_the_hold() {
+    fn default_grace_scales_with_lease_and_hold_limit() {
         assert_eq!(grace(None, None, None), DEFAULT_GRACE);
         assert_eq!(grace(None, Some(ms(60_000)), None), ms(10_000));
         assert_eq!(grace(None, None, Some(ms(600_000))), DEFAULT_GRACE);

@@ -206,7 +206,7 @@ impl Job<'_> {
         start: Moment,
         reporter: &mut Reporter,
     ) -> Result<(Ending, bool), Failure> {
-        // The library enforces a hold limit set in the URL, so the child must be dead by that limit too.
+        // The library enforces a hold limit set in the URL, so the child must have ended by that limit too.
         let at_most = self.args.hold_at_most.into_iter().chain(locks.as_async().default_options().hold_at_most).min();
         let grace = self.grace(locks, at_most)?;
 
@@ -278,7 +278,7 @@ impl Job<'_> {
         let environment = Environment::new(&variables, self.wrapper.pid());
         let mut terminal = Terminal::new(self.wrapper);
         reporter.flush_briefly();
-        // The grant may be old: this process may have been stopped, or recording the start may have been slow.
+        // The lock may already be lost: this process may have been stopped, or recording the start may have been slow.
         let started = match hold.loss() {
             Some(reason) => Err(Failure::new(Code::Lost, format!("the command was not started: {reason}"))),
             None => Child::start(file, &self.args.command, environment, inherited, signals, &terminal),
@@ -369,8 +369,8 @@ impl Job<'_> {
         let requested_lease = self.args.lease.or(locks.as_async().default_options().lease);
         let lease = locks.capabilities().lease.and_then(|bounds| requested_lease.or(bounds.default));
         let grace = loss::grace(self.args.grace, lease, at_most);
-        // The child is signalled once only the grace period is left of the lease. Renewals are due with two thirds
-        // left, and may be late, so the grace period must be well below that.
+        // The child is signalled when the rest of the lease is as short as the grace period. Renewals are due with two
+        // thirds of the lease left, and may be late, so the grace period must be well below two thirds.
         if let Some(lease) = lease
             && grace > lease / 2
         {
@@ -397,8 +397,8 @@ impl Job<'_> {
         let mut lost_after_exit = false;
         let mut was_held_at_exit = None;
         if let (Some(least), Some(hold), false) = (self.args.hold_at_least, &hold, lost || wrapper_died) {
-            // A server's lock may be gone long before a renewal or the release notices. Ask now, to learn whether such
-            // a loss happened before or after the command exited.
+            // A lock on a server may be lost long before a renewal or the release detects the loss. Query the server
+            // now, to learn whether such a loss happened before or after the command exited.
             if acquired.elapsed() < least {
                 was_held_at_exit = hold.is_listed(locks, self.args.kind.primitive());
             }

@@ -61,8 +61,8 @@ pub(crate) struct OuterHolds(Vec<OuterHold>);
 impl OuterHolds {
     pub(crate) fn from_env() -> Self {
         let variable = env::var(VARIABLE).unwrap_or_default();
-        // A process that outlives its job keeps the variable, but no longer descends from the guardian. On files, it
-        // may keep the lock too.
+        // A process that outlives its job keeps the variable, but no longer descends from the guardian. Ignore such a
+        // job's holds, unless this process still has the lock through an inherited descriptor (file backend only).
         let inherited = LazyCell::new(inherited_lock_hashes);
         let mut all: Vec<OuterHold> = variable.split(' ').filter_map(parse).collect();
         all.retain_mut(|held| {

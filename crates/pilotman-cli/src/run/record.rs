@@ -55,7 +55,7 @@ pub(super) fn unsupported(locks: &Locks) -> Failure {
 }
 
 impl Record {
-    /// Records the start. After an error the command must not run, because others wouldn't know of it.
+    /// Records the start. If this fails, the command must not run, because other machines wouldn't know of the run.
     pub(super) fn begin(
         args: &Run,
         leader_value: Option<&str>,

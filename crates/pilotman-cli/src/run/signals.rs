@@ -78,7 +78,7 @@ impl BlockedSignals {
             signals.thread_block()?;
         }
         // A pending SIGCONT proves that the process stopped and continued, because sending the stop signal cleared any
-        // earlier SIGCONT. An orphaned group has none pending, because terminal signals don't stop it.
+        // earlier SIGCONT. In an orphaned group, terminal signals don't stop the process, so no SIGCONT is pending.
         is_pending(Signal::SIGCONT)
     }
 }
@@ -148,8 +148,8 @@ pub(crate) fn die_by(signal: Signal) {
     let _ = SigSet::from(signal).thread_unblock();
 }
 
-/// Lets signals end this process if it is PID 1 of a container, for which Linux ignores signals without a handler. This
-/// is for commands that run no job, and run until they are interrupted.
+/// Lets signals end this process if it is PID 1 of a container. Linux delivers a signal to PID 1 only if that process
+/// has a handler for it. Use this in subcommands that have no job and run until they are interrupted.
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
 pub(crate) fn exit_on_signal_as_pid_1() {
     extern "C" fn exit(signal: nix::libc::c_int) {

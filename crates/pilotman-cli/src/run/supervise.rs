@@ -84,8 +84,8 @@ pub(crate) struct Progress {
     /// Whether the child was reported as overdue.
     overdue: bool,
     /// Whether the child was last seen stopped.
-    paused: bool,
-    /// The wrapper was asked to stop with the child.
+    is_child_stopped: bool,
+    /// Set while the wrapper is asked to stop because the child has stopped.
     stop: Option<Stop>,
     /// A `SIGCHLD` arrived, so an orphaned process that the guardian adopted may need reaping.
     should_reap_orphans: bool,
@@ -124,7 +124,7 @@ impl Supervisor<'_> {
         self.terminal.take_back(self.child.pid());
         if let Status::Killed(signal) = status {
             self.terminal.restore_modes();
-            // Ctrl-C reached only the foreground group, but the calling script needs it too.
+            // Ctrl-C reached only the child's group. Pass it on to the wrapper's group, so that a calling script ends.
             if self.progress.had_terminal && signal == Signal::SIGINT as i32 {
                 let _ = killpg(self.wrapper.group(), Signal::SIGINT);
             }
@@ -180,8 +180,8 @@ impl Supervisor<'_> {
             || last_ambiguous_signal.is_some_and(|(_, sent)| sent.elapsed().saturating_sub(since_end) <= self.grace)
     }
 
-    /// Returns whether to wait for the processes that the ended child left behind. A shell dies of a signal at once,
-    /// while the program that it started is still working.
+    /// Returns whether to wait for the processes that the ended child left behind. They may still be doing the job's
+    /// work: a signal ends a shell at once, even while a program that the shell started is still running.
     fn awaits_leftovers(&self, by_signal: bool) -> bool {
         let Progress { lost, killing_since, child_ended_at, .. } = self.progress;
         let leftovers_must_end =
@@ -245,14 +245,14 @@ impl Supervisor<'_> {
             _ => self.child.signal(signal)?,
         }
         // A stopped child can't handle the signal, so send SIGCONT too, as shells do.
-        if self.progress.paused && matches!(signal, Signal::SIGTERM | Signal::SIGHUP | Signal::SIGXCPU) {
+        if self.progress.is_child_stopped && matches!(signal, Signal::SIGTERM | Signal::SIGHUP | Signal::SIGXCPU) {
             self.resume()?;
         }
         Ok(())
     }
 
     fn resume(&mut self) -> Result<(), Failure> {
-        self.progress.paused = false;
+        self.progress.is_child_stopped = false;
         self.child.signal(Signal::SIGCONT)
     }
 
@@ -327,7 +327,7 @@ impl Supervisor<'_> {
 
     /// Handles a stop of the child.
     fn handle_stop(&mut self, signal: i32) -> Result<(), Failure> {
-        self.progress.paused = true;
+        self.progress.is_child_stopped = true;
         let signal = Signal::try_from(signal).unwrap_or(Signal::SIGSTOP);
         let by_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
         if by_terminal && self.terminal.lend(self.child.pid()) {
@@ -372,9 +372,9 @@ impl Supervisor<'_> {
 /// The last known state of the hold.
 #[derive(Debug, Default)]
 struct LossWatch {
-    /// A thread waits for the loss, or none is needed.
+    /// Whether the thread that watches for a loss was started (see `polls` if that failed), or is not needed.
     listening: bool,
-    /// The thread couldn't start, so the supervisor polls the hold.
+    /// That thread couldn't start, so the supervisor polls the hold.
     polls: bool,
     /// Local locks are polled only as a last resort: the check is a system call, which hangs if the file system does.
     is_local: bool,

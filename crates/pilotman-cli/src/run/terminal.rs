@@ -38,7 +38,7 @@ impl Terminal {
         let mut terminal = Self { group: wrapper.group(), tty: None, eager: false, lent: false, modes: None };
         terminal.eager = stdin().is_terminal()
             && wrapper.leads_group()
-            && !is_pipe(stdout().as_fd())
+            && !is_pipe_or_socket(stdout().as_fd())
             && terminal.wrapper_has_foreground();
         if terminal.eager {
             terminal.remember_modes();
@@ -95,7 +95,7 @@ impl Terminal {
         self.take_back(Pid::from_raw(0));
     }
 
-    /// Restores the terminal's settings, which a killed child can't do.
+    /// Restores the terminal's settings, because a killed child can't restore them itself.
     pub(crate) fn restore_modes(&self) {
         if let (Some(tty), Some(modes)) = (&self.tty, &self.modes)
             && self.foreground() == Some(self.group)
@@ -131,7 +131,8 @@ impl Terminal {
     }
 }
 
-/// Adds advice if opening the backend failed as it does when the guardian reads the terminal, which it can't.
+/// Adds advice if opening the backend probably failed while reading a secret from the terminal. The guardian runs in
+/// the background, so such a read fails with `EIO`.
 pub(super) fn advise_pipe(mut failure: Failure) -> Failure {
     let is_refused_read = failure.message.contains(&std::io::Error::from(Errno::EIO).to_string());
     if failure.code == Code::Misconfigured && is_refused_read && File::open("/dev/tty").is_ok() {
@@ -140,8 +141,7 @@ pub(super) fn advise_pipe(mut failure: Failure) -> Failure {
     failure
 }
 
-/// Returns whether `fd` is a pipe or a socket.
-fn is_pipe(fd: impl AsFd) -> bool {
+fn is_pipe_or_socket(fd: impl AsFd) -> bool {
     let Ok(fd) = fd.as_fd().try_clone_to_owned() else { return false };
     File::from(fd).metadata().is_ok_and(|meta| meta.file_type().is_fifo() || meta.file_type().is_socket())
 }

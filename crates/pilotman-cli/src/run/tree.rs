@@ -56,7 +56,8 @@ pub(super) fn adopt_orphans() -> Result<(), Errno> {
     Ok(())
 }
 
-/// Returns whether descendants outside the job's process group can be found.
+/// Returns `false` on Linux if `/proc` can't be used to find descendants outside the job's process group. Other systems
+/// never find them, but return `true`, so that `run` doesn't warn every time.
 pub(super) fn can_find_descendants() -> bool {
     !cfg!(target_os = "linux") || has_own_proc()
 }
@@ -81,7 +82,8 @@ pub(super) fn kill_all() {
     kill_all_except(&[], &[]);
 }
 
-/// Like [`kill_all`], but spares the processes in `groups`, and `subtrees` with their descendants.
+/// Like [`kill_all`], but spares the members of the process groups in `groups`. Also spares the processes in `subtrees`
+/// and their descendants.
 pub(super) fn kill_all_except(groups: &[Pid], subtrees: &[Pid]) {
     let mut pause = FIRST_PAUSE;
     let mut empty_searches = 0;
@@ -204,13 +206,13 @@ impl Descendant {
     fn signal(&self, signal: Signal) -> Result<(), Errno> {
         use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 
-        // A direct child keeps its pid until this process reaps it.
+        // A direct child's pid can't be reused until this process reaps the child, so a plain `kill` is safe.
         if self.stat.parent == Pid::this() {
             return kill(self.pid, signal);
         }
         let pid = rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(Errno::ESRCH)?;
         let handle = pidfd_open(pid, PidfdFlags::empty());
-        // A zombie accepts signals until it is reaped, so it would count as alive.
+        // Skip a reused pid. Skip a zombie too: it accepts signals until it is reaped, so it would count as alive.
         if !stat(self.pid).is_some_and(|now| now.is_alive && now.started == self.stat.started) {
             return Err(Errno::ESRCH);
         }

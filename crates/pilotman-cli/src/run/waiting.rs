@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) enum Report {
     /// The backend reported that others hold the lock.
     Contended(Option<Inspection>),
-    /// The backend is unreachable, and the wait retries.
+    /// The backend is unreachable, and the thread tries again.
     Unreachable(Failure),
     End(Result<Option<Hold>, Failure>),
 }

@@ -25,8 +25,8 @@ use crate::exit::{Code, Ending, Failure};
 #[cfg(target_os = "linux")]
 pub(super) const GUARDIAN: &std::ffi::CStr = c"pilotman-guard";
 
-/// How often to send `SIGCONT` to a stopped wrapper, and how many times. The number is limited because a frozen wrapper
-/// never answers.
+/// The interval between `SIGCONT`s to a stopped wrapper, and their maximum number. The limit is needed because a frozen
+/// wrapper never answers.
 const RESUME_INTERVAL_MS: u8 = 10;
 const RESUME_ATTEMPTS: usize = 200;
 
@@ -37,7 +37,7 @@ pub(crate) enum Scope {
     Wrapper,
     /// The wrapper's whole group, as with a stop from the terminal.
     Group,
-    /// The wrapper and the guardian, which has no job yet.
+    /// Both the wrapper and the guardian. Used only before the job starts.
     Guardian,
 }
 
@@ -93,8 +93,8 @@ pub(crate) fn fork_guardian(blocked: BlockedSignals) -> Result<Role, Failure> {
             let _ = SigSet::from(Signal::SIGTTIN).thread_block();
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_name(GUARDIAN);
-            // If the wrapper is killed while both are stopped, nobody else may continue this process: the kernel does
-            // so only if its new parent is in another session.
+            // If the wrapper is killed while both processes are stopped, this one could stay stopped for ever: the
+            // kernel continues it only if its new parent is in another session. So request SIGCONT for that case.
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGCONT);
             let link = Link::Guarded { stream: guardian_end, is_open: Cell::new(true) };
@@ -116,7 +116,7 @@ pub(crate) fn wrapper_of_guardian(pid: i32) -> Option<Pid> {
 }
 
 impl Wrapper {
-    /// Treats this process as the wrapper, for a command without a job.
+    /// Treats this process as the wrapper, for a subcommand that runs no job.
     pub(crate) fn without_guardian(blocked: BlockedSignals) -> Self {
         Self { pid: getpid(), group: getpgrp(), blocked, link: Link::Unguarded, is_stopped: Cell::new(false) }
     }
@@ -209,7 +209,7 @@ impl Relay {
         // reports them.
         let _ = tree::adopt_orphans();
         loop {
-            if let Some(ending) = self.ended() {
+            if let Some(ending) = self.reap_children() {
                 return ending;
             }
             self.stop_if_asked();
@@ -224,7 +224,7 @@ impl Relay {
     }
 
     /// Reaps ended children, including adopted orphans. Returns how the guardian ended, if it has.
-    fn ended(&mut self) -> Option<Ending> {
+    fn reap_children(&mut self) -> Option<Ending> {
         loop {
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some(ended)) => ended,

@@ -38,7 +38,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) struct Outage {
     /// How long ago the last answer came, if there was one.
-    pub(super) silent: Option<Duration>,
+    pub(super) silent_for: Option<Duration>,
     pub(super) message: Option<String>,
 }
 
@@ -176,13 +176,14 @@ impl View {
         frame.render_stateful_widget(table, table_area, &mut self.table);
     }
 
+    /// Returns a style in `color`, or a bold style if colours are disabled.
     fn color(&self, color: Color) -> Style {
         if self.has_color { Style::new().fg(color) } else { Style::new().add_modifier(Modifier::BOLD) }
     }
 
     fn headline(&self, history: &LockHistory, rows: &[&Lock], outage: Option<&Outage>) -> Line<'static> {
-        if let Some(Outage { silent, message }) = outage {
-            let since = silent.map_or_else(|| "yet".to_owned(), |silent| format!("for {}", format_duration(silent)));
+        if let Some(Outage { silent_for, message }) = outage {
+            let since = silent_for.map_or_else(|| "yet".to_owned(), |time| format!("for {}", format_duration(time)));
             let why = message.as_ref().map(|message| format!(": {}", printable(message))).unwrap_or_default();
             let style = self.color(Color::Red).add_modifier(Modifier::BOLD | Modifier::REVERSED);
             return Line::styled(format!("{} has not answered {since}{why}", self.server), style);
@@ -220,7 +221,7 @@ impl View {
             rows.iter().map(|lock| column_cells(lock, history, snapshot_age)).collect();
         let has_content = |column: usize| {
             area.width >= ALL_COLUMNS_WIDTH
-                || cells.iter().any(|row| row[column].iter().any(|text| !is_default_value(text)))
+                || cells.iter().any(|row| row[column].iter().any(|text| !is_uninformative(text)))
         };
         let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| has_content(*column)).collect();
 
@@ -288,7 +289,7 @@ fn longest(texts: &[String]) -> u16 {
 }
 
 /// Returns whether a cell shows nothing of interest. A narrow terminal hides columns that have only such cells.
-fn is_default_value(text: &str) -> bool {
+fn is_uninformative(text: &str) -> bool {
     matches!(text, "-" | "0" | "mutex")
 }
 

@@ -147,7 +147,7 @@ fn is_at_risk(left: Duration, estimated_lease: Option<Duration>) -> bool {
     estimated_lease.is_some_and(|estimated_lease| left < estimated_lease / 2)
 }
 
-/// Returns whether two snapshots show the same hold.
+/// Returns whether two holders from different snapshots have the same hold.
 fn is_same(a: &Holder, b: &Holder) -> bool {
     let same_start = match (a.since, b.since) {
         (Some(a), Some(b)) => {

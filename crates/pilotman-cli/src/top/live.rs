@@ -32,23 +32,23 @@ pub(super) fn watch(
 ) -> Result<Ending, Failure> {
     let mut view = View::new(args, server);
     let mut history = LockHistory::default();
-    let mut backend = QueryThread::start(locks.clone(), query)?;
+    let mut queries = QueryThread::start(locks.clone(), query)?;
     let terminal_error = |error: io::Error| Failure::internal("can't use the terminal", error);
     let mut screen = Screen::take().map_err(terminal_error)?;
     let input = read_input()?;
     loop {
-        match backend.answer()? {
+        match queries.answer()? {
             Some(Ok(inspections)) => history.add(inspections, Instant::now()),
             Some(Err(error)) if history.last_answer().is_none() && is_permanent(&error) => return Err(error.into()),
             Some(Err(_)) | None => {}
         }
         if !view.is_paused {
-            backend.query_if_due(args.interval);
+            queries.query_if_due(args.interval);
         }
         if let Some(signal) = signals.pending() {
             return Ok(Ending::Signal(signal));
         }
-        screen.terminal.draw(|frame| view.draw(frame, &history, backend.outage(&history))).map_err(terminal_error)?;
+        screen.terminal.draw(|frame| view.draw(frame, &history, queries.outage(&history))).map_err(terminal_error)?;
         match input.recv_timeout(TICK) {
             Ok(event) => match event.map_err(terminal_error)? {
                 Event::Key(key) if key.kind != KeyEventKind::Release => match view.press(key, &history) {
@@ -134,7 +134,7 @@ impl QueryThread {
     fn outage(&self, history: &LockHistory) -> Option<Outage> {
         let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= SLOW_QUERY_THRESHOLD);
         (is_slow || self.error.is_some()).then(|| Outage {
-            silent: history.last_answer().map(|last_answer| last_answer.elapsed()),
+            silent_for: history.last_answer().map(|last_answer| last_answer.elapsed()),
             message: self.error.as_ref().map(ToString::to_string),
         })
     }

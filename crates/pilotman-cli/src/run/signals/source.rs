@@ -122,17 +122,17 @@ mod with_sigwait {
             let Some(limit) = limit.into_iter().chain(check).min() else {
                 return watched.wait().map(|signal| Some(Notice::Signal(signal)));
             };
-            let (done, is_done) = mpsc::channel::<()>();
+            let (cancel_alarm, cancellation) = mpsc::channel::<()>();
             let timed_out = Arc::new(AtomicBool::new(false));
-            let rang = timed_out.clone();
+            let timeout_flag = timed_out.clone();
             let alarm = thread::spawn(move || {
-                if is_done.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
-                    rang.store(true, Ordering::SeqCst);
+                if cancellation.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
+                    timeout_flag.store(true, Ordering::SeqCst);
                     wake_main_thread();
                 }
             });
             let signal = watched.wait()?;
-            drop(done);
+            drop(cancel_alarm);
             // The thread can't panic, and it ends at once.
             let _ = alarm.join();
             let is_alarm = signal == Signal::SIGCHLD && timed_out.load(Ordering::SeqCst);
