@@ -213,7 +213,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` without a backend, with more than one, or with options that the backend refuses;
+    /// `Misconfigured` if no backend or more than one was chosen, or if the backend refuses its options.
     /// `Unsupported` if a lease is set, but the backend's holds don't expire.
     pub fn build(mut self) -> Result<Locks> {
         let (backend, others) = (self.backends.pop(), self.backends.len());

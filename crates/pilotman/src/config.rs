@@ -25,7 +25,8 @@ use crate::{Locks, parse_duration};
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
-    /// The backend URL; see [`Locks::connect`]. `None` means the environment variable `PILOTMAN_BACKEND`.
+    /// The backend URL; see [`Locks::connect`]. If `None`, the URL comes from the environment variable
+    /// `PILOTMAN_BACKEND`.
     #[serde(default)]
     pub url: Option<String>,
     /// The default lease, like `"30s"`.

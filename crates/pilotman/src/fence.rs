@@ -5,7 +5,7 @@
 //! refuses if it has seen a newer fence. These modules implement that check for databases, Redis, files and blobs. The
 //! resource need not be the lock backend. If your own service is the resource, use [`FenceGate`](crate::FenceGate).
 //!
-//! A database needs the table `pilotman_fence`: call `create_table` from that database's module once.
+//! A database needs the table `pilotman_fence`. To create it, call `create_table` in that database's module once.
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "postgres", feature = "redis"))]

@@ -8,7 +8,7 @@ use pilotman_core::{LockProvider, Mutex, Result, RwLock, Semaphore};
 
 use crate::Builder;
 
-/// The environment variable that names the backend.
+/// The environment variable that contains the backend's URL.
 pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 
 /// The entry point: creates locks on a backend that is chosen at run time. Cheap to clone.

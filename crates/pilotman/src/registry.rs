@@ -7,19 +7,19 @@ use pilotman_core::{Capabilities, Error, Result};
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct BackendInfo {
-    /// Its stable lower-case name.
+    /// The backend's stable lower-case name.
     pub kind: &'static str,
     /// The schemes of its URLs, without `://`.
     pub schemes: &'static [&'static str],
-    /// A valid URL.
+    /// An example of a valid URL.
     pub example_url: &'static str,
-    /// The Cargo feature that adds it.
+    /// The Cargo feature that enables the backend.
     pub feature: &'static str,
-    /// Whether this build has it.
+    /// Whether this build includes the backend.
     pub built: bool,
-    /// Its capabilities when opened with `example_url`; `None` if this build doesn't include it.
+    /// Its capabilities when opened with `example_url`; `None` if this build doesn't include the backend.
     pub capabilities: Option<Capabilities>,
-    /// The forms and options of its URLs; `None` if this build doesn't have it.
+    /// The forms and options of its URLs; `None` if this build doesn't include the backend.
     pub url_format: Option<&'static UrlFormat>,
 }
 
@@ -97,7 +97,7 @@ pub fn backends() -> Vec<BackendInfo> {
     BACKENDS.iter().map(|info| BackendInfo { capabilities: capabilities(info), ..info.clone() }).collect()
 }
 
-/// Returns a backend address without surrounding spaces and quotes, and with a known scheme in lower case.
+/// Returns a backend address without surrounding spaces and quotes. A known scheme is converted to lower case.
 ///
 /// `docker --env-file` and systemd's `EnvironmentFile=` may keep such quotes. All functions that take an address remove
 /// them, so you need this only to examine an address yourself. The result is empty if the text contains only spaces and

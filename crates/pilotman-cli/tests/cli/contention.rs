@@ -9,7 +9,7 @@ use crate::common::*;
 const PROCESSES: usize = 8;
 const ROUNDS: usize = 200;
 
-/// Reads, pauses and writes, so concurrent runs lose updates.
+/// A script that reads a counter, pauses, and writes it back incremented, so concurrent runs lose updates.
 const INCREMENT: &str = "read n <counter; i=0; while [ $i -lt 300 ]; do i=$((i + 1)); done; echo $((n + 1)) >counter";
 
 fn count_concurrently(scratch: &Scratch, one_round: impl Fn() -> Command + Sync) -> usize {
@@ -42,7 +42,7 @@ fn without_the_lock_some_increments_are_lost() {
         command.args(["-c", INCREMENT]);
         command
     });
-    assert!(counted < PROCESSES * ROUNDS, "no race without the lock, so the test with it is vacuous: {counted}");
+    assert!(counted < PROCESSES * ROUNDS, "no update was lost, so the test with a lock proves nothing: {counted}");
 }
 
 #[test]

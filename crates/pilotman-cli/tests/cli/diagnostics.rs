@@ -56,7 +56,7 @@ fn full_stderr_does_not_delay_signals() {
 }
 
 #[test]
-fn full_stderr_does_not_delay_end_of_wait() {
+fn full_stderr_does_not_delay_wait_timeout() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
     let (_reader, writer) = full_pipe();
@@ -89,7 +89,7 @@ fn stalled_status_reader_does_not_keep_command_from_running() {
 }
 
 #[test]
-fn status_reader_that_comes_back_gets_whole_lines() {
+fn status_reader_that_resumes_gets_whole_lines() {
     let scratch = Scratch::new();
     let (mut reader, writer) = full_pipe();
     nix::unistd::mkfifo(&scratch.path("end"), nix::sys::stat::Mode::S_IRWXU).unwrap();
@@ -129,12 +129,12 @@ fn closed_status_pipe_warns_once() {
 pub(crate) fn full_stderr_does_not_delay_loss() {
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let (url, (_reader, writer)) = (format!("{}?lease=2s", server.url()), full_pipe());
-    for freezes in [false, true] {
+    for should_freeze in [false, true] {
         let mut command =
             pilotman_command(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
         command.stderr(duplicate_as_stdio(&writer));
         let holder = Running::start(command, "held ");
-        match freezes {
+        match should_freeze {
             true => server.freeze().unwrap(),
             false => {
                 assert_eq!(

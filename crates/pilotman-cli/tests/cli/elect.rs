@@ -51,7 +51,7 @@ fn leader_campaigns_again_until_a_signal() {
     let scratch = Scratch::new();
     let command = scratch.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", "echo leads; test $((n=n+1)) -gt 5"]);
     let mut leader = Running::start(command, "leads");
-    assert_eq!(leader.next_line().as_deref(), Some("leads"), "it leads again after its command has failed");
+    assert_eq!(leader.next_line().as_deref(), Some("leads"), "the candidate must lead again after a failure");
     signal(leader.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = leader.finish();
     assert!(!status.success());
@@ -87,7 +87,7 @@ fn sighup_ends_restarts_only_if_the_job_dies_of_it() {
 }
 
 #[test]
-fn standby_with_an_unusable_value_fails_at_once() {
+fn candidate_with_an_invalid_value_fails_without_waiting() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
     for value in [String::new(), "x".repeat(2049)] {

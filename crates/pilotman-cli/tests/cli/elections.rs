@@ -20,14 +20,14 @@ use crate::common::*;
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(3);
 /// The time allowed for starting or stopping a job, not counting scheduler stalls.
 const REACTION_TIME: Duration = Duration::from_millis(500);
-/// How long a candidate may pause after its last term or outage.
+/// How long a candidate may pause before it campaigns again, after its term has ended or after an outage.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 struct Backend {
     url: String,
     ports: Vec<u16>,
-    /// The longest time from a crash to the next term. Zero if the backend has no lease, because a term then ends with
-    /// its connection.
+    /// The longest time from a leader's crash to the next leader's term. Zero if the backend has no lease, because a
+    /// term then ends as soon as the leader's connection closes.
     failover: Duration,
 }
 
@@ -116,7 +116,7 @@ fn send_signal(pid: i32, signal: Signal) {
     assert!(matches!(kill(Pid::from_raw(pid), signal), Ok(()) | Err(Errno::ESRCH)));
 }
 
-/// A line that a job printed, which shows that a candidate acted as the leader.
+/// One line of a job's output. It shows that a candidate acted as the leader at that time.
 #[derive(Debug, Clone, Copy)]
 struct Step {
     candidate: usize,
@@ -146,7 +146,8 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Applies each fault to the leader once, then random faults until `PILOTMAN_FAULTS_SECONDS` have passed.
+/// Applies each fault to the leader once. Then applies random faults until the test has run for the number of seconds
+/// in the environment variable `PILOTMAN_FAULTS_SECONDS`.
 fn run(backend: &Backend, mut seed: u64) {
     let seconds = std::env::var("PILOTMAN_FAULTS_SECONDS").map_or(0, |seconds| seconds.parse().unwrap());
     let (scratch, name) = (Scratch::new(), format!("election-{}-{seed}", std::process::id()));
@@ -161,7 +162,7 @@ fn run(backend: &Backend, mut seed: u64) {
     let mut candidates: Vec<_> = (0..3).map(candidate).collect();
     let mut observer = Client::start(&scratch, backend, &["elect", "--observe", "--json", &name], "observed");
     let (start, stalls, has_lease) = (Instant::now(), Stalls::watch(), !backend.failover.is_zero());
-    let reaction = || REACTION_TIME + 4 * stalls.longest();
+    let reaction_limit = || REACTION_TIME + 4 * stalls.longest();
     let (mut thaws, mut newest_token, mut slowest) = (Vec::new(), 0, Duration::ZERO);
 
     for round in (0..).take_while(|round| *round < FAULTS.len() || start.elapsed().as_secs() < seconds) {
@@ -184,11 +185,11 @@ fn run(backend: &Backend, mut seed: u64) {
             let (since, what) = (now(), format!("round {round}: the next term after {fault:?}"));
             let next = Step::wait_for(&scratch, &what, |step| step.token > leader.token);
             let took = next.time.saturating_sub(since);
-            assert!(took <= backend.failover + RESTART_DELAY + reaction(), "{what} took {took:?}");
+            assert!(took <= backend.failover + RESTART_DELAY + reaction_limit(), "{what} took {took:?}");
             (newest_token, slowest) = (next.token, slowest.max(took));
             if !has_lease && fault == Fault::Partition {
                 // The old leader must stop without hearing from the server.
-                sleep(LOSS_DETECTION_TIME + 2 * reaction());
+                sleep(LOSS_DETECTION_TIME + 2 * reaction_limit());
             }
         }
         sleep(Duration::from_millis(random(if ends_term { 500 } else { 4_000 }) as u64));
@@ -217,9 +218,11 @@ fn run(backend: &Backend, mut seed: u64) {
         let same = terms.iter().find(|term| term.token == step.token);
         assert!(same.is_none_or(|term| term.candidate == step.candidate), "two leaders share a token: {step:?}");
         if let Some(next) = terms.iter().find(|term| term.token > step.token) {
-            let was_paused =
-                thaws.iter().any(|(who, at)| *who == step.candidate && (*at..*at + reaction()).contains(&step.time));
-            let is_within_detection_time = !has_lease && step.time - next.time <= LOSS_DETECTION_TIME + reaction();
+            let was_paused = thaws
+                .iter()
+                .any(|(who, at)| *who == step.candidate && (*at..*at + reaction_limit()).contains(&step.time));
+            let is_within_detection_time =
+                !has_lease && step.time - next.time <= LOSS_DETECTION_TIME + reaction_limit();
             assert!(was_paused || is_within_detection_time, "{step:?} came after {next:?}");
         } else if same.is_none() {
             terms.push(step);

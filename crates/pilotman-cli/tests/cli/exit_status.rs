@@ -6,7 +6,7 @@ use std::process::Stdio;
 use crate::common::*;
 
 #[test]
-fn status_of_job_is_passed_on() {
+fn exit_status_of_job_is_passed_on() {
     let scratch = Scratch::new();
     for status in [0, 1, 7, 64, 69, 75, 76, 126, 127, 128, 255] {
         let script = format!("exit {status}");
@@ -46,7 +46,7 @@ fn conflict_exits_with_75_or_chosen_status() {
         assert_eq!(code(&output), 3);
         assert_eq!(err(&output), "", "-q is quiet about conflicts");
     }
-    assert_eq!(code(&scratch.run(&["run", "-n", "y", "--", "true"])), 0, "another name is free");
+    assert_eq!(code(&scratch.run(&["run", "-n", "y", "--", "true"])), 0, "another name must be free");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn missing_command_exits_with_127_and_non_executable_with_126() {
         assert_eq!(code(&output), status, "{program}: {output:?}");
         assert!(err(&output).starts_with("pilotman: "), "{output:?}");
     }
-    assert_eq!(count_lock_files(&scratch.path("locks")), 0, "nothing was locked");
+    assert_eq!(count_lock_files(&scratch.path("locks")), 0, "nothing must be locked");
 
     let without_interpreter = scratch.write("orphan", "#!/no/such/interpreter\n");
     std::fs::set_permissions(&without_interpreter, PermissionsExt::from_mode(0o755)).unwrap();
@@ -172,7 +172,7 @@ fn usage_errors_exit_with_64_and_lock_nothing() {
 }
 
 #[test]
-fn help_manual_and_pages_have_same_exit_statuses() {
+fn help_man_pages_and_docs_list_same_exit_statuses() {
     let print = |arguments: &[&str]| {
         let output = pilotman_command(arguments).env_remove("COLUMNS").output().unwrap();
         assert_eq!(code(&output), 0, "{arguments:?}");
@@ -195,7 +195,7 @@ fn help_manual_and_pages_have_same_exit_statuses() {
     }
     let jobs = words(include_str!("../../../../docs/jobs.md"), "| exit status |", "\n\n");
     for status in jobs.iter().filter(|word| word.parse::<u8>().is_ok_and(|status| status > 0)) {
-        assert!(documented.contains(status), "the page on jobs has the unknown status {status}");
+        assert!(documented.contains(status), "docs/jobs.md lists the unknown status {status}");
     }
     print(&["--version"]);
 }
@@ -284,7 +284,7 @@ fn secrets_are_never_echoed_and_cause_a_warning_in_arguments() {
 }
 
 #[test]
-fn name_of_ten_thousand_characters_is_fine() {
+fn name_of_ten_thousand_characters_is_accepted() {
     let scratch = Scratch::new();
     let name = "ü".repeat(10_000);
     assert_eq!(code(&scratch.run(&["run", &name, "--", "true"])), 0);

@@ -23,7 +23,7 @@ echo held $$
 exec sleep 30
 "#;
 
-/// A script that succeeds if none of those processes still writes.
+/// A script that succeeds if the processes of [`TREE_SCRIPT`] have written before and none of them still writes.
 const NO_WRITER_LEFT: &str = r#"
 size() { cat beat-group beat-session beat-orphan | wc -c; }
 a=$(size); sleep 0.2; b=$(size)
@@ -144,8 +144,9 @@ fn broken_lock_ends_whole_tree_within_grace() {
     let mut release = pilotman_command(&["release", "--force", "--yes", "x"]);
     assert!(release.env("PILOTMAN_BACKEND", &jobs.url).status().unwrap().success());
     assert_eq!(holder.finish().0.code(), Some(76));
-    let quiet = Command::new("sh").args(["-c", NO_WRITER_LEFT]).current_dir(jobs.scratch.path("")).status().unwrap();
-    assert!(quiet.success(), "a process outlived the wrapper");
+    let writer_check =
+        Command::new("sh").args(["-c", NO_WRITER_LEFT]).current_dir(jobs.scratch.path("")).status().unwrap();
+    assert!(writer_check.success(), "a process outlived the wrapper");
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
         while [ "$(cut -d ' ' -f 3 /proc/$(cat job)/stat 2>/dev/null || echo Z)" != Z ] && [ $i -lt 300 ]; do
             sleep 0.1; i=$((i + 1))
         done
-        # Without its server the file system fails, and nobody hangs any more.
+        # Closing the FUSE descriptor makes the file system fail, which unblocks every process that waits for it.
         exec 3>&-
         wait
         [ $i -lt 300 ]"#;
@@ -188,7 +189,8 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
     }
 }
 
-/// A shell starts its next command if the current one is killed before the shell itself.
+/// The order of the kills matters: if a shell's current command is killed before the shell, the shell starts its next
+/// command.
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_job_does_not_start_its_next_step() {
@@ -226,10 +228,10 @@ fn without_proc_lock_outlives_hidden_descendants() {
     if !unshare("umount -l /proc").is_ok_and(|output| output.status.success()) {
         return;
     }
-    let me = env!("CARGO_BIN_EXE_pilotman");
+    let binary = env!("CARGO_BIN_EXE_pilotman");
     let job = "setsid sh -c 'sleep 2; echo ended >ended' & sleep 600";
     let output =
-        unshare(&format!("umount -l /proc; {me} run --hold-at-most 700ms --close x -- sh -c \"{job}\"")).unwrap();
+        unshare(&format!("umount -l /proc; {binary} run --hold-at-most 700ms --close x -- sh -c \"{job}\"")).unwrap();
     assert_eq!(code(&output), 76, "{output:?}");
     assert!(err(&output).contains("/proc is not mounted"), "{output:?}");
     assert_eq!(scratch.read("ended"), "ended\n", "the hidden process outlived the lock");
@@ -249,10 +251,10 @@ fn first_process_of_a_container_reaps_orphans() {
         return;
     }
     let scratch = Scratch::new();
-    let me = env!("CARGO_BIN_EXE_pilotman");
+    let binary = env!("CARGO_BIN_EXE_pilotman");
     let script =
         "ps -o pid= -p 1 >/dev/null; (sleep 0.05 &); sleep 0.5; grep -l '^State:.Z' /proc/[0-9]*/status; exit 7";
-    let mut command = unshare(&[me, "run", "x", "--", "sh", "-c", script]);
+    let mut command = unshare(&[binary, "run", "x", "--", "sh", "-c", script]);
     let output = command.env("PILOTMAN_BACKEND", scratch.url()).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (7, ""), "{output:?}");
 }
@@ -272,11 +274,11 @@ fn command_that_cannot_be_killed_is_reported() {
     let become_root = directory.join("become-root");
     std::fs::copy("/usr/bin/setpriv", &become_root).unwrap();
     std::fs::set_permissions(&become_root, PermissionsExt::from_mode(0o4755)).unwrap();
-    let me = directory.join("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
+    let binary = directory.join("pilotman");
+    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
 
     let mut command = Command::new("setpriv");
-    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(&me);
+    command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(&binary);
     command.args(["run", "--json", "--hold-at-most", "500ms", "x", "--"]).arg(&become_root);
     command.args(["--reuid=0", "sh", "-c", "sleep 3"]).stdin(Stdio::null());
     let output = command.env("PILOTMAN_BACKEND", format!("file://{}/locks", directory.display())).output();
@@ -288,14 +290,15 @@ fn command_that_cannot_be_killed_is_reported() {
 
 #[cfg(all(target_os = "linux", feature = "postgres"))]
 #[test]
-fn killed_wrapper_ends_whole_tree_before_its_session() {
+fn killed_wrapper_ends_whole_tree_before_its_session_ends() {
     let server = pilotman_testkit::servers::shared("postgres").unwrap();
     let jobs = Jobs::on(|_| server.url().to_owned());
     let holder = jobs.start_tree(&[]);
     jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }
 
-/// The kernel clears the parent-death signal when a process changes its effective gid.
+/// The kernel clears the parent-death signal when a process changes its effective gid, so that signal alone can't end
+/// this job.
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_wrapper_ends_job_that_changed_its_credentials() {

@@ -1,11 +1,12 @@
-//! Tests the default backend when some jobs can't see the user's home.
+//! Tests the default backend when some jobs can't see the user's home directory.
 
 use std::process::Command;
 
 use crate::common::*;
 
-/// Runs a script as root of a new namespace with an empty home and `/var/tmp`. Returns `None` if namespaces are
-/// unavailable.
+/// Runs a script as root in new user and mount namespaces, where the home directory and `/var/tmp` are empty. The
+/// script finds the binary in `$PILOTMAN`. Returns its output, or `None` if namespaces are unavailable or root's home
+/// is not `/root`.
 pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let scratch = Scratch::new();
     let binary = scratch.path("pilotman");
@@ -28,8 +29,8 @@ pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     Some(out(&output))
 }
 
-/// A shell function that hides the home under a tmpfs (mount options: `$1`) and holds the lock. It prints the exit
-/// status of a competing job.
+/// A shell function that holds the lock in a job whose home directory is hidden under a tmpfs. `$1` has the mount
+/// options. The function prints the exit status of a competing job that can see the home directory.
 const HOLD_WITH_HIDDEN_HOME: &str = r#"
     hidden() {
         mkfifo held go

@@ -87,7 +87,7 @@ fn wait_waits_until_a_lock_is_free() {
     });
     assert_eq!(code(&waited), 0);
     assert!(err(&waited).contains("waiting for 'x'") && err(&waited).contains("was free"), "{waited:?}");
-    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "the lock was released");
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "`wait` must leave the lock free");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn lock_can_be_broken_on_request() {
 }
 
 #[test]
-fn backends_lists_built_backends() {
+fn backends_subcommand_lists_built_backends() {
     let output = pilotman_command(&["backends"]).output().unwrap();
     assert!(out(&output).contains("file") && out(&output).contains("memory"), "{output:?}");
     let all = json(&out(&pilotman_command(&["backends", "--json"]).output().unwrap()));

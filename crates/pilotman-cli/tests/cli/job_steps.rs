@@ -37,7 +37,7 @@ fn ptrace(request: impl Into<i64>, thread: Pid, data: i32) -> Result<(), Errno> 
 }
 
 /// Runs the command, and calls `interrupt` while its guardian is stopped before step number `step`. Returns whether the
-/// command succeeded, or `None` if it has fewer steps.
+/// command succeeded, or `None` if it ended before that step.
 fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + Send) -> Option<bool> {
     #[expect(unsafe_code, reason = "tracing must begin before exec")]
     // SAFETY: the closure makes one system call.
@@ -57,7 +57,7 @@ fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + 
                     ptrace(libc::PTRACE_SETOPTIONS, thread, options | libc::PTRACE_O_EXITKILL).unwrap();
                 }
                 WaitStatus::Stopped(_, signal) if signal != Signal::SIGSTOP => signal_to_forward = signal as i32,
-                // A thread stops both before and after a call.
+                // A thread stops both before and after a system call. Count only the first stop.
                 WaitStatus::PtraceSyscall(_) if thread != wrapper && !in_step.remove(&thread) && is_at_step(thread) => {
                     in_step.insert(thread);
                     if steps == step {
@@ -97,7 +97,7 @@ fn check_each_step(test: &str, url: &str, interrupt: impl Fn(Pid) + Sync, recove
         run_counts.push(runs(step));
         recover();
     }
-    println!("{test}: runs by interrupted step: {run_counts:?}");
+    println!("{test}: number of runs for each interrupted step: {run_counts:?}");
     assert!(
         run_counts.contains(&0) && run_counts.contains(&1),
         "some steps must come before the job runs, and some after: {run_counts:?}"
@@ -137,13 +137,13 @@ fn interrupted_job_runs_at_most_once_on_files() {
 }
 
 #[test]
-#[ignore = "long: four jobs for each step"]
+#[ignore = "long: starts four jobs for each step"]
 fn interrupted_job_runs_at_most_once_on_redis() {
     check_on_server("redis", "lease=5s");
 }
 
 #[test]
-#[ignore = "long: four jobs for each step"]
+#[ignore = "long: starts four jobs for each step"]
 fn interrupted_job_runs_at_most_once_on_postgres() {
     check_on_server("postgres", "connect-timeout=10s");
 }

@@ -60,7 +60,7 @@ fn last_run_is_shown_with_pid_of_wrapper() {
 }
 
 #[test]
-fn interval_above_the_limit_is_refused_with_advice() {
+fn at_least_longer_than_at_most_is_refused_with_advice() {
     let output = Scratch::new().run(&["run", "--at-least", "24h", "--at-most", "1h", "x", "--", "true"]);
     assert!(err(&output).contains("shorten --at-least"), "{output:?}");
 }
@@ -114,7 +114,7 @@ fn skippable_job_retries_unavailable_backend_on_request() {
     counter.unlock().unwrap();
     assert_eq!(waiter.finish().0.code(), Some(1));
     let _holder = scratch.hold("x", &[]);
-    assert_eq!(code(&scratch.run(&job)), 0, "a held lock is not waited for");
+    assert_eq!(code(&scratch.run(&job)), 0, "the job must not wait for a held lock");
 }
 
 #[test]
@@ -124,8 +124,8 @@ fn name_and_physical_name_share_the_last_run() {
     let [x, y, z] = ["x", "y", "z"].map(|name| out(&scratch.run(&["name", name])).trim().to_owned());
     assert_eq!([job(&["x"]), job(&["--physical", &x])], [0, 75]);
     assert_eq!([job(&["--physical", &y]), job(&["y"])], [0, 75]);
-    // Earlier versions store the record of a physical name as if it were an ordinary name. So a run with `--physical
-    // PATH` and a run under the ordinary name `PATH` must also see each other.
+    // Earlier versions store the record for a physical name as if that name were an ordinary one. So a run with
+    // `--physical PATH` and a run under the ordinary name `PATH` must also see each other's records.
     assert_eq!([job(&[&y]), job(&[&z]), job(&["--physical", &z])], [75, 0, 75]);
 
     let with_fallback =

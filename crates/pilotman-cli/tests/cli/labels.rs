@@ -15,7 +15,7 @@ fn run(url: &str, arguments: &[&str]) -> std::process::Output {
     command_for(url, arguments).output().unwrap()
 }
 
-/// Holds `name`. The label contains `|` and `:`, which are separators in Redis values.
+/// Holds `name` with two labels. The second contains `|` and `:`, which are separators in Redis values.
 fn hold(url: &str, name: &str, options: &[&str]) -> Running {
     let label = ["run", "--label", "deploy=blue", "--label", "at=a:b|c"];
     let command = ["--", "sh", "-c", "echo held | cat; exec sleep 600"];
@@ -49,12 +49,14 @@ fn labels_are_shown_beside_holder() {
             }
             if kind.is_empty() {
                 // The query for the holders has a short timeout, which a busy machine can exceed.
-                until("a conflict names the labels", || {
+                until("the labels in the conflict message", || {
                     err(&run(&url, &["run", "-n", &name, "--", "true"])).contains("deploy=blue")
                 });
             }
             drop(holder);
-            until("it is free", || code(&run(&url, &[&["run", "-n", &name], &kind[..], &["true"]].concat())) == 0);
+            until("the lock is free", || {
+                code(&run(&url, &[&["run", "-n", &name], &kind[..], &["true"]].concat())) == 0
+            });
         }
     }
 }

@@ -24,7 +24,7 @@ fn assert_dead(pid: i32) {
 }
 
 #[track_caller]
-fn assert_worker_ends_first(options: &[&str], interrupt: impl FnOnce(&Scratch, &mut Running)) {
+fn assert_worker_ends_before_next_holder(options: &[&str], interrupt: impl FnOnce(&Scratch, &mut Running)) {
     let scratch = Scratch::new();
     let mut job = start_job(&scratch, options, "sleep 0.1; echo cleaned >log; exit");
     interrupt(&scratch, &mut job);
@@ -36,20 +36,20 @@ fn assert_worker_ends_first(options: &[&str], interrupt: impl FnOnce(&Scratch, &
 #[test]
 fn signalled_job_keeps_lock_until_its_workers_end() {
     for stop_signal in [Signal::SIGHUP, Signal::SIGTERM] {
-        assert_worker_ends_first(&["run", "--close"], |_, job| signal(job.wrapper_pid(), stop_signal));
+        assert_worker_ends_before_next_holder(&["run", "--close"], |_, job| signal(job.wrapper_pid(), stop_signal));
     }
 }
 
 #[test]
 fn crashed_job_keeps_lock_until_its_workers_end() {
-    assert_worker_ends_first(&["run", "--close"], |scratch, _| {
+    assert_worker_ends_before_next_holder(&["run", "--close"], |scratch, _| {
         signal(scratch.read("command").trim().parse().unwrap(), Signal::SIGKILL);
     });
 }
 
 #[test]
 fn leader_resigns_after_its_workers_end() {
-    assert_worker_ends_first(&["elect"], |_, job| drop(job.wrapper.stdin.take()));
+    assert_worker_ends_before_next_holder(&["elect"], |_, job| drop(job.wrapper.stdin.take()));
 }
 
 #[test]
@@ -67,7 +67,8 @@ fn second_signal_kills_workers_that_ignore_sigterm() {
     assert_eq!(job.finish().0.code(), Some(143));
 }
 
-/// A guardian aborts when it runs out of memory. The test simulates that with `SIGABRT` during `--hold-at-least`.
+/// A guardian aborts when it runs out of memory. The test simulates that with `SIGABRT` during `--hold-at-least`, when
+/// the job's main process has already exited.
 #[test]
 fn aborted_guardian_ends_whole_tree() {
     let scratch = Scratch::new();
@@ -108,8 +109,8 @@ fn proc_of_another_pid_namespace_is_not_trusted() {
     assert_eq!(text, "ended\nnext\n");
 }
 
-/// Signals a job, which handles the signal by exiting with 0 after `delay` seconds. Returns whether its daemon
-/// survives.
+/// Signals a job that has started a daemon. The job handles the signal by exiting with 0 after `delay` seconds. Returns
+/// whether the daemon survives.
 fn daemon_survives(sent: Signal, grace: &str, delay: &str) -> bool {
     let scratch = Scratch::new();
     let script = format!("trap 'sleep {delay}; exit 0' HUP TERM; setsid sh -c 'echo daemon $$; exec sleep 30' & wait");

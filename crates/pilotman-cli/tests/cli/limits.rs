@@ -1,4 +1,4 @@
-//! Tests that time limits hold whatever a server does.
+//! Tests that the command keeps its time limits no matter what a server does.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -40,7 +40,7 @@ fn wait_for_silent_server_ends_at_its_limit_with_69() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiter_at_silent_server_exits_soon_after_sigterm() {
+fn waiter_exits_soon_after_sigterm_if_server_is_silent() {
     use std::os::unix::process::ExitStatusExt;
 
     let server = SilentServer::new();
@@ -93,7 +93,7 @@ fn unreachable_backend_is_tried_again_on_request() {
         command
     };
     // If the command retried by default, this call would never return.
-    assert_eq!(code(&run(&[]).output().unwrap()), 69, "it is not tried again by default");
+    assert_eq!(code(&run(&[]).output().unwrap()), 69, "the command must not retry by default");
 
     let output = run(&["-w", "600ms", "--retry-unreachable"]).output().unwrap();
     assert_eq!(code(&output), 69);
@@ -199,7 +199,7 @@ fn stopped_wrapper_exits_when_job_reaches_its_limit() {
 
     let scratch = Scratch::new();
     let mut command = scratch.pilotman(&["run", "--at-most", "700ms", "x", "sh", "-c", "kill -TSTP $$; sleep 30"]);
-    // The test's own process group may be orphaned, and such a group ignores TSTP.
+    // Use a new process group: the test's own group may be orphaned, and an orphaned group ignores TSTP.
     let mut wrapper = command.process_group(0).stderr(Stdio::null()).spawn().unwrap();
     until("the exit", || wrapper.try_wait().unwrap().is_some());
     assert_eq!(wrapper.wait().unwrap().code(), Some(76));
@@ -219,7 +219,7 @@ fn options_that_exceed_hold_limit_in_url_cause_a_warning() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn timeout_does_not_name_holder_from_start_of_long_wait() {
+fn timeout_after_long_wait_does_not_report_outdated_holder() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -251,13 +251,15 @@ fn lock_is_released_if_no_thread_can_start() {
     let scratch = Scratch::new();
     let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let url = format!("{}?lease=5m", server.url());
-    // The limit on processes doesn't apply to root. Another user may be unable to reach the binary by its path.
+    // The limit on processes doesn't apply to root, so root runs the command as another user. That user may lack
+    // permission for the binary's directory, so run the binary through an open descriptor.
     let binary = std::fs::File::open(env!("CARGO_BIN_EXE_pilotman")).unwrap();
     let mut command = Command::new(format!("/proc/self/fd/{}", binary.as_raw_fd()));
     if nix::unistd::geteuid().is_root() {
         command.uid(65534).gid(65534);
     }
-    // The job's parent is the guardian, which starts its last threads just after the job.
+    // The job lowers the process limit of its parent, the guardian. The job sleeps first, because the guardian starts
+    // its last threads just after it has started the job.
     command.args(["--backend", &url, "run", "x", "sh", "-c", "sleep 0.3; prlimit --pid $PPID --nproc=0"]);
     let output = command.current_dir("/").env("PATH", "/usr/bin:/bin").output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");

@@ -38,7 +38,7 @@ impl Drop for Load {
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn limits_are_kept_under_load() {
     let _load = Load::new();
     let server = SilentServer::new();
@@ -57,7 +57,7 @@ fn limits_are_kept_under_load() {
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn full_stderr_does_not_delay_time_limit_under_load() {
     let _load = Load::new();
     let scratch = Scratch::new();
@@ -72,7 +72,7 @@ fn full_stderr_does_not_delay_time_limit_under_load() {
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn killed_wrapper_ends_whole_tree_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {
@@ -82,21 +82,21 @@ fn killed_wrapper_ends_whole_tree_under_load() {
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn full_stderr_does_not_delay_loss_under_load() {
     let _load = Load::new();
     (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss());
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn outage_is_not_contention_under_load() {
     let _load = Load::new();
     (0..ROUNDS).for_each(|_| crate::limits::check_outages(MAX_OVERRUN));
 }
 
 #[test]
-#[ignore = "long: fifty rounds beside busy processors"]
+#[ignore = "long: fifty rounds while all processors are busy"]
 fn frozen_server_does_not_delay_exit_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {

@@ -45,7 +45,7 @@ fn hold_limit_in_url_starts_when_first_lock_is_granted() {
     drop(second);
     let mut job = job.join().unwrap();
     assert_eq!(job.next_line().as_deref(), Some("term"));
-    assert!(is_first_held(), "the job runs without its first lock");
+    assert!(is_first_held(), "the first lock must still be held when the job gets TERM");
     assert_eq!(job.finish().0.code(), Some(76));
 }
 
@@ -58,7 +58,7 @@ fn loss_exits_with_76_even_if_job_succeeds() {
 }
 
 #[test]
-fn chosen_signal_replaces_kill() {
+fn on_lost_signal_is_sent_instead_of_killing_job() {
     let scratch = Scratch::new();
     let script = "trap 'echo told; sleep 1; echo still here; exit 0' USR1; while :; do sleep 0.02; done";
     let output =
@@ -161,8 +161,9 @@ fn lock_is_kept_at_least_as_long_as_asked() {
     assert!(start.elapsed() >= Duration::from_millis(500));
 }
 
-/// Removes the lock file of `a` while `--all a,b` waits for `b`. Returns the exit status.
-fn lose_first_of_two(limit: &str, frees_second: bool) -> Option<i32> {
+/// Removes the lock file of `a` while `run --all a,b` holds `a` and waits up to `limit` for `b`. Returns the exit
+/// status.
+fn lose_first_of_two(limit: &str, should_release_second: bool) -> Option<i32> {
     let scratch = Scratch::new();
     let holder = scratch.hold("b", &[]);
     let mut command = scratch.pilotman(&["run", "-v", "-w", limit, "--all", "a,b", "--", "true"]);
@@ -170,7 +171,7 @@ fn lose_first_of_two(limit: &str, frees_second: bool) -> Option<i32> {
     until("the wait", || scratch.read("errors").contains("waiting"));
     until("the first lock", || out(&scratch.run(&["status", "--json", "a"])).contains(r#""held": true"#));
     std::fs::remove_file(out(&scratch.run(&["name", "a"])).trim()).unwrap();
-    if frees_second {
+    if should_release_second {
         drop(holder);
     }
     waiter.wait().unwrap().code()

@@ -2,6 +2,7 @@
 
 use crate::common::*;
 
+/// The path of the `pilotman` binary.
 const ME: &str = env!("CARGO_BIN_EXE_pilotman");
 
 /// Runs the script `inner` in a job started with the arguments `outer`. `ME` in the script stands for the `pilotman`
@@ -63,7 +64,8 @@ fn nested_reader_does_not_deadlock_with_queued_writer() {
     assert!([0, 75].contains(&code(&output)), "{output:?}");
 }
 
-/// The outer guardian adopts the inner one within the same session, as a shell does that is PID 1 of a container.
+/// When the inner wrapper is killed, the outer guardian adopts the inner guardian, and both are in the same session.
+/// The same happens in a container whose PID 1 is a shell.
 #[cfg(target_os = "linux")]
 #[test]
 fn suspended_waiter_frees_its_locks_when_killed() {
@@ -199,7 +201,7 @@ fn outer_lock_is_recognized_under_other_spellings() {
 
 #[cfg(all(feature = "postgres", feature = "redis"))]
 #[test]
-fn outer_lock_is_recognized_whatever_the_password_and_order_of_nodes() {
+fn outer_lock_is_recognized_regardless_of_password_and_node_order() {
     use pilotman_testkit::servers::{redis::Node, shared};
 
     let scratch = Scratch::new();

@@ -10,7 +10,7 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
 
-/// A shared server, with names that only this test uses.
+/// A shared server, with a key prefix that only one test uses.
 struct Redis {
     server: Shared,
     prefix: String,
@@ -46,9 +46,9 @@ fn command_for(url: &str, arguments: &[&str]) -> Command {
 }
 
 /// A `pilotman` process that waits for a lock. Dropping this kills it.
-struct Waiting(Option<Child>);
+struct Waiter(Option<Child>);
 
-impl Waiting {
+impl Waiter {
     fn start(mut command: Command) -> Self {
         Self(Some(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()))
     }
@@ -58,7 +58,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Waiter {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
             let _ = child.kill();
@@ -105,14 +105,14 @@ fn refused_release_is_not_reported_as_release() {
         let mut holder = Running::start(command, "held");
         require_replicas("1");
         drop(holder.wrapper.stdin.take());
-        let mut said = String::new();
-        std::io::Read::read_to_string(&mut holder.wrapper.stderr.take().unwrap(), &mut said).unwrap();
+        let mut stderr_text = String::new();
+        std::io::Read::read_to_string(&mut holder.wrapper.stderr.take().unwrap(), &mut stderr_text).unwrap();
         assert_eq!(holder.finish().0.code(), Some(0));
-        assert!(said.contains("the lock is free within"), "{said}");
+        assert!(stderr_text.contains("the lock is free within"), "{stderr_text}");
         if verbosity == "--json" {
-            assert_eq!(kinds(&events(&said)), ["acquired", "unreleased", "exit"]);
+            assert_eq!(kinds(&events(&stderr_text)), ["acquired", "unreleased", "exit"]);
         } else {
-            assert!(said.contains("not released") && !said.contains("released 'x'"), "{said}");
+            assert!(stderr_text.contains("not released") && !stderr_text.contains("released 'x'"), "{stderr_text}");
         }
         require_replicas("0");
         server.cli(&["DEL", "x"]).unwrap();
@@ -126,7 +126,7 @@ fn status_shows_holder_and_waiter_until_force_release() {
     let script = "echo held $PILOTMAN_TOKEN; exec sleep 600";
     let holder = Running::start(redis.pilotman(&["run", "x", "--", "sh", "-c", script]), "held ");
 
-    let waiter = Waiting::start(redis.pilotman(&["run", "x", "--", "sh", "-c", "echo $PILOTMAN_TOKEN"]));
+    let waiter = Waiter::start(redis.pilotman(&["run", "x", "--", "sh", "-c", "echo $PILOTMAN_TOKEN"]));
     until("a waiter", || redis.status("x")["waiters"] == 1);
     let status = redis.status("x");
     let first = &status["holders"][0];
@@ -167,7 +167,7 @@ fn all_primitives_work() {
     assert_eq!(code(&redis.run(&["run", "-s", "-n", "x", "--", "true"])), 0);
     assert_eq!(code(&redis.run(&["run", "-x", "-n", "x", "--", "true"])), 75);
     assert_eq!(code(&redis.run(&["run", "--permits", "2", "-n", "x", "--", "true"])), 0);
-    assert_eq!(code(&redis.run(&["run", "-n", "--all", "x,y", "--", "true"])), 0, "the mutex x is another lock");
+    assert_eq!(code(&redis.run(&["run", "-n", "--all", "x,y", "--", "true"])), 0, "the mutex x is a separate lock");
     drop(holder);
 }
 
@@ -190,7 +190,7 @@ fn server_that_is_down_causes_status_69() {
         assert_eq!(out(&output), "", "{arguments:?}");
     }
     let output = command_for(&url, &["name", "x"]).output().unwrap();
-    assert_eq!((code(&output), out(&output).as_str()), (0, "x\n"), "a name needs no server");
+    assert_eq!((code(&output), out(&output).as_str()), (0, "x\n"), "`pilotman name` needs no server");
     let output = command_for(&url, &["run", "--json", "x", "--", "true"]).output().unwrap();
     let events = events(&err(&output));
     assert_eq!(kinds(&events), ["error", "exit"]);
@@ -215,7 +215,7 @@ fn frozen_server_ends_command_before_lease_expires() {
     // No renewal succeeds from here on.
     let frozen = Instant::now();
     until("the end of the job", || kill(child, None).is_err());
-    assert!(frozen.elapsed() < LEASE, "it outlived its lease: {:?}", frozen.elapsed());
+    assert!(frozen.elapsed() < LEASE, "the job outlived its lease: {:?}", frozen.elapsed());
     assert_eq!(holder.next_line().as_deref(), Some("term"), "the job gets TERM before KILL");
     let stderr = holder.wrapper.stderr.take().unwrap();
     assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
@@ -237,7 +237,7 @@ fn server_that_goes_away_ends_the_wait_with_69() {
     let url = format!("{}?connect-timeout=1s", server.url());
     let _holder =
         Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
-    let waiter = Waiting::start(command_for(&url, &["run", "x", "--", "true"]));
+    let waiter = Waiter::start(command_for(&url, &["run", "x", "--", "true"]));
     until("a waiter", || {
         out(&command_for(&url, &["status", "--json", "x"]).output().unwrap()).contains("\"waiters\": 1")
     });
@@ -328,7 +328,7 @@ fn failed_acquire_of_several_locks_releases_them_before_exit() {
 }
 
 #[test]
-fn job_is_retried_after_a_loss_that_only_the_release_finds() {
+fn job_is_retried_after_loss_noticed_at_release() {
     let redis = Redis::new("late-loss");
     let job = ["run", "--lease", "5m", "--at-least", "1h", "--retry-failed", "x", "--"];
     // Unlike `release --force`, deleting the key doesn't notify the holder.
@@ -341,7 +341,8 @@ fn job_is_retried_after_a_loss_that_only_the_release_finds() {
     }
 }
 
-/// Runs a job that exits with 3 and leaves a daemon. Deletes its key during or after the job, long before a renewal.
+/// Runs a job that exits with 3 and leaves a daemon. Deletes the lock's key during or after the job. The next renewal
+/// is far off, so no renewal can reveal the loss.
 #[cfg(target_os = "linux")]
 fn assert_late_loss(url_options: &str, options: &[&str], is_during_job: bool) {
     if pilotman_testkit::servers::is_skipped("redis") {

@@ -40,7 +40,7 @@ fn job_runs_while_majority_is_up() {
         assert_eq!(rest, "x redlock\n1\n", "a nested call finds the same locks");
         token.parse().unwrap()
     };
-    // The first use needs all nodes.
+    // The first use of a new quorum needs all nodes to be up.
     let mut tokens = vec![token(), token()];
     let holder =
         Running::start(command_for(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
@@ -103,7 +103,11 @@ fn losing_majority_ends_command_before_lease_expires() {
     // No renewal succeeds from here on.
     let outage_start = Instant::now();
     until("the end of the job", || kill(child, None).is_err());
-    assert!(outage_start.elapsed() < Duration::from_secs(5), "it outlived its lease: {:?}", outage_start.elapsed());
+    assert!(
+        outage_start.elapsed() < Duration::from_secs(5),
+        "the job outlived its lease: {:?}",
+        outage_start.elapsed()
+    );
     assert_eq!(holder.next_line().as_deref(), Some("term"), "the job gets TERM before KILL");
     assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
 }

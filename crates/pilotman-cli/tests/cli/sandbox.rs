@@ -75,7 +75,7 @@ fn doctor_warns_of_lock_table_on_overlayfs() {
 
 #[cfg(feature = "os")]
 #[test]
-fn doctor_says_when_systemd_removes_lock_table() {
+fn doctor_reports_when_systemd_would_remove_lock_table() {
     let script = "mount -t tmpfs shm /dev/shm
         for user in 999 1000; do unshare --map-user=$user $PILOTMAN --backend os:// doctor; done";
     let Some(text) = run_in_namespace(script) else { return };
@@ -91,7 +91,8 @@ fn doctor_says_that_systemd_also_cleans_directories_in_dev_shm() {
     assert!(text.contains("note     logout"), "{text}");
 }
 
-/// If `doctor` created them, they would belong to whoever ran it, and could lock out the user who runs the jobs.
+/// A lock table or directory that `doctor` created would belong to whoever ran `doctor`. That could lock out the user
+/// who runs the jobs.
 #[cfg(feature = "os")]
 #[test]
 fn doctor_creates_neither_lock_table_nor_directory() {
@@ -108,7 +109,7 @@ fn doctor_creates_neither_lock_table_nor_directory() {
 /// This is what a service sees with systemd's `InaccessiblePaths=/proc/sys`.
 #[cfg(feature = "os")]
 #[test]
-fn lock_table_works_if_boot_id_is_forbidden() {
+fn lock_table_works_if_boot_id_is_unreadable() {
     let script = "mount -t tmpfs -o mode=000 none /proc/sys/kernel/random
         unshare --map-user=1000 $PILOTMAN --backend 'os://?directory=/var/tmp' run x echo ran";
     let Some(text) = run_in_namespace(script) else { return };

@@ -15,8 +15,8 @@ fn unit() -> HashMap<&'static str, &'static str> {
     unit.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('=')).collect()
 }
 
-/// Imitates `systemctl stop`. `KillMode=mixed` signals only the main process, and `SuccessExitStatus` lists the clean
-/// exits.
+/// Imitates `systemctl stop`. With `KillMode=mixed`, systemd sends `TERM` only to the main process. `SuccessExitStatus`
+/// lists the exit statuses that count as clean.
 #[test]
 fn stopping_unit_signals_job_once_and_exits_cleanly() {
     let unit = unit();
@@ -58,7 +58,8 @@ fn systemd_variables_with_the_wrapper_pid_get_the_job_pid() {
     assert_eq!(pidfd_id, "none", "LISTEN_PIDFDID identifies the wrapper, so the job must not get it");
 }
 
-/// systemd's watchdog signals only the main process, but needs a core dump of the job.
+/// systemd's watchdog sends `SIGABRT` only to the wrapper. The signal must reach the job, because the job's core dump
+/// is the useful one.
 #[test]
 fn watchdog_sigabrt_reaches_job() {
     let scratch = Scratch::new();
@@ -70,7 +71,7 @@ fn watchdog_sigabrt_reaches_job() {
 }
 
 #[test]
-fn systemd_reads_the_unit() {
+fn systemd_accepts_the_unit() {
     let scratch = Scratch::new();
     let (_, text) = GUIDE.split_once("```ini\n").unwrap();
     let text = text.split_once("```").unwrap().0.replace("/usr/bin/pilotman", env!("CARGO_BIN_EXE_pilotman"));

@@ -15,7 +15,7 @@ fn sigterm_to_the_wrapper_ends_the_child_with_status_143() {
     signal(holder.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = holder.finish();
     assert_eq!(status.code(), Some(143));
-    assert!(nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), None).is_err(), "the child is gone");
+    assert!(nix::sys::signal::kill(nix::unistd::Pid::from_raw(child), None).is_err(), "the job survived");
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "the lock should be free");
 }
 
@@ -61,7 +61,7 @@ fn wrapper_dies_of_sigint_if_job_does() {
 #[test]
 fn signal_ends_the_wait_and_leaves_nothing_locked() {
     let scratch = Scratch::new();
-    for ending in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1] {
+    for sent in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1] {
         let holder = scratch.hold("x", &[]);
         let mut waiter = scratch.pilotman(&["run", "-v", "x", "--", "sh", "-c", "echo ran"]);
         let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -70,10 +70,10 @@ fn signal_ends_the_wait_and_leaves_nothing_locked() {
         while !lines.contains("waiting for") {
             assert_ne!(std::io::BufRead::read_line(&mut stderr_reader, &mut lines).unwrap(), 0, "{lines}");
         }
-        signal(waiter.id() as i32, ending);
+        signal(waiter.id() as i32, sent);
         let output = waiter.wait_with_output().unwrap();
-        assert_eq!(output.status.signal(), Some(ending as i32));
-        assert_eq!(out(&output), "", "the command was never started");
+        assert_eq!(output.status.signal(), Some(sent as i32));
+        assert_eq!(out(&output), "", "the job must not start");
         drop(holder);
         assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0);
     }
@@ -115,8 +115,8 @@ fn job_inherits_original_signal_state() {
     assert_eq!(out(&under_pilotman), out(&bare));
 }
 
-/// Kills a wrapper while a waiter waits. The child must be dead before the waiter's command runs, and that command must
-/// start within a second.
+/// Kills the holder's wrapper while another process waits for the lock. The holder's job must be dead before the
+/// waiter's job runs, and the waiter's job must start within a second.
 #[cfg(target_os = "linux")]
 #[test]
 fn job_of_killed_wrapper_dies_before_next_holder() {
@@ -144,7 +144,7 @@ fn job_of_killed_wrapper_dies_before_next_holder() {
         std::io::BufRead::read_line(&mut stdout, &mut line).unwrap();
         let took = killed.elapsed();
         assert_eq!(line, "in\n");
-        assert!(took < Duration::from_secs(1), "the waiter had the lock after {took:?}");
+        assert!(took < Duration::from_secs(1), "the waiter got the lock only after {took:?}");
         assert_eq!(waiter.wait().unwrap().code(), Some(0), "the child kept running after the next holder had the lock");
     }
 }

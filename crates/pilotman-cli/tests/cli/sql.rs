@@ -6,7 +6,7 @@ use crate::common::*;
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
 
-/// A shared server, with names that only this test uses.
+/// A shared server, with a lock name that only one test uses.
 struct Server {
     shared: Shared,
     kind: &'static str,
@@ -59,7 +59,7 @@ fn job_runs_under_a_lock_and_others_wait_for_it() {
         let holder = server.start_holder();
         assert_eq!(holder.ready_text, server.kind);
         assert_eq!(code(&server.run(&["run", "-n", name, "--", "true"])), 75);
-        // Use a long wait: unless the server answers within it, the status is 69.
+        // Use a long timeout: if the server has not answered by then, the exit status is 69 instead of 75.
         assert_eq!(code(&server.run(&["run", "-w", "6s", name, "--", "true"])), 75);
         let mut waiter = server.pilotman(&["run", name, "--", "echo", "next"]);
         let waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -74,12 +74,12 @@ fn job_runs_under_a_lock_and_others_wait_for_it() {
         drop(holder);
         let output = waiter.wait_with_output().unwrap();
         assert_eq!((code(&output), out(&output).as_str()), (0, "next\n"), "{output:?}");
-        until("it is free", || server.status()["held"] == false);
+        until("the lock is free", || server.status()["held"] == false);
     }
 }
 
 #[test]
-fn tokens_are_given_on_request_and_grow() {
+fn tokens_are_issued_on_request_and_increase() {
     for server in Server::all("token") {
         let token = || {
             let output = server.run(&["run", "--token", &server.name, "--", "sh", "-c", "echo $PILOTMAN_TOKEN"]);
@@ -217,7 +217,7 @@ fn two_names_of_one_lock_are_acquired_once() {
 /// The server can't see that a waiter's process is stopped, so it still grants that waiter the lock.
 #[test]
 #[ignore = "long: starts its own MariaDB"]
-fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {
+fn stopped_waiter_is_shown_as_holder_and_can_be_force_released() {
     use nix::sys::signal::Signal;
     use pilotman::Primitive::Mutex;
     use pilotman_testkit::servers::mysql::{Flavour, MySql};
@@ -243,7 +243,7 @@ fn stopped_waiter_is_shown_as_holder_and_can_be_broken() {
             true => inspect().waiters == Some(1),
             false => mariadb.sql("SHOW PROCESSLIST").unwrap().contains("User lock"),
         });
-        // The guardian has the session. It is the wrapper's only child.
+        // The database session belongs to the guardian, which is the wrapper's only child.
         let guardian = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", waiter.id())).unwrap();
         let stopped = Stopped(guardian.trim().parse().unwrap());
         signal(stopped.0, Signal::SIGSTOP);

@@ -27,7 +27,8 @@ fn finish(child: Child) -> Output {
     output.recv_timeout(Duration::from_secs(8)).expect("pilotman hangs")
 }
 
-/// Starts the command with a FIFO as its password file. The read hangs until the returned file is dropped.
+/// Starts the command with a FIFO as its password file. The command's read of the FIFO hangs until the returned file is
+/// dropped.
 fn start_with_hung_password(arguments: &str) -> (Child, Option<File>) {
     let scratch = Scratch::new();
     let fifo = scratch.path("password");
@@ -72,13 +73,13 @@ fn signal_interrupts_hung_password_file() {
 
 /// Starts the command behind a proxy that drops requests for job and election records. Returns after the first such
 /// request.
-fn start_with_hung_record(redis: u16, arguments: &str) -> Child {
+fn start_with_hung_record_request(redis_port: u16, arguments: &str) -> Child {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}?prefix=startup-{}:", listener.local_addr().unwrap(), std::process::id());
     let (sender, dropped) = mpsc::channel();
     thread::spawn(move || {
         while let Ok((mut client, _)) = listener.accept() {
-            let (mut server, sender) = (TcpStream::connect(("127.0.0.1", redis)).unwrap(), sender.clone());
+            let (mut server, sender) = (TcpStream::connect(("127.0.0.1", redis_port)).unwrap(), sender.clone());
             let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
             thread::spawn(move || std::io::copy(&mut from, &mut to));
             thread::spawn(move || {
@@ -99,10 +100,10 @@ fn start_with_hung_record(redis: u16, arguments: &str) -> Child {
 }
 
 #[test]
-fn signal_interrupts_hung_record() {
+fn signal_interrupts_hung_record_request() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     for arguments in ["run --at-least 1m job echo ran", "elect leader echo ran"] {
-        let child = start_with_hung_record(server.ports()[0], arguments);
+        let child = start_with_hung_record_request(server.ports()[0], arguments);
         signal(child.id() as i32, Signal::SIGTERM);
         let output = finish(child);
         assert_eq!((output.status.signal(), out(&output).as_str()), (Some(Signal::SIGTERM as i32), ""), "{output:?}");
@@ -111,9 +112,9 @@ fn signal_interrupts_hung_record() {
 
 #[test]
 #[ignore = "long: waits for a timeout of 1 s"]
-fn wait_limit_covers_hung_record() {
+fn wait_limit_covers_hung_record_request() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
-    let output = finish(start_with_hung_record(server.ports()[0], "run -w 1s --at-least 1m late echo ran"));
+    let output = finish(start_with_hung_record_request(server.ports()[0], "run -w 1s --at-least 1m late echo ran"));
     assert_eq!((code(&output), out(&output).as_str()), (69, ""), "{output:?}");
     assert!(err(&output).contains("timed out recording"), "{output:?}");
 }

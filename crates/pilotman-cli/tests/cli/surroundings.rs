@@ -31,8 +31,8 @@ fn tokens_increase_from_holder_to_holder() {
 #[test]
 fn in_nested_calls_the_inner_values_win() {
     let scratch = Scratch::new();
-    let me = env!("CARGO_BIN_EXE_pilotman");
-    let inner = format!("{me} run inner -- sh -c '{PRINT_ENV}'");
+    let binary = env!("CARGO_BIN_EXE_pilotman");
+    let inner = format!("{binary} run inner -- sh -c '{PRINT_ENV}'");
     let output = scratch.run(&["run", "--token", "outer", "--", "sh", "-c", &inner]);
     let text = out(&output);
     assert!(text.contains("PILOTMAN_NAME=inner\n"), "{text}");
@@ -104,7 +104,7 @@ fn background_process_keeps_inherited_lock() {
     assert_eq!(code(&output), 0);
     let still_held = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
-    assert_eq!(still_held, 75, "as with flock(1)");
+    assert_eq!(still_held, 75, "the background process must keep the lock, as with flock(1)");
     assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "free once the process exits");
 }
 
@@ -147,7 +147,7 @@ fn verbose_prints_backend() {
 }
 
 #[test]
-fn json_goes_to_standard_error_one_event_a_line() {
+fn json_goes_to_standard_error_with_one_event_per_line() {
     let scratch = Scratch::new();
     let output = scratch.run(&["run", "--json", "x", "--", "sh", "-c", "exit 4"]);
     let events = events(&err(&output));
@@ -204,19 +204,19 @@ fn process_limit_never_ends_running_job() {
     // An unused user id.
     const USER: u32 = 64_321;
     let scratch = Scratch::new();
-    let me = scratch.path("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &me).unwrap();
+    let binary = scratch.path("pilotman");
+    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
     let directory = scratch.path("of the user");
     std::fs::create_dir(&directory).unwrap();
     std::os::unix::fs::chown(&directory, Some(USER), None).unwrap();
     for ancestor in scratch.path("x").ancestors().skip(1).take(2) {
-        // Only add bits: the outer directory may be /tmp.
+        // Add permission bits without removing any, because the outer directory may be /tmp.
         let mode = ancestor.metadata().unwrap().permissions().mode();
         std::fs::set_permissions(ancestor, std::fs::Permissions::from_mode(mode | 0o011)).unwrap();
     }
     let mut codes = Vec::new();
     for limit in 1..=9 {
-        let script = format!("ulimit -u {limit}; exec '{}' run x -- sh -c 'sleep 0.3; echo ran'", me.display());
+        let script = format!("ulimit -u {limit}; exec '{}' run x -- sh -c 'sleep 0.3; echo ran'", binary.display());
         let mut command = std::process::Command::new("setpriv");
         command.args(["--reuid", &USER.to_string(), "--clear-groups", "bash", "-c", &script]);
         let output = command
@@ -227,7 +227,7 @@ fn process_limit_never_ends_running_job() {
         assert_eq!(code(&output) == 0, ran, "{limit}: {output:?}");
         // Status 2 means that the job couldn't start `sleep`.
         assert!([0, 2, 69].contains(&code(&output)), "{limit}: {output:?}");
-        assert!(ran || !err(&output).is_empty(), "{limit}: it failed without a message");
+        assert!(ran || !err(&output).is_empty(), "{limit}: the command failed without a message");
         codes.push(code(&output));
     }
     assert!(codes.first() == Some(&69) && codes.last() == Some(&0), "{codes:?}");

@@ -41,7 +41,8 @@ impl Session {
         session
     }
 
-    /// Types `keys`. The terminal echoes them, so they must not contain the expected text literally.
+    /// Types `keys`. The terminal echoes them, so they must not contain the text that `expect` waits for. The tests
+    /// split such text with empty quotes, as in `wa""iting`.
     fn send(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
@@ -118,11 +119,11 @@ fn ctrl_c_reaches_the_child_once() {
     let scratch = Scratch::new();
     for in_script in [false, true] {
         let mut session = Session::start(&scratch);
-        let counter = std::env::current_exe().unwrap();
+        let test_binary = std::env::current_exe().unwrap();
         let command = format!(
             "COUNT_INTERRUPTS=1 {} run x -- {} --exact terminal::count_interrupts --nocapture",
             binary(),
-            counter.display()
+            test_binary.display()
         );
         if in_script {
             // The script gets the signal too, and must survive until the result is printed.
@@ -183,7 +184,7 @@ fn ctrl_z_stops_the_job_and_fg_continues_it() {
 }
 
 #[test]
-fn job_in_the_background_is_stopped_when_it_wants_the_terminal() {
+fn background_job_is_stopped_when_it_reads_the_terminal() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- sh -c 'echo wa\"\"iting; read a; echo \"got\"\"-$a\"' &\n", binary()));
@@ -208,11 +209,11 @@ fn in_a_script_ctrl_c_ends_the_script_too() {
         scratch.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", binary()));
         session.send("sh script\n");
         session.expect("the child is up");
-        // The job that calls `read` gets the terminal only after that call has caused it to be stopped.
+        // The second job gets the terminal only after its `read` has stopped it with SIGTTIN. Allow time for that.
         thread::sleep(Duration::from_millis(200));
         session.send("\x03");
-        let said = session.expect("ready> ");
-        assert!(!said.contains("went on"), "{said}");
+        let printed = session.expect("ready> ");
+        assert!(!printed.contains("went on"), "{printed}");
     }
 }
 
@@ -248,8 +249,8 @@ fn ctrl_c_ends_the_wait() {
     session.send(&format!("{} run x -- echo its\"\" turn\n", binary()));
     session.expect("waiting for 'x'");
     session.send("\x03");
-    let said = session.expect("ready> ");
-    assert!(!said.contains("its turn"), "{said}");
+    let printed = session.expect("ready> ");
+    assert!(!printed.contains("its turn"), "{printed}");
     session.send("echo status-$?\n");
     session.expect("status-130");
 }
@@ -299,7 +300,7 @@ fn force_release_asks_again_if_holder_has_changed() {
 }
 
 #[test]
-fn stopped_waiter_that_is_killed_leaves_nothing() {
+fn stopped_waiter_that_is_killed_leaves_nothing_locked() {
     let scratch = Scratch::new();
     let holder = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);

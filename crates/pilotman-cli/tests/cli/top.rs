@@ -17,7 +17,7 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::shared;
 use serde_json::Value;
 
-/// The command on a terminal, and the content of its screen.
+/// A `pilotman top` process on a terminal, and the content of its screen.
 struct Screen {
     top: Child,
     keyboard: File,
@@ -81,8 +81,8 @@ impl Screen {
         let size = nix::pty::Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
         // SAFETY: the call reads a structure of the right type, which outlives the call.
-        let done = unsafe { nix::libc::ioctl(self.keyboard.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
-        assert_eq!(done, 0);
+        let result = unsafe { nix::libc::ioctl(self.keyboard.as_raw_fd(), nix::libc::TIOCSWINSZ, &size) };
+        assert_eq!(result, 0);
     }
 
     /// Waits for the exit, and checks that the terminal is restored.
@@ -122,7 +122,7 @@ fn hold(url: &str, name: &str) -> Running {
 }
 
 /// Checks that the view keeps its content during an outage, handles key presses, and recovers.
-fn survives_restart<S>(
+fn assert_view_survives_restart<S>(
     url: &str,
     mut server: S,
     kill: impl Fn(&mut S) -> std::io::Result<ExitStatus>,
@@ -150,14 +150,14 @@ fn survives_restart<S>(
 fn view_survives_restart_of_redis() {
     let server = Node::start(&[]).unwrap();
     let url = format!("{}?lease=3s", server.url());
-    survives_restart(&url, server, Node::kill, Node::restart);
+    assert_view_survives_restart(&url, server, Node::kill, Node::restart);
 }
 
 #[test]
 fn view_survives_restart_of_postgres() {
     let server = Postgres::start(&[]).unwrap();
     let url = server.url();
-    survives_restart(&url, server, Postgres::kill, Postgres::restart);
+    assert_view_survives_restart(&url, server, Postgres::kill, Postgres::restart);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn json_has_one_object_per_snapshot() {
 }
 
 #[test]
-fn backend_without_list_requires_names() {
+fn backend_that_cannot_list_locks_requires_names() {
     let server = shared("mariadb").unwrap();
     let name = format!("cli-{}-top", std::process::id());
     let _holder = hold(server.url(), &name);

@@ -1,4 +1,4 @@
-//! Drives the programs in `clients/`, and checks that two of them exclude each other or share a lock.
+//! Drives the programs in `clients/`, and checks that two of them exclude each other, or hold a lock together.
 //!
 //! A client reads a line, `try` or `wait`, and prints `held` or `refused`. After `held`, the next line makes it release
 //! the lock and print `released`.
@@ -52,7 +52,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // Both fail only if the process has already ended.
+        // Both calls fail only if the process has already ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

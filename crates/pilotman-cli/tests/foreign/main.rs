@@ -45,7 +45,7 @@ fn pilotman_for_curator(lock: &[&str]) -> Client {
 
 #[test]
 #[ignore = "long: it runs flock(1)"]
-fn flock_shares_the_mutex() {
+fn flock_uses_the_same_mutex() {
     let directory = tempfile::tempdir().unwrap();
     let (url, file) = (format!("file://{}", directory.path().display()), directory.path().join("job"));
     let flock = |mode| {
@@ -58,7 +58,7 @@ fn flock_shares_the_mutex() {
 
 #[test]
 #[ignore = "long: it runs redis-py"]
-fn redis_py_shares_the_mutex() {
+fn redis_py_uses_the_same_mutex() {
     let (server, name) = (shared("redis").unwrap(), unique());
     // Only the system's Python sees the system's packages.
     let theirs = || Client::start(Command::new("/usr/bin/python3").args(["redis_py.py", &name, server.url()]));
@@ -67,14 +67,14 @@ fn redis_py_shares_the_mutex() {
 
 #[test]
 #[ignore = "long: it runs node-redlock"]
-fn node_redlock_shares_the_mutex_on_one_server() {
+fn node_redlock_uses_the_same_mutex_on_one_server() {
     let (server, name) = (shared("redis").unwrap(), unique());
     assert_same_lock(|| pilotman(server.url(), &[&name]), || node_redlock(&name, &server.ports()));
 }
 
 #[test]
 #[ignore = "long: it runs node-redlock"]
-fn node_redlock_shares_the_mutex_on_a_quorum() {
+fn node_redlock_uses_the_same_mutex_on_a_quorum() {
     let (ports, name) = (shared("redlock").unwrap().ports(), unique());
     let nodes: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     assert_same_lock(|| pilotman(&format!("redlock://{}", nodes.join(",")), &[&name]), || node_redlock(&name, &ports));
@@ -82,14 +82,14 @@ fn node_redlock_shares_the_mutex_on_a_quorum() {
 
 #[test]
 #[ignore = "long: it runs Curator"]
-fn curator_shares_the_mutex() {
+fn curator_uses_the_same_mutex() {
     let name = unique();
     assert_same_lock(|| pilotman_for_curator(&[&name]), || curator(&name, "mutex"));
 }
 
 #[test]
 #[ignore = "long: it runs Curator"]
-fn curator_shares_the_reader_writer_lock() {
+fn curator_uses_the_same_reader_writer_lock() {
     let name = unique();
     let (our_writer, their_writer) = (|| pilotman_for_curator(&["-x", &name]), || curator(&name, "write"));
     let (mut our_reader, mut their_reader) = (pilotman_for_curator(&["-s", &name]), curator(&name, "read"));
@@ -101,12 +101,12 @@ fn curator_shares_the_reader_writer_lock() {
 
 #[test]
 #[ignore = "long: it runs Curator"]
-fn curator_shares_the_semaphore() {
+fn curator_uses_the_same_semaphore() {
     let name = unique();
     let (ours, theirs) = (|| pilotman_for_curator(&["--permits", "3", &name]), || curator(&name, "3"));
     let (mut our_holder, mut their_holder) = (ours(), theirs());
     assert_sharing(&mut our_holder, &mut their_holder);
-    // With one permit held by each side, the third one acts as a mutex.
+    // With one permit held by each side, the third permit acts as a mutex.
     our_holder.request("wait", "held");
     their_holder.request("wait", "held");
     assert_same_lock(ours, theirs);

@@ -6,7 +6,7 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::redis::Node;
 use serde_json::Value;
 
-use crate::command::{Running, releases};
+use crate::command::{Running, both_versions};
 
 #[test]
 fn frozen_server_puts_holds_at_risk() {
@@ -16,7 +16,7 @@ fn frozen_server_puts_holds_at_risk() {
     let mut server = Node::start(&[]).unwrap();
     // Long enough for a busy machine to see the report before the lease expires.
     let url = format!("{}?lease=12s", server.url());
-    let [released, current_build] = releases();
+    let [released, current_build] = both_versions();
     let mut holders = [released.hold(&url, &["--json", "released"]), current_build.hold(&url, &["--json", "today"])];
     server.freeze().unwrap();
     let [released, current_build] = holders.each_mut().map(at_risk_event);

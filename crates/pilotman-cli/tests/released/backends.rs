@@ -16,7 +16,7 @@ fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl 
     check(kind, &url(&server), inspection);
 }
 
-fn first_url(server: &Shared) -> String {
+fn default_url(server: &Shared) -> String {
     server.url().to_owned()
 }
 
@@ -63,27 +63,27 @@ fn redlock() {
 
 #[test]
 fn postgres() {
-    on_server("postgres", "postgres", InspectionSupport::All, first_url);
+    on_server("postgres", "postgres", InspectionSupport::All, default_url);
 }
 
 #[test]
 fn mariadb() {
-    on_server("mariadb", "mysql", InspectionSupport::All, first_url);
+    on_server("mariadb", "mysql", InspectionSupport::All, default_url);
 }
 
 #[test]
 fn mysql() {
-    on_server("mysql", "mysql", InspectionSupport::All, first_url);
+    on_server("mysql", "mysql", InspectionSupport::All, default_url);
 }
 
 #[test]
 fn zookeeper() {
-    on_server("zookeeper", "zookeeper", InspectionSupport::All, first_url);
+    on_server("zookeeper", "zookeeper", InspectionSupport::All, default_url);
 }
 
 #[test]
 fn azure() {
-    on_server("azurite", "azure", InspectionSupport::All, first_url);
+    on_server("azurite", "azure", InspectionSupport::All, default_url);
 }
 
 #[test]

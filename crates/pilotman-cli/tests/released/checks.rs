@@ -5,7 +5,7 @@ use std::thread;
 
 use serde_json::Value;
 
-use crate::command::{Version, releases};
+use crate::command::{Version, both_versions};
 use crate::tokens;
 
 /// The capabilities of a backend, as the first released version reports them.
@@ -42,7 +42,7 @@ pub(crate) enum InspectionSupport {
 
 /// Runs all checks on a backend, with each version in turn as the holder.
 pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
-    let [released, current] = releases();
+    let [released, current] = both_versions();
     let capabilities = Capabilities::for_backend(kind, &released);
     let name = |what: &str| format!("released-{}-{what}", std::process::id());
     for (first, second) in [(&released, &current), (&current, &released)] {
@@ -72,7 +72,8 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     }
 }
 
-/// Checks that `second` is blocked while `first` holds the lock, and acquires it afterwards.
+/// Checks that `second` is blocked while `first` holds the lock, and acquires it afterwards. `held` and `request` are
+/// the arguments that select the lock for `first` and for `second`.
 fn check_hand_off(first: &Version, second: &Version, url: &str, held: &[&str], request: &[&str]) {
     let holder = first.hold(url, held);
     let is_excluded = !second.acquires(url, request);
@@ -85,7 +86,7 @@ fn check_hand_off(first: &Version, second: &Version, url: &str, held: &[&str], r
 
 fn readers_share(first: &Version, second: &Version, url: &str, name: &str) {
     let reader = first.hold(url, &["-s", name]);
-    assert!(second.acquires(url, &["-s", name]), "a reader excludes the {} command's reader", second.name);
+    assert!(second.acquires(url, &["-s", name]), "the {} version could not get a second read lock", second.name);
     reader.wait().expect(0);
 }
 
@@ -150,5 +151,5 @@ fn no_update_is_lost(versions: [&Version; 2], url: &str, name: &str) {
         }
     });
     let count = fs::read_to_string(&counter).unwrap();
-    assert_eq!(count.trim(), (versions.len() * PROCESSES * ROUNDS).to_string(), "two held the lock at once");
+    assert_eq!(count.trim(), (versions.len() * PROCESSES * ROUNDS).to_string(), "two processes held the lock at once");
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 /// Longer than any step takes on a busy machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The `pilotman` binary of one version.
@@ -21,9 +21,9 @@ pub(crate) struct Version {
 }
 
 /// Returns the binaries of the first release and the current build.
-pub(crate) fn releases() -> [Version; 2] {
+pub(crate) fn both_versions() -> [Version; 2] {
     let released = std::env::var_os("PILOTMAN_RELEASED")
-        .expect("PILOTMAN_RELEASED names the released command: run `cargo xtask compat --full`");
+        .expect("PILOTMAN_RELEASED must name the released binary: run `cargo xtask compat --full`");
     let current = env!("CARGO_BIN_EXE_pilotman");
     [Version { name: "released", program: released.into() }, Version { name: "new", program: current.into() }]
 }
@@ -33,7 +33,7 @@ pub(crate) fn releases() -> [Version; 2] {
 pub(crate) struct Ended {
     pub status: Option<i32>,
     stdout: String,
-    #[allow(dead_code, reason = "failures print it")]
+    #[allow(dead_code, reason = "failed assertions print it through Debug")]
     stderr: String,
 }
 
@@ -154,7 +154,7 @@ impl Drop for Running {
 pub(crate) fn until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < LIMIT, "timed out after {LIMIT:?} waiting for {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {what}");
         thread::sleep(POLL_INTERVAL);
     }
 }

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use crate::command::{Version, releases};
+use crate::command::{Version, both_versions};
 
 const TURNS: usize = 3;
 
-/// Returns the tokens of holders from alternating versions. Calls `between` after each hold.
+/// Lets the two versions take turns with a lock, and returns their tokens. Calls `between` after each hold.
 pub(crate) fn collect_alternating(
     versions: [&Version; 2],
     url: &str,
@@ -37,7 +37,7 @@ fn is_rising(tokens: &[u64]) -> bool {
 fn token_check_detects_deleted_counter() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}", directory.path().join("locks").display());
-    let [released, current] = releases();
+    let [released, current] = both_versions();
     let lock_file = released.run(&url, &["name", "x"]).expect(0);
     let counter = format!("{}.token", lock_file.trim_end());
     let kept = collect_alternating([&released, &current], &url, &["x"], || ());

@@ -48,8 +48,8 @@ async fn contend(url: &str, time: Duration, held: &HeldFlag) -> usize {
     holds
 }
 
-/// Checks that, with `leave-free=20%`, a program that polls `lock` acquires it repeatedly, while the contenders keep 60
-/// % of their throughput. `url` must already have a query string.
+/// Checks that, with `leave-free=20%`, a program that polls `lock` acquires it repeatedly, while the contenders keep
+/// at least 60 % of their throughput. `url` must already have a query string.
 async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
     let held = HeldFlag::default();
     // Warm up, because the nodes of a new quorum take a moment to initialize.
@@ -69,7 +69,7 @@ async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
         "{url}: the poller acquired the lock {poller_holds} times, the contenders {holds} times instead of {baseline}"
     );
     assert!(poller_holds >= 5, "the poller acquired the lock {poller_holds} times");
-    assert!(holds * 10 >= baseline * 6, "{holds} instead of {baseline}");
+    assert!(holds * 10 >= baseline * 6, "the contenders got {holds} holds instead of {baseline}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,7 +19,7 @@ async fn assert_changes_are_pushed(url: &str) {
     let start = Instant::now();
     for change in 0..CHANGES {
         let (leader, ()) = tokio::join!(observer.next(), async {
-            // The observer must be waiting, or it finds the change without a push.
+            // Let the observer start waiting first. Otherwise it would find the change without a notification.
             tokio::time::sleep(Duration::from_millis(20)).await;
             leadership.proclaim(change.to_string()).await.unwrap();
         });

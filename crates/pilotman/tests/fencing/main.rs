@@ -52,7 +52,7 @@ resources! {
     "redis" redis Redis,
 }
 
-/// The server frees a lock as soon as it ends the session, even if the holder hasn't noticed.
+/// The server frees a lock as soon as the holder's session ends, even if the holder hasn't noticed.
 #[cfg(feature = "postgres")]
 #[test]
 fn late_write_after_the_end_of_a_session_is_refused() {

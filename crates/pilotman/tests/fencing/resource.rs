@@ -30,7 +30,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
 #[cfg(feature = "file")]
 pub(crate) struct File {
     path: std::path::PathBuf,
-    /// `Some` only in the fixture that created the directory, which removes it on drop.
+    /// `Some` only in the fixture that created the directory. Dropping that fixture removes the directory.
     _directory: Option<tempfile::TempDir>,
 }
 

@@ -1,5 +1,5 @@
-//! Freezes a holder, and resumes it after the next holder has written. The resource must reject the late write if it is
-//! fenced, and accept it otherwise.
+//! Freezes a holder, and resumes it after the next holder has written. The resource must reject a late write that
+//! carries a fence, and accept one that doesn't.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,7 +21,7 @@ const RESUME_FILE: &str = "PILOTMAN_TEST_RESUME_FILE";
 /// Runs the scenario in which the frozen holder's lease expires. `module` and `test` name the calling test, which the
 /// child process runs again.
 pub(crate) fn after_lease_expiry<R: Resource>(module: &str, test: &str) {
-    let module = module.split_once("::").expect("a module of this program").1;
+    let module = module.split_once("::").expect("the module path starts with the crate name").1;
     run_scenario::<R>(&format!("{module}::{test}"), "redis", "lease=1s&prefix=fencing:", false);
 }
 
@@ -73,7 +73,7 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
     }
 }
 
-/// The child process: it acquires the lock, and doesn't notice the loss.
+/// Runs in the child process. Acquires the lock, waits for the resume file, then writes without checking for a loss.
 async fn run_stopped_holder<R: Resource>() {
     let variable = |name| std::env::var(name).unwrap();
     let mut resource = R::open(&variable(LOCATION)).await;

@@ -1,6 +1,6 @@
 //! Shared helpers for the CLI tests.
 
-#![allow(dead_code, unreachable_pub, reason = "each test file uses a part of it")]
+#![allow(dead_code, unreachable_pub, reason = "each test file uses only some of these helpers")]
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ impl Scratch {
         format!("file://{}", self.path("locks").display())
     }
 
-    /// Returns the command, with `PILOTMAN_BACKEND` set to this directory.
+    /// Returns a `pilotman` command that runs in this directory and keeps its locks in the subdirectory `locks`.
     pub fn pilotman(&self, arguments: &[&str]) -> Command {
         let mut command = pilotman_command(arguments);
         command.env("PILOTMAN_BACKEND", self.url()).current_dir(self.0.path());
@@ -51,7 +51,7 @@ impl Scratch {
         Running::start(self.pilotman(&arguments), "held ")
     }
 
-    /// Holds several locks until the result is dropped.
+    /// Holds the locks in the comma-separated list `names` until the result is dropped.
     pub fn hold_all(&self, names: &str) -> Running {
         let arguments = ["run", "--all", names, "--", "sh", "-c", "echo held $$; exec sleep 600"];
         Running::start(self.pilotman(&arguments), "held ")
@@ -68,6 +68,7 @@ impl Scratch {
     }
 }
 
+/// Returns a `pilotman` command that inherits no `PILOTMAN*` variables and has no input.
 pub fn pilotman_command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pilotman"));
     for (name, _) in std::env::vars_os() {
@@ -88,8 +89,8 @@ pub fn on_terminal(mut command: Command, size: Option<(u16, u16)>) -> (Child, st
     let pty = nix::pty::openpty(size.as_ref(), None).unwrap();
     let slave = std::fs::File::from(pty.slave);
     command.stdin(slave.try_clone().unwrap()).stdout(slave.try_clone().unwrap()).stderr(slave);
-    #[expect(unsafe_code, reason = "a session with a terminal is made between fork and exec")]
-    // SAFETY: two system calls, on the child's own standard input.
+    #[expect(unsafe_code, reason = "the session and its terminal must be set up between fork and exec")]
+    // SAFETY: the closure makes two system calls, which affect only the child and its standard input.
     unsafe {
         command.pre_exec(|| {
             nix::unistd::setsid()?;
@@ -128,6 +129,7 @@ impl Running {
         self.wrapper.id() as i32
     }
 
+    /// Returns the pid that the job printed on the line that `start` waited for.
     pub fn child_pid(&self) -> i32 {
         self.ready_text.parse().unwrap()
     }
@@ -163,7 +165,8 @@ fn read_line(from: &mut impl Read) -> Option<String> {
     None
 }
 
-/// Measures the scheduling delay of a thread. It approximates the delay that other processes suffer meanwhile.
+/// Measures how long a spinning thread has to wait for a processor. This approximates the delay that other processes
+/// suffer in the same period.
 pub struct SchedulingDelay(Arc<AtomicBool>, JoinHandle<Duration>);
 
 impl SchedulingDelay {
@@ -193,9 +196,9 @@ impl SchedulingDelay {
 /// Returns the result of `work` and how long it took, minus the scheduling delay.
 pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let (delay, start) = (SchedulingDelay::start(), Instant::now());
-    let done = work();
+    let result = work();
     let took = start.elapsed();
-    (done, took.saturating_sub(delay.stop()))
+    (result, took.saturating_sub(delay.stop()))
 }
 
 /// Waits until `done` returns `true`.

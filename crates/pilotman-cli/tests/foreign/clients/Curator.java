@@ -10,7 +10,10 @@ import org.apache.curator.framework.recipes.locks.InterProcessReadWriteLock;
 import org.apache.curator.framework.recipes.locks.InterProcessSemaphoreV2;
 import org.apache.curator.retry.RetryOneTime;
 
-/** Locks with Apache Curator. Arguments: ADDRESS PATH, then mutex, read, write or a number of permits. */
+/**
+ * A test client that takes a lock with Apache Curator. Arguments: ADDRESS PATH KIND, where KIND is mutex, read, write
+ * or a number of permits.
+ */
 public final class Curator {
   private Curator() {}
 

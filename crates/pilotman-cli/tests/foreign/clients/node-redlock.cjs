@@ -1,5 +1,5 @@
 // @ts-check
-// Locks with node-redlock. Arguments: NAME URL...
+// A test client that takes a lock with node-redlock. Arguments: NAME URL...
 "use strict";
 
 const { createInterface } = require("node:readline");
