@@ -145,8 +145,8 @@ impl Backend for FileBackend {
         let options = &self.shared.options;
         let base = names::for_target(&options.directory, options.names, target)?;
         let path = slot::lock_path(&base, target.primitive)?.path;
-        // The same directory may have several paths, and might not exist yet, so canonicalize the nearest ancestor that
-        // does.
+        // A directory may have several paths, so return the canonical one. The directory might not exist yet, so
+        // canonicalize the nearest existing ancestor.
         let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
         let path = path.ancestors().skip(1).find_map(resolve).unwrap_or(path);
         Ok(path.display().to_string())
@@ -225,7 +225,7 @@ impl Backend for FileBackend {
             // that runs the jobs.
             match directory::open(&self.shared.options.directory, self.shared.trust)? {
                 Some(_) => self.check_locking().and_then(|()| doctor::diagnose(&self.shared)),
-                None => Ok(vec![doctor::missing(&self.shared.options.directory)]),
+                None => Ok(vec![doctor::diagnose_missing(&self.shared.options.directory)]),
             }
         })
     }

@@ -22,6 +22,7 @@ pub(crate) fn share(file: &LockFile, bytes: Range<u64>) -> Result<()> {
 
 /// Unlocks all bytes from `start` on.
 pub(crate) fn unlock_from(file: &LockFile, start: u64) -> Result<()> {
+    // To `fcntl`, a length of zero means that the range has no end.
     call(file, Request::Unlock, start..start).map(drop)
 }
 

@@ -13,7 +13,7 @@ use crate::failure::{failed, unusable};
 
 /// The mode of a directory for one user.
 const PRIVATE_MODE: u32 = 0o700;
-/// The mode of a directory for all users: everybody can create files, and only their owners can remove them.
+/// The mode of a directory for all users: everybody can create files, but only a file's owner can remove it.
 const SHARED_MODE: u32 = 0o1777;
 
 /// The mode of newly created parents of a shared directory.

@@ -11,7 +11,7 @@ use crate::events;
 use crate::shared::Shared;
 
 /// Reports whether a missing directory can be created.
-pub(crate) fn missing(path: &Path) -> Finding {
+pub(crate) fn diagnose_missing(path: &Path) -> Finding {
     let ancestor = path.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/"));
     match rustix::fs::access(ancestor, Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => Finding::fine("use", format!("{} does not exist yet; the first lock creates it", path.display())),

@@ -85,7 +85,7 @@ pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: List
         let running = watcher.clone();
         let started = std::thread::Builder::new().name("pilotman-events".into()).spawn(move || running.run());
         if let Err(error) = started {
-            // Dropping the subscription takes the mutex.
+            // Unlock the registry first: returning drops the subscription, which locks the registry again.
             drop(registry);
             return Err(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN));
         }
@@ -102,7 +102,7 @@ pub(crate) fn check(file: BorrowedFd<'_>) -> Result<(), Errno> {
     Ok(())
 }
 
-/// Warns once, because the system's limits concern all locks of the process.
+/// Warns that file events are unavailable. Warns only once, because the cause affects all locks of the process.
 fn warn_once(errno: Errno) {
     static WARNED: AtomicBool = AtomicBool::new(false);
     if source::IS_EXPECTED_TO_WORK && !WARNED.swap(true, Ordering::Relaxed) {
@@ -231,7 +231,7 @@ impl Watcher {
             Report::Closed => (watch_listeners(&registry), Event::Closed),
             Report::Other => (watch_listeners(&registry), Event::Other),
             Report::Ended => (registry.end(watch), Event::Other),
-            // Events were lost, so every listener has to check.
+            // Events were lost, so every listener has to check its file.
             Report::Missed => (registry.listeners(|_| true), Event::Other),
         };
         drop(registry);

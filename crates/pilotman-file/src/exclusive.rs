@@ -55,9 +55,9 @@ impl ExclusiveFile {
         Self { key: lock_path.key(), lock_path, note, is_rw_lock, turns, state: Mutex::new(state) }
     }
 
-    /// Makes one attempt. `once` means that the caller won't retry. `waits` means that the caller is a waiter, and so
-    /// can't acquire the lock during a free turn.
-    pub(crate) fn acquire(&self, shared: &Shared, id: AttemptId, once: bool, waits: bool) -> Result<bool> {
+    /// Makes one attempt. `no_retry` means that the caller won't retry. `waits` means that the caller is willing to
+    /// wait, and so must not get the lock during a free turn.
+    pub(crate) fn acquire(&self, shared: &Shared, id: AttemptId, no_retry: bool, waits: bool) -> Result<bool> {
         let fail = |errno: Errno| failed("can't lock", &self.lock_path.path, errno);
         let state = &mut *lock(&self.state);
         if state.holder.is_some() {
@@ -73,7 +73,7 @@ impl ExclusiveFile {
                 }
             };
             let file = &*open.file;
-            let locked = match once {
+            let locked = match no_retry {
                 true => file.try_lock_despite_probes(LockMode::Exclusive, self.is_rw_lock),
                 false => file.try_lock(LockMode::Exclusive),
             };
@@ -103,7 +103,7 @@ impl ExclusiveFile {
                     }
                     state.holder = locked.then_some(id);
                     if let Some(turns) = self.turns.as_ref().filter(|_| locked) {
-                        turns.acquired();
+                        turns.record_acquire();
                     }
                     return Ok(locked);
                 }
@@ -180,7 +180,7 @@ impl ExclusiveFile {
         let is_held = lock(&self.state).holder.is_some();
         // Only the first waiter in the queue makes attempts and so notices a free turn. Others must read the marker
         // file.
-        turns.remaining().is_some() || if is_held { turns.end_hand_offs() } else { turns.refresh() }
+        turns.remaining().is_some() || if is_held { turns.schedule_if_due() } else { turns.refresh() }
     }
 
     /// Starts watching the lock file, so that the hold is reported as lost if the file is no longer at its path.

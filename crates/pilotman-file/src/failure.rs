@@ -62,7 +62,7 @@ pub(crate) fn skip_unusable<T: Default>(result: Result<T, Error>) -> Result<T, E
     }
 }
 
-/// Returns an error about the state of a file.
+/// Returns the `Misconfigured` error for a file that can't be used. `why` follows the path, such as "is a directory".
 pub(crate) fn unusable(path: &Path, why: &str, advice: &'static str) -> Error {
     Error::misconfigured(format!("{} {why}", path.display())).with_advice(advice)
 }

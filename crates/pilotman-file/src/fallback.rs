@@ -26,7 +26,7 @@ pub struct FallbackBackend {
 /// One lock's spec, prepared once for each directory.
 struct Specs {
     main: Arc<Spec>,
-    /// `None` for a physical name outside both directories.
+    /// `None` if the name is an absolute path that stands for one file, whichever directory is used.
     fallback: Option<Arc<Spec>>,
 }
 
@@ -363,7 +363,7 @@ impl FallbackBackend {
             return (target.clone(), true);
         }
         if !target.name.is_physical() {
-            // As an exact name, an absolute path is the same file for both directories.
+            // With `names=exact`, an absolute path names the same file for both directories, so it is locked only once.
             return (target.clone(), self.main.options().names != NameRule::Exact);
         }
         let file = [&self.main, &self.fallback].into_iter().find_map(|backend| {
@@ -514,7 +514,7 @@ mod tests {
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
         let (with_home, other, without_home) =
             (with_home(&home, &fallback), with_home(&home, &fallback), without_home(&fallback));
-        let old_version = self::without_home(&home);
+        let main_only = self::without_home(&home);
         drop(block_on(with_home.mutex("a").acquire()).unwrap());
         assert!(!fallback.exists(), "the backend created the fallback directory");
         let mut last = 0;
@@ -535,14 +535,14 @@ mod tests {
             }
         }
         // Older versions use only the main directory.
-        let guard = block_on(old_version.mutex("a").acquire()).unwrap();
+        let guard = block_on(main_only.mutex("a").acquire()).unwrap();
         assert!(block_on(with_home.mutex("a").try_acquire()).unwrap().is_none());
         assert!(
             block_on(without_home.mutex("a").try_acquire()).unwrap().is_some(),
             "a failed attempt left a hold in the fallback directory"
         );
         drop(guard);
-        for locks in [&old_version, &without_home] {
+        for locks in [&main_only, &without_home] {
             let guard = block_on(locks.rw_lock("a").read()).unwrap();
             assert!(block_on(with_home.rw_lock("a").try_write()).unwrap().is_none());
             drop(block_on(with_home.rw_lock("a").read()).unwrap());

@@ -193,8 +193,8 @@ impl Files {
     }
 }
 
-/// Creates a file with the permissions of `old`, and flushes it to the disk. If a crash left a file at `path`, replaces
-/// it.
+/// Creates a file with the permissions of `old`, and flushes it to the disk. Replaces any file that a crash left at
+/// `path`.
 fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
     let make = || {
         check_file_size_limit(contents.len() as u64)?;
@@ -203,7 +203,7 @@ fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
             _ => {}
         }
         let old = fs::metadata(old);
-        // Start with the final mode: others could open the file now, and read a secret from it later.
+        // Create the file with its final mode. With a wider one, others could open it now and read its content later.
         let mode = old.as_ref().map_or(0o666, |old| old.mode() & 0o777);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
         if let Ok(old) = old

@@ -141,7 +141,8 @@ impl LockFile {
         }
         let start = Instant::now();
         if is_rw_lock {
-            // Retry once in any case: the check may have just ended, and `mark_as_probed` doesn't work everywhere.
+            // Retry once even if the file is not marked as probed: the status check may have just ended, and
+            // `mark_as_probed` doesn't work everywhere.
             std::thread::yield_now();
             loop {
                 let was_probed = self.is_probed();
@@ -168,6 +169,7 @@ impl LockFile {
     }
 
     /// Marks a reader-writer lock's file until it is closed, so that attempts can tell a status check from a holder.
+    /// The mark is a byte-range lock on the first byte.
     pub(crate) fn mark_as_probed(&self) {
         // On a file server, a byte-range lock would conflict with `flock`.
         if !self.is_remote
@@ -228,7 +230,7 @@ impl LockFile {
     /// Causes a file event for waiters, because unlocking causes none.
     pub(crate) fn trigger_event(&self) {
         let mut byte = [0; 1];
-        // Reading a byte causes an event. If the file is empty, open and close it.
+        // Reading a byte causes an event. An empty file has no byte to read, so open and close it instead.
         if !matches!(rustix::io::pread(&self.fd, &mut byte, 0), Ok(1)) {
             #[cfg(target_os = "linux")]
             let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&*self.fd));
@@ -250,7 +252,7 @@ mod tests {
         let stat = rustix::fs::fstat(&path).unwrap();
         let [probe, attempt] = [(); 2].map(|()| LockFile::new(path.reopen().unwrap().into(), &stat, false));
         assert!(probe.try_lock(LockMode::Exclusive).unwrap());
-        assert!(!attempt.is_probed(), "a holder is not waited for");
+        assert!(!attempt.is_probed(), "a holder was mistaken for a status check");
         probe.mark_as_probed();
         for mode in [LockMode::Shared, LockMode::Exclusive].repeat(5) {
             let start = Instant::now();

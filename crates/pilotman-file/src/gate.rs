@@ -19,7 +19,7 @@ use crate::shared::{Shared, lock, unix_millis};
 /// A waiting writer records each attempt in the gate's file. After this time without an attempt, the writer counts as
 /// stopped, and readers may pass until it resumes.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Twenty digits and a newline.
+/// The length of the writer's timestamp: twenty digits and a newline.
 const RECORD_LENGTH: usize = 21;
 /// How many times a writer tries to close the gate. Each passing reader locks the gate briefly, so one try may fail.
 const MAX_CLOSE_ATTEMPTS: usize = 8;
@@ -42,7 +42,7 @@ impl Gate {
         Self { lock_path, state: Mutex::default() }
     }
 
-    /// Keeps new readers out, unless another writer does already.
+    /// Closes the gate to new readers, unless another writer has already closed it.
     pub(crate) fn close(&self, shared: &Shared, writer: AttemptId) -> Result<()> {
         let mut state = lock(&self.state);
         if state.writer.is_none() {
@@ -65,7 +65,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Lets readers in again if this writer kept them out. Returns whether it did.
+    /// Reopens the gate if this writer closed it. Returns whether the gate was reopened.
     pub(crate) fn open(&self, writer: AttemptId) -> bool {
         let mut state = lock(&self.state);
         if state.writer != Some(writer) {

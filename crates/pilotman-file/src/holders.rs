@@ -62,12 +62,13 @@ mod unlisted {
     }
 }
 
-/// How long to wait for the end of another status check's probe, whose process may be waiting for a processor.
+/// How long to wait for another status check to end its [probe](Holders::probe). Its process may have been preempted.
 const OTHER_PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 const OTHER_PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A lock that is held: the process that acquired it, if known, and whether it is exclusive.
+/// A lock that is held.
 struct FoundLock {
+    /// The pid of the process that acquired the lock, if known.
     taker: Option<u32>,
     exclusive: bool,
 }
@@ -156,8 +157,8 @@ impl<'a> Holders<'a> {
             |mode| if can_be_shared { file.try_lock_despite_probes(mode, true) } else { file.try_lock(mode) };
         let exclusive = !try_lock(LockMode::Shared).map_err(fail)?;
         let held = exclusive || (can_be_shared && !try_lock(LockMode::Exclusive).map_err(fail)?);
-        // Unlock first, because closing the file removes the probe's mark. The close then wakes waiters that failed
-        // because of the probe.
+        // Unlock before the file is closed. Closing removes the probe's mark, and an unmarked probe would look like a
+        // holder. The close then wakes waiters that failed because of the probe.
         file.unlock().map_err(fail)?;
         Ok(held.then_some(FoundLock { taker: None, exclusive }))
     }

@@ -20,10 +20,10 @@ use crate::shared::Shared;
 use crate::slot;
 use crate::token::Counter;
 
-/// Stands for a permit of any semaphore.
+/// A permit whose count doesn't matter: finding the holders needs only the kind of lock.
 const ANY_PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
-/// Returns the holders of a name, for all primitives.
+/// Returns the holders of the mutex, the reader-writer lock and the semaphore that have the target's name.
 pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
     let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
     let lock_path = slot::lock_path(&base, target.primitive)?;

@@ -69,7 +69,7 @@ mod tests {
             unsafe {
                 command.pre_exec(move || Ok(rustix::io::fcntl_setfd(&file, rustix::io::FdFlags::empty())?));
             }
-            // Dropping the command closes the file here.
+            // The command owns the file, so this process closes the file at the end of the block.
             command.arg("60").spawn().unwrap()
         };
         assert_eq!(LiveHolders::default().holder(id, me), Some(child.id()));

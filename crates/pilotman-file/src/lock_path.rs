@@ -40,8 +40,8 @@ impl LockPath {
         Ok(Self { may_be_foreign: self.may_be_foreign, ..Self::new(&self.directory, name)? })
     }
 
-    /// Returns the file's key in the table that records which locks have waiters. The key is never 0, and differs
-    /// between files of a directory.
+    /// Returns the file's key in the table that records which locks have waiters. The key is a hash of the file
+    /// name, and is never 0.
     pub(crate) fn key(&self) -> u64 {
         key(&self.name)
     }

@@ -52,7 +52,7 @@ pub(crate) fn open_or_create(
 
 fn write_note(file: &OwnedFd, lock_path: &LockPath, note: Option<&str>) {
     if let Some(Err(errno)) = note.map(|note| write_at(file, note.as_bytes(), 0)) {
-        // Only `list` needs the name.
+        // The lock works without the note, which only helps to identify the file.
         tracing::debug!(path = %lock_path.path.display(), %errno, "can't write the lock's name into its file");
     }
 }
@@ -60,7 +60,7 @@ fn write_note(file: &OwnedFd, lock_path: &LockPath, note: Option<&str>) {
 /// Opens the file. Returns `None` if it doesn't exist.
 pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) -> Result<Option<LockFile>> {
     match directory::open(&lock_path.directory, trust)? {
-        // `list` also opens other programs' files, which must stay unchanged.
+        // Set the sticky bit only for write access: `list` also opens other programs' files, which must stay unchanged.
         Some(directory) => open_in(&directory, lock_path, trust, access, None, access == Access::Write),
         None => Ok(None),
     }
@@ -155,7 +155,7 @@ pub(crate) fn create(
     let flags = flags() | OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
     let file = match rustix::fs::openat(directory, &temporary, flags, Mode::from_raw_mode(0o600)) {
         Ok(file) => file,
-        // The directory was just removed.
+        // The directory was just removed. The caller's next try recreates it.
         Err(Errno::NOENT) => return Ok(()),
         Err(errno) => return Err(fail(errno)),
     };
@@ -177,7 +177,7 @@ pub(crate) fn create(
 fn rename_no_replace(directory: &OwnedFd, temporary: &str, name: &OsStr) -> rustix::io::Result<()> {
     #[cfg(target_os = "linux")]
     match rustix::fs::renameat_with(directory, temporary, directory, name, rustix::fs::RenameFlags::NOREPLACE) {
-        // Some file systems don't support this, but have hard links.
+        // Some file systems lack `RENAME_NOREPLACE`. A hard link also fails if `name` exists, so use that instead.
         Err(Errno::INVAL | Errno::NOSYS) => {}
         renamed => return renamed,
     }

@@ -28,13 +28,13 @@ pub struct FileOptions {
     /// a few writes for each hold. Default: `false`.
     pub record_holder: bool,
     /// The command stored in the holder record. `None` means the name of this program. Everybody who can read the
-    /// directory can read it, so leave out secrets.
+    /// directory can read the record, so leave out secrets.
     pub holder_command: Option<String>,
     /// Whether each fencing token is flushed to the disk before its guard is returned, so that tokens keep increasing
     /// after a power failure. Default: `false`.
     pub durable_tokens: bool,
-    /// The percentage of time that a contended mutex is left free, so that polling programs can acquire it. 1 to 90;
-    /// default: 0, which means never.
+    /// The percentage of time that a contended mutex is left free, so that polling programs can acquire it. The range
+    /// is 1 to 90. Default: 0, which never leaves a mutex free.
     pub leave_free: u32,
 }
 

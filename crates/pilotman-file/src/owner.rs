@@ -31,7 +31,7 @@ pub(crate) struct HolderRecord {
 pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token: Option<u64>) -> Result<()> {
     let fail = |errno| failed("can't write the holder's record", &lock_path.path, errno);
     let file = open::open_or_create(lock_path, shared.trust, Access::Write, None)?;
-    // Don't write to a file that has other hard links.
+    // Don't write to a file that has other hard links: it may contain unrelated data.
     let stat = rustix::fs::fstat(file.fd()).map_err(fail)?;
     if stat.st_nlink != 1 {
         return Err(unusable(&lock_path.path, "has other hard links", "remove it"));

@@ -13,7 +13,7 @@ const MAX_READS: usize = 8;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Locks {
     by_file: HashMap<FileId, Vec<Lock>>,
-    /// The files with a byte-range lock, with which a status check marks the file of a reader-writer lock.
+    /// The files that have a byte-range lock. A status check uses such a lock to mark the file of a reader-writer lock.
     marked: HashSet<FileId>,
 }
 
@@ -27,8 +27,8 @@ pub(crate) struct Lock {
 impl Locks {
     /// Reads the locks of the `wanted` files. The result is empty if `/proc/locks` can't be read.
     ///
-    /// The kernel returns a long list in pieces. It may repeat or omit entries if locks change meanwhile, so the list
-    /// is read until two results agree.
+    /// The kernel returns a long list in pieces, and may repeat or omit entries if locks change meanwhile. So the list
+    /// is read until two consecutive results agree.
     pub(crate) fn read(wanted: impl Fn(FileId) -> bool) -> Self {
         let mut last = Self::default();
         for attempt in 0..MAX_READS {

@@ -21,7 +21,7 @@ use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock, unix_millis};
 
-/// The number of bytes that belong to one ticket. Times are in milliseconds, modulo this number.
+/// The number of bytes reserved for one ticket. A ticket's timestamp is in milliseconds, modulo this number.
 const TICKET_BYTES: u64 = 1 << 24;
 const MAX_TICKETS: u64 = i64::MAX as u64 / TICKET_BYTES;
 /// A waiter is skipped if it has made no attempt for this long. A running waiter makes one every 250 ms.
@@ -72,7 +72,7 @@ impl Queue {
         if file.is_remote {
             return Ok(None);
         }
-        // Waiters that join at the same moment may get the same number. Then both try when it is their turn.
+        // Waiters that join at the same moment may get the same number. They then compete when it is their turn.
         let ticket = Arc::new(Ticket { number: next_number(&file).map_err(fail)?, file, is_behind: Arc::default() });
         ticket.renew().map_err(fail)?;
         self.note_contention();
@@ -149,7 +149,7 @@ fn find(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<Option<Range
         return Ok(None);
     }
     match byte_locks::find(file, numbers.start * TICKET_BYTES..numbers.end * TICKET_BYTES)? {
-        // Another program has locked the file, such as for a backup.
+        // This range can't be a ticket, so another program, such as a backup tool, has locked the file.
         Some(bytes) if bytes.is_empty() || !numbers.contains(&(bytes.start / TICKET_BYTES)) => {
             Err(rustix::io::Errno::BUSY)
         }

@@ -24,7 +24,7 @@ pub(crate) struct Readers {
     /// The lock's key in the waiter table.
     pub(crate) key: u64,
     /// The content for a new lock file: the lock's kind and name.
-    content: Option<String>,
+    note: Option<String>,
     /// The file that a waiting writer locks to keep new readers out.
     gate: Gate,
     state: Mutex<State>,
@@ -38,21 +38,21 @@ struct State {
 }
 
 impl Readers {
-    pub(crate) fn new(lock_path: LockPath, gate: LockPath, content: Option<String>) -> Self {
+    pub(crate) fn new(lock_path: LockPath, gate: LockPath, note: Option<String>) -> Self {
         let key = lock_path.key();
-        Self { lock_path: Arc::new(lock_path), key, content, gate: Gate::new(gate), state: Mutex::default() }
+        Self { lock_path: Arc::new(lock_path), key, note, gate: Gate::new(gate), state: Mutex::default() }
     }
 
-    /// Makes one attempt. `once` means that the caller won't try again.
-    pub(crate) fn acquire(&self, shared: &Shared, once: bool) -> Result<Option<OpenFileHold>> {
-        Ok(self.gate.pass(shared, || self.lock_file(shared, once))?.flatten())
+    /// Makes one attempt. `no_retry` means that the caller won't try again.
+    pub(crate) fn acquire(&self, shared: &Shared, no_retry: bool) -> Result<Option<OpenFileHold>> {
+        Ok(self.gate.pass(shared, || self.lock_file(shared, no_retry))?.flatten())
     }
 
-    fn lock_file(&self, shared: &Shared, once: bool) -> Result<Option<OpenFileHold>> {
+    fn lock_file(&self, shared: &Shared, no_retry: bool) -> Result<Option<OpenFileHold>> {
         let fail = |errno| failed("can't lock", &self.lock_path.path, errno);
         for _ in 0..MAX_RACES {
             let file = self.take_spare(shared)?;
-            let locked = match once {
+            let locked = match no_retry {
                 true => file.try_lock_despite_probes(LockMode::Shared, true),
                 false => file.try_lock(LockMode::Shared),
             }
@@ -74,7 +74,7 @@ impl Readers {
         if let Some(file) = lock(&self.state).spare.pop() {
             return Ok(file);
         }
-        Ok(Arc::new(open::open_or_create(&self.lock_path, shared.trust, Access::Lock, self.content.as_deref())?))
+        Ok(Arc::new(open::open_or_create(&self.lock_path, shared.trust, Access::Lock, self.note.as_deref())?))
     }
 
     fn keep_spare(&self, file: Arc<LockFile>) {

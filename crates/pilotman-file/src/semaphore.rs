@@ -23,7 +23,7 @@ pub(crate) const MAX_SPARE_FILES: usize = 64;
 /// A semaphore with more than [`MAX_SPARE_FILES`] permits first tries random permits from a growing range of indexes
 /// (the *window*), so a mostly free semaphore creates few files.
 const FIRST_WINDOW: u32 = 16;
-const PROBES_PER_WINDOW: u32 = 4;
+const TRIES_PER_WINDOW: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct Permits {
@@ -72,16 +72,16 @@ impl Permits {
         if !state.counter.is_full(&self.lock_path, shared.trust, self.count, hold.index, &lock(&self.own_permits))? {
             return Ok(Some(hold));
         }
-        self.put_back(state, &hold)?;
+        self.unlock_without_waking(state, &hold)?;
         Ok(None)
     }
 
     /// Ends a hold without waking waiters.
     pub(crate) fn undo(&self, hold: &OpenFileHold) -> Result<()> {
-        self.put_back(&mut lock(&self.state), hold)
+        self.unlock_without_waking(&mut lock(&self.state), hold)
     }
 
-    fn put_back(&self, state: &mut State, hold: &OpenFileHold) -> Result<()> {
+    fn unlock_without_waking(&self, state: &mut State, hold: &OpenFileHold) -> Result<()> {
         if hold.end() {
             hold.file
                 .unlock()
@@ -95,14 +95,14 @@ impl Permits {
     }
 
     fn find_permit(&self, state: &mut State, shared: &Shared, no_retry: bool) -> Result<Option<OpenFileHold>> {
-        // Close the files after an error, because one may never work again, as with a stale NFS handle.
+        // Close the spare files after an error, because one may never work again, as with a stale NFS handle.
         if let Some(hold) = self.try_spare(state, shared, no_retry).inspect_err(|_| state.spare.clear())? {
             return Ok(Some(hold));
         }
         if !self.is_small() {
             let mut window = FIRST_WINDOW.min(self.count);
             loop {
-                for _ in 0..PROBES_PER_WINDOW {
+                for _ in 0..TRIES_PER_WINDOW {
                     let index = (shared.random() % u64::from(window)) as u32;
                     if let Ok(Some(hold)) = self.try_index(state, shared, index, no_retry) {
                         return Ok(Some(hold));
@@ -114,7 +114,7 @@ impl Permits {
                 window = window.saturating_mul(4).min(self.count);
             }
         }
-        // The semaphore is full only if each permit is taken.
+        // Try every permit, because only a complete search can show that the semaphore is full.
         let start = (shared.random() % u64::from(self.count)) as u32;
         let mut unusable_files = 0;
         for index in (start..self.count).chain(0..start) {

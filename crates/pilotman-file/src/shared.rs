@@ -18,7 +18,8 @@ use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::waiters::{OtherWaiters, Waiters};
 
-/// Without a table that records the waiters, every Nth release assumes that others are waiting.
+/// Without a waiter table, a release can't tell whether others wait. One release in this many then assumes that they
+/// do, so that this process lets them go first.
 const RELEASES_PER_ASSUMED_WAITER: u32 = 16;
 
 #[derive(Debug)]
@@ -48,7 +49,7 @@ impl Shared {
         }
     }
 
-    /// Returns the labels of this program, or an empty string.
+    /// Returns the labels that this program attaches to its holds, such as `deploy=blue`, or an empty string.
     pub(crate) fn labels(&self) -> &str {
         self.environment.get().map_or("", Environment::labels)
     }

@@ -18,11 +18,11 @@ use crate::open::{self, Access};
 /// Two changes of a directory within this time may have the same timestamp.
 const MTIME_RESOLUTION: Duration = Duration::from_millis(50);
 
-/// Caches the permit files, if some lie beyond the caller's own permit count.
+/// Counts the held permits if some permit files lie beyond the caller's own permit count. Keeps the files open.
 #[derive(Debug, Default)]
 pub(crate) struct HeldPermitCounter {
     /// The directory's modification time when `files` was filled. `None` forces a rescan.
-    changed: Option<SystemTime>,
+    mtime: Option<SystemTime>,
     /// All permit files, open but not locked. Empty if none lies beyond the caller's count.
     files: Vec<(u32, LockFile)>,
 }
@@ -40,11 +40,11 @@ impl HeldPermitCounter {
         let fail = |error: std::io::Error| {
             failed("can't check", &permits.path, Errno::from_io_error(&error).unwrap_or(Errno::IO))
         };
-        let changed = std::fs::metadata(&permits.path).and_then(|found| found.modified()).map_err(fail)?;
-        if self.changed != Some(changed) {
-            let is_mtime_reliable = SystemTime::now().duration_since(changed).is_ok_and(|age| age > MTIME_RESOLUTION);
-            self.files = files(permits, trust, count)?;
-            self.changed = Some(changed).filter(|_| is_mtime_reliable);
+        let mtime = std::fs::metadata(&permits.path).and_then(|found| found.modified()).map_err(fail)?;
+        if self.mtime != Some(mtime) {
+            let is_mtime_reliable = SystemTime::now().duration_since(mtime).is_ok_and(|age| age > MTIME_RESOLUTION);
+            self.files = open_permit_files(permits, trust, count)?;
+            self.mtime = Some(mtime).filter(|_| is_mtime_reliable);
         }
         let mut held = 0;
         for (index, file) in &self.files {
@@ -58,7 +58,8 @@ impl HeldPermitCounter {
     }
 }
 
-fn files(permits: &LockPath, trust: Trust, count: u32) -> Result<Vec<(u32, LockFile)>> {
+/// Opens all permit files. Returns an empty list if none lies beyond `count`.
+fn open_permit_files(permits: &LockPath, trust: Trust, count: u32) -> Result<Vec<(u32, LockFile)>> {
     let numbers = crate::inspect::permit_numbers(permits)?;
     if numbers.last().is_none_or(|last| *last < count) {
         return Ok(Vec::new());

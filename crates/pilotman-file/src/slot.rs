@@ -86,8 +86,8 @@ impl FileSlot {
         Ok(Self { files, queue, counter, needs_token: options.token })
     }
 
-    /// Makes one attempt. `waits` means that the caller is a waiter. Unlike `attempt.waits`, it is set for the first
-    /// attempt of a wait too.
+    /// Makes one attempt. `waits` means that the caller is willing to wait. Unlike `attempt.waits`, it is also set for
+    /// the first attempt of a wait.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
         // A waiter that can't open every permit's file bypasses the queue, so that its ticket expires. Otherwise it
         // would keep the waiters behind it from taking a free permit that only they can open.
@@ -95,20 +95,20 @@ impl FileSlot {
         if uses_queue && self.queue.as_ref().is_some_and(|queue| queue.has_earlier_waiter(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
         }
-        let once = !attempt.waits;
+        let no_retry = !attempt.waits;
         // `None`: contended. `Some(None)`: acquired a mutex or write lock, which needs no `OpenFileHold`.
         let hold = match &self.files {
-            Files::Mutex(file) => file.acquire(shared, attempt.id, once, waits)?.then_some(None),
+            Files::Mutex(file) => file.acquire(shared, attempt.id, no_retry, waits)?.then_some(None),
             Files::Write { file, gate } => {
-                let locked = file.acquire(shared, attempt.id, once, waits)?;
+                let locked = file.acquire(shared, attempt.id, no_retry, waits)?;
                 // A writer that holds the lock no longer needs the gate. The next waiting writer can have it.
                 if locked && gate.open(attempt.id) {
                     file.wake(shared);
                 }
                 locked.then_some(None)
             }
-            Files::Read(readers) => readers.acquire(shared, once)?.map(Some),
-            Files::Permit(permits) => permits.acquire(shared, once)?.map(Some),
+            Files::Read(readers) => readers.acquire(shared, no_retry)?.map(Some),
+            Files::Permit(permits) => permits.acquire(shared, no_retry)?.map(Some),
         };
         let Some(hold) = hold else {
             let free_turn_left = match &self.files {

@@ -16,7 +16,8 @@ use crate::shared::{Shared, lock};
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
-/// A counter or record is locked for a few microseconds. Only a stopped process holds such a lock longer.
+/// The pause between tries to lock a counter or record. Such a lock is held for a few microseconds, unless its process
+/// is stopped.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_micros(100);
 const MAX_LOCK_RETRIES: usize = 2_500;
 

@@ -19,7 +19,7 @@ const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 #[derive(Debug)]
 pub(crate) struct Turns {
     lock_path: LockPath,
-    /// The time from one free turn to the next. `None` if this process starts none.
+    /// The milliseconds from the start of one free turn to the start of the next. `None` if this process starts none.
     period: Option<u64>,
     /// An offset, so that the locks of a directory are not all left free at once.
     period_offset: u64,
@@ -67,7 +67,7 @@ impl Turns {
     }
 
     /// Records that this process acquired the lock.
-    pub(crate) fn acquired(&self) {
+    pub(crate) fn record_acquire(&self) {
         if self.period.is_some() {
             self.held_since.store(unix_millis(), Ordering::Relaxed);
         }
@@ -80,9 +80,9 @@ impl Turns {
         period_number(unix_millis()) > period_number(self.held_since.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the current hold must be released instead of handed off. If so, its release will start a free
-    /// turn.
-    pub(crate) fn end_hand_offs(&self) -> bool {
+    /// If a free turn is due, makes the release of the current hold start it, and returns `true`. The hold must then be
+    /// released, not handed off.
+    pub(crate) fn schedule_if_due(&self) -> bool {
         self.is_due() && {
             self.begins_on_release.store(true, Ordering::Relaxed);
             true

@@ -93,7 +93,7 @@ fn read(address: &mut Address) -> Result<FileOptions> {
 fn create(address: &mut Address) -> Result<Arc<dyn Backend>> {
     let options = read(address)?;
     let fallback = address.query.take(FALLBACK);
-    // Jobs in different working directories would use different locks.
+    // With a relative path, jobs in different working directories would use different locks.
     if fallback.as_ref().is_some_and(|directory| Path::new(directory).is_relative()) {
         return Err(Error::misconfigured("the option fallback needs an absolute path")
             .with_advice("write it as in fallback=/var/tmp/myjob-locks"));

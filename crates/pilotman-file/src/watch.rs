@@ -18,7 +18,8 @@ use crate::shared::{Shared, lock};
 use crate::slot::{FileSlot, Files};
 use crate::waiters::Waiters;
 
-/// The retry delays after a close event. A dying process's close events arrive just before its locks are freed.
+/// The retry delays after a close event. A dying process's close events arrive just before its locks are freed, so an
+/// immediate attempt may come too early.
 const CLOSE_RETRY_DELAYS: [Duration; 6] = [
     Duration::from_micros(50),
     Duration::from_micros(150),
@@ -72,7 +73,7 @@ pub(crate) struct FileWatch {
     /// The longest pause, if the caller set one.
     retry: Option<Duration>,
     signal: Arc<Signal>,
-    watched: Option<Watched>,
+    watched: Option<WatchedFile>,
     /// Reports that another waiter has left the queue.
     queue_events: Option<Subscription>,
     /// This waiter's position in the lock's queue.
@@ -82,11 +83,13 @@ pub(crate) struct FileWatch {
     is_first_wait: bool,
     /// How many of the [`CLOSE_RETRY_DELAYS`] were used since the last close event.
     close_retries: usize,
+    /// The next pause between polls, if file events are not available.
     pause: Duration,
 }
 
+/// The lock file or permit directory that a waiter watches.
 #[derive(Debug)]
-struct Watched {
+struct WatchedFile {
     id: FileId,
     waiters: Arc<Waiters>,
     /// `None` if events are not available.
@@ -176,7 +179,7 @@ impl FileWatch {
                 None
             }
         };
-        self.watched = Some(Watched { id, waiters, events });
+        self.watched = Some(WatchedFile { id, waiters, events });
         true
     }
 
@@ -203,11 +206,11 @@ impl FileWatch {
     }
 
     fn next_pause(&mut self) -> Duration {
-        let events = self.watched.as_ref().is_some_and(|watched| watched.events.is_some());
+        let has_events = self.watched.as_ref().is_some_and(|watched| watched.events.is_some());
         let pause = if let Some(delay) = CLOSE_RETRY_DELAYS.get(self.close_retries) {
             self.close_retries += 1;
             *delay
-        } else if events {
+        } else if has_events {
             let jitter = self.shared.random() % TIMER_JITTER.as_nanos() as u64;
             TIMER_INTERVAL + Duration::from_nanos(jitter)
         } else {
@@ -225,7 +228,7 @@ impl FileWatch {
             return;
         }
         match self.watch_current_file() {
-            // The last attempt used a file that was not watched yet.
+            // The last attempt used a file that was not watched yet, so a release may have been missed. Retry at once.
             Ok(true) => return,
             Ok(false) => {}
             // The next attempt reports this error.

@@ -16,9 +16,11 @@ pub(super) const IS_EXPECTED_TO_WORK: bool = true;
 /// An event reported for a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
+    /// A description of the file was closed.
     Closed,
+    /// An event that none of the other variants covers.
     Other,
-    /// The kernel removed the watch, such as after the file was deleted.
+    /// The kernel removed the watch, for example because the file was deleted.
     Ended,
     /// The queue was full and events were lost. The watch descriptor is meaningless.
     Missed,

@@ -3,6 +3,7 @@
 use sha2::{Digest, Sha512};
 use unicode_properties::{GeneralCategory, UnicodeGeneralCategory};
 
+/// The maximum length of a file name in UTF-16 units: the readable prefix, the hash and the extension.
 const PORTABLE_LENGTH: usize = 64;
 const HASH_LENGTH: usize = 32;
 const MIN_LENGTH: usize = 12;

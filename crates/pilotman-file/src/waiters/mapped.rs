@@ -70,6 +70,7 @@ impl MappedTable {
         fence(Ordering::SeqCst);
     }
 
+    /// Returns whether the key is present.
     pub(super) fn has(&self, key: u64) -> bool {
         self.bucket(key).iter().any(|entry| entry.load(Ordering::SeqCst) == key)
     }

@@ -26,7 +26,7 @@ use written::FileTable;
 
 /// The name of the table's file. The number is the version of its layout.
 const FILE: &str = ".pilotman-waiters-1";
-/// Private, with the sticky bit so that temp directory cleaners skip the file.
+/// The mode of the table's file: owner only, with the sticky bit so that temp directory cleaners skip the file.
 const MODE: u32 = 0o1600;
 const BUCKETS: usize = 1024;
 /// The entries of a bucket fill a cache line.

@@ -83,7 +83,7 @@ fn local_hand_offs_end_when_a_free_turn_is_due() {
 }
 
 #[test]
-fn lock_is_never_left_free_without_the_option() {
+fn holder_without_the_option_starts_no_free_turn() {
     let directory = tempfile::tempdir().unwrap();
     let (ours, other) = (locks(directory.path(), 0), locks(directory.path(), SHARE));
     let guard = block_on(ours.mutex("m").acquire()).unwrap();

@@ -153,8 +153,8 @@ fn users_share_locks_with_any_umask() {
 }
 
 #[test]
-fn file_without_permission_is_named_and_skipped() {
-    const TEST: &str = "limits::file_without_permission_is_named_and_skipped";
+fn inaccessible_file_is_reported_or_skipped() {
+    const TEST: &str = "limits::inaccessible_file_is_reported_or_skipped";
     if role().is_some() {
         let backend = shared_backend(&child_directory());
         let error = lock_of(&backend, "closed", MUTEX).refusal();

@@ -220,7 +220,7 @@ fn dotnet_locks_and_this_backend_exclude_each_other() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    println!("entered: {entered:?} (.NET's way, tries, waits)");
+    println!("entered: {entered:?} (.NET-style holders, single attempts, waiters)");
     assert!(entered.iter().all(|count| count.load(Ordering::Relaxed) >= 5), "{entered:?}");
 }
 

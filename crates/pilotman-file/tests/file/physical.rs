@@ -11,8 +11,8 @@ fn locks(directory: &std::path::Path) -> Locks {
     Locks::new(FileBackend::new(FileOptions::new(directory)).unwrap())
 }
 
-/// File names that the .NET library produced for 511 names. Each line is `[name, physical name]`, or `[name]` if the
-/// two are equal.
+/// Compares with the file names that the .NET library produced for 511 names. Each line of the data file is
+/// `[name, physical name]`, or `[name]` if the two are equal.
 #[test]
 fn names_match_the_dotnet_library() {
     let directory = tempfile::tempdir().unwrap();
@@ -53,15 +53,15 @@ fn foreign_file_named_like_a_lock_file_is_left_alone() {
     let path = directory.path().join("Cargo.lock");
     std::fs::write(&path, "version = 4\n").unwrap();
     let permissions = path.metadata().unwrap().permissions();
-    let (logical, physical) = (locks(directory.path()), locks(directory.path()).with_physical_names());
-    assert_eq!(block_on(logical.list()).unwrap().len(), 1);
+    let (ordinary, physical) = (locks(directory.path()), locks(directory.path()).with_physical_names());
+    assert_eq!(block_on(ordinary.list()).unwrap().len(), 1);
     let _guard = block_on(physical.mutex("Cargo.lock").acquire()).unwrap();
     let error = block_on(physical.force_release("Cargo.lock", Primitive::Mutex)).unwrap_err();
     assert!(error.to_string().contains("is not empty"), "{error}");
     assert_eq!(path.metadata().unwrap().permissions(), permissions);
 
-    let _guard = block_on(logical.mutex("a").acquire()).unwrap();
-    let own = logical.physical_name("a", Primitive::Mutex).unwrap();
+    let _guard = block_on(ordinary.mutex("a").acquire()).unwrap();
+    let own = ordinary.physical_name("a", Primitive::Mutex).unwrap();
     assert_eq!(block_on(physical.force_release(&own, Primitive::Mutex)).unwrap().len(), 1);
 }
 
@@ -78,7 +78,8 @@ fn lock_does_not_conflict_with_itself_through_the_fallback() {
     }
 }
 
-/// Physical names may sort differently from the logical names that another call uses.
+/// Another caller may request the same locks by their ordinary names, which can sort in a different order. Holding one
+/// lock while waiting for the next could then deadlock.
 #[test]
 fn acquire_all_of_physical_names_holds_nothing_while_waiting() {
     let directory = tempfile::tempdir().unwrap();

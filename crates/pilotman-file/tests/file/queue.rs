@@ -119,7 +119,7 @@ fn waiter_that_cannot_open_a_permit_is_skipped() {
 }
 
 #[test]
-fn waiters_of_two_directories_all_get_their_turns() {
+fn all_waiters_get_the_lock_with_a_fallback_directory() {
     let [main, fallback] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     std::thread::scope(|scope| {
         for _ in 0..6 {

@@ -56,7 +56,7 @@ fn directory_without_write_permission_is_refused() {
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o555)).unwrap();
     let mut command = child(TEST, "reader", &directory);
     if is_root() {
-        // Root may write everywhere, so another user has to try. That user must be able to read the test program.
+        // Root can write everywhere, so another user has to try. That user must be able to read the test program.
         let copy = root.path().join("test");
         std::fs::copy(std::env::current_exe().unwrap(), &copy).unwrap();
         let mut other = std::process::Command::new(copy);

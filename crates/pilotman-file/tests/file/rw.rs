@@ -158,7 +158,7 @@ fn semaphore_has_exactly_its_permits() {
             let other = locks[0].take();
             assert!(locks[1].try_acquire().unwrap().is_none());
             locks[0].release(&other);
-            // Replaces the hold that was released.
+            // Take the released permit again, so that the semaphore is full for the next round.
             std::mem::forget(locks[2].take());
         }
     }
@@ -313,7 +313,7 @@ fn reader_that_fails_leaves_the_gate_unlocked() {
     assert!(reader.is_free());
     let gate = reader.backend.physical_name(&target("a", Mutex)).unwrap() + ".gate";
     let gate = std::fs::File::open(gate).unwrap();
-    // A link to itself makes the next check of the path fail. That check is due after a second.
+    // Replace the directory with a symbolic link loop, so that the next path check fails. It is due after a second.
     std::fs::rename(&locks, moved).unwrap();
     std::os::unix::fs::symlink(&locks, &locks).unwrap();
     std::thread::sleep(Duration::from_millis(1100));

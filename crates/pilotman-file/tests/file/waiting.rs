@@ -31,7 +31,7 @@ fn waiter(directory: &std::path::Path, primitive: Primitive) -> mpsc::Receiver<(
             // Only the first message is read.
             let _ = waits.send(());
         };
-        let held = pollster::block_on(within(TIMEOUT, lock.wait_reporting(contended))).expect("the lock stays taken");
+        let held = pollster::block_on(within(TIMEOUT, lock.wait_reporting(contended))).expect("the lock stayed held");
         // The receiver may be gone.
         let _ = sender.send((Instant::now(), lock, held));
     });
@@ -175,5 +175,5 @@ fn all_of_a_hundred_waiters_get_the_lock() {
             });
         }
     });
-    println!("a hundred turns in {:?}", start.elapsed());
+    println!("a hundred holds in {:?}", start.elapsed());
 }

@@ -52,6 +52,7 @@ pub(crate) fn lock(directory: &Path, name: &str, primitive: Primitive) -> Lock {
     lock_of(&backend(directory), name, primitive)
 }
 
+/// Returns a lock on a fresh backend. Its holds get fencing tokens.
 pub(crate) fn fenced(directory: &Path, name: &str, primitive: Primitive) -> Lock {
     let mut options = LockOptions::default();
     options.token = true;
@@ -88,10 +89,12 @@ impl Lock {
         self.try_with(&self.attempt(false))
     }
 
+    /// Acquires the lock, which must be free.
     pub(crate) fn take(&self) -> Held {
         self.try_acquire().unwrap().expect("the lock should be free")
     }
 
+    /// Returns whether a single attempt gets the lock. If it does, releases the lock again.
     pub(crate) fn is_free(&self) -> bool {
         match self.try_acquire().unwrap() {
             Some(held) => {
