@@ -506,11 +506,11 @@ macro_rules! mode_methods {
 }
 
 impl RwLock {
-    mode_methods!(Guard, "read", try_read, try_read_for, read, read_timeout);
-    mode_methods!(Guard, "write", try_write, try_write_for, write, write_timeout);
+    mode_methods!(Guard, "read lock", try_read, try_read_for, read, read_timeout);
+    mode_methods!(Guard, "write lock", try_write, try_write_for, write, write_timeout);
     mode_methods!(
         UpgradeableGuard,
-        "read that can become a write",
+        "read lock that can be upgraded to a write lock",
         try_upgradeable_read,
         try_upgradeable_read_for,
         upgradeable_read,

@@ -96,8 +96,9 @@ pub struct Capabilities {
     pub records: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
-    /// Physical names that differ only in case may be the same lock. [`Locks::acquire_all`](crate::Locks::acquire_all)
-    /// then holds no lock while it waits, if a physical name has capitals.
+    /// Physical names that differ only in case may refer to the same lock, so sorting them doesn't rule out a deadlock.
+    /// If one of its physical names has upper-case letters, [`Locks::acquire_all`](crate::Locks::acquire_all) therefore
+    /// holds no lock while it waits.
     pub may_ignore_case: bool,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
@@ -135,7 +136,7 @@ impl Capabilities {
         ]
     }
 
-    /// Rejects a physical name if the backend doesn't support them.
+    /// Fails if `name` is a physical name and the backend doesn't support physical names.
     pub(crate) fn check_name(&self, name: &crate::Name) -> crate::Result<()> {
         match name.is_physical() && !self.physical_names {
             true => Err(crate::Error::unsupported("this backend doesn't support physical names")

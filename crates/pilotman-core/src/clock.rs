@@ -63,11 +63,11 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// The id of an alarm that the clock could not set. The clock has woken the task instead, which must try again.
+    /// The id of an alarm that the clock could not set. The clock wakes the task early, and the task must set it again.
     const UNSET_ID: u64 = 0;
 }
 
-/// A monotonic clock with alarms. It must keep running during system suspend, because leases do.
+/// A monotonic clock with alarms. It must keep running during system suspend, because leases keep expiring.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the current time, which never decreases.
     fn now(&self) -> Time;

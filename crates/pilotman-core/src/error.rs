@@ -18,8 +18,8 @@ pub enum ErrorKind {
     TimedOut,
     /// The hold ended before its release. Stop the protected work.
     Lost,
-    /// The backend can't be reached, or refuses to work now. [`Error::is_retryable`] says whether trying again can
-    /// help.
+    /// The backend can't be reached, or is currently refusing requests. [`Error::is_retryable`] says whether trying
+    /// again can help.
     Unavailable,
     /// Too few nodes of a quorum answered, or too few agreed.
     NoQuorum,

@@ -16,8 +16,8 @@ const MAX_SOURCE_BYTES: usize = 64;
 ///
 /// A paused holder can resume after losing its lock and write stale data. To prevent that, send a fence with each
 /// write. The resource remembers the newest fence of each lock, and rejects older ones with [`ErrorKind::Stale`].
-/// Fences are ordered by [epoch](Self::epoch), a number that you raise if the backend loses its token counters, then by
-/// [token](Self::token). An equal fence comes from the same holder, and is accepted.
+/// Fences are ordered by [epoch](Self::epoch), then by [token](Self::token). The epoch is a number that you raise if
+/// the backend loses its token counters. A fence equal to the newest one comes from the same holder, and is accepted.
 ///
 /// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return a fence. It is
 /// independent of the guard, and can be sent to another service as a line of text that fits an HTTP header:
@@ -35,8 +35,8 @@ const MAX_SOURCE_BYTES: usize = 64;
 /// # }
 /// ```
 ///
-/// Only fence exclusive locks, such as a mutex or a write lock. With concurrent readers or permits, the newest holder
-/// would shut out the others.
+/// Use fences only with exclusive locks, such as a mutex or a write lock. With concurrent readers or permits, the
+/// newest holder's fence would make the resource reject all the other holders.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(try_from = "Parts", into = "Parts"))]
 pub struct Fence {
@@ -47,8 +47,8 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Creates a fence from its parts, such as separate request fields or a token from another lock library. See
-    /// [`Self::source`] for `source`.
+    /// Creates a fence from its parts. Use this if they arrive in separate request fields, or if the token comes from
+    /// another lock library. `source` names the backend and the kind of lock; see [`Self::source`].
     ///
     /// # Errors
     ///
@@ -165,7 +165,8 @@ impl FromStr for Fence {
                 "token" => &mut token,
                 _ => continue,
             };
-            let value = decoded(value).ok_or_else(|| refuse(format!("its {name} is not percent-encoded UTF-8")))?;
+            let value =
+                percent_decode(value).ok_or_else(|| refuse(format!("its {name} is not percent-encoded UTF-8")))?;
             if field.replace(value).is_some() {
                 return Err(refuse(format!("it has more than one {name}")));
             }
@@ -204,7 +205,7 @@ impl fmt::Display for PercentEncoded<'_> {
 }
 
 /// Percent-decodes a field. Accepts `+` for a space, because other encoders produce it.
-fn decoded(text: &str) -> Option<String> {
+fn percent_decode(text: &str) -> Option<String> {
     let mut bytes = text.bytes();
     let mut decoded = Vec::with_capacity(text.len());
     while let Some(byte) = bytes.next() {

@@ -23,8 +23,8 @@ impl Labels {
         Self(String::new())
     }
 
-    /// Creates labels from key-value pairs. Keys may contain letters, digits and `-._/`. Values must be printable
-    /// ASCII, because some servers store nothing else. Runs of spaces are collapsed.
+    /// Creates labels from key-value pairs. Keys may contain letters, digits and the characters `-._/`. Values must be
+    /// printable ASCII, because some servers store nothing else. Runs of spaces are collapsed.
     ///
     /// # Errors
     ///

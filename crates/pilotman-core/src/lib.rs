@@ -18,10 +18,11 @@
 //!
 //! Events go to [`tracing`] with these fields: `lock.name`, `lock.backend`, `lock.primitive`, `lock.token`,
 //! `lock.queue`, `lock.loss`, `lock.remaining_ms`, `lock.local_hand_off`, `lock.count`, `lock.lease`, `error`.
-//! Waiting, acquiring and releasing are `DEBUG` events. A failed renewal, a loss and background errors are `WARN`.
+//! Waiting, acquiring and releasing are logged at `DEBUG`. Failed renewals, losses and background errors are logged at
+//! `WARN`.
 //!
-//! The span `acquire` covers a wait, or an attempt on the I/O thread. `renew` covers a batch of renewals, and
-//! `give_back` a batch of background releases.
+//! The `acquire` span covers a wait, or an attempt on the library's I/O thread. The `renew` span covers a batch of
+//! renewals, and the `give_back` span covers a batch of background releases.
 //!
 //! # Metrics
 //!

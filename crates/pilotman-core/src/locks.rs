@@ -86,7 +86,7 @@ impl LocksBuilder {
         self
     }
 
-    /// Creates the locks. Nothing is connected yet.
+    /// Creates the locks. The backend doesn't connect until it is first used.
     pub fn build(self) -> Locks {
         let engine = Engine::new(self.backend, self.clock, self.random, self.runtime, self.labels);
         Locks { engine, options: self.options, are_names_physical: false }
@@ -291,7 +291,7 @@ impl Locks {
             .await
             .map_err(|error| self.add_context(error, name))?;
         if self.are_names_physical {
-            // Backends copy the requested name into this field, which is only for logical names.
+            // Backends copy the requested name into this field, but the field must not contain a physical name.
             inspection.name = None;
         }
         Ok(inspection)
@@ -331,9 +331,12 @@ impl Locks {
         broken.map_err(|error| self.add_context(error, name))
     }
 
-    /// Force-releases only the given holds, which come from [`Self::inspect`], and returns them. A newer holder
-    /// normally keeps the lock. It loses the lock if the backend can't distinguish it from the given holders. It also
-    /// loses the lock if the backend checks and releases in separate steps, and it acquires the lock in between.
+    /// Force-releases only the given holds, which come from [`Self::inspect`], and returns them.
+    ///
+    /// A client that acquired the lock after the inspection normally keeps it. That client loses the lock in two cases:
+    ///
+    /// - The backend can't distinguish the client from the given holders.
+    /// - The backend checks and releases in separate steps, and the client acquires the lock between them.
     ///
     /// # Cancel safety
     ///
@@ -349,8 +352,8 @@ impl Locks {
         broken.map_err(|error| self.add_context(error, name))
     }
 
-    /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. A
-    /// check that the server doesn't permit yields a finding of severity `Note`.
+    /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. If
+    /// the client lacks permission for a check, that check yields a finding of severity `Note`.
     ///
     /// # Errors
     ///

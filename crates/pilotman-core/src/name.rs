@@ -83,8 +83,8 @@ impl fmt::Debug for Name {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum NameRule {
-    /// Maps names like the .NET DistributedLock library, so that both libraries can share locks. Names that collide
-    /// there also collide here.
+    /// Maps names like the .NET DistributedLock library, so that both libraries can share locks. If that library maps
+    /// two names to the same physical name, so does this rule.
     #[default]
     DotNet,
     /// Different names never become the same physical name.

@@ -1,4 +1,4 @@
-//! The object-safe form of [`Locks`], for applications that hold it as a dependency.
+//! The object-safe form of [`Locks`], for applications that use dependency injection.
 
 use std::fmt;
 use std::time::Duration;

@@ -24,8 +24,8 @@ pub(crate) struct Wakers {
 }
 
 impl Wakers {
-    /// Registers or updates a waker. The first call stores the waiter's key in `id`. Drop the returned waker outside
-    /// any mutex.
+    /// Registers or updates a waker. The first call stores the waiter's key in `id`. Returns the waker that was
+    /// replaced, if any, which the caller must drop outside any mutex.
     #[must_use]
     pub(crate) fn set(&mut self, id: &mut Option<u64>, waker: &Waker) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {

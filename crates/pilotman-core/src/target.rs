@@ -13,7 +13,8 @@ pub enum Primitive {
     Mutex,
     /// Shared access to a reader-writer lock. Excludes writers.
     Read,
-    /// A read that can become a write. It can coexist with readers, but not with another upgradeable read.
+    /// A read lock that can be upgraded to a write lock. It can coexist with readers, but not with another upgradeable
+    /// read.
     UpgradeableRead,
     /// Exclusive access to a reader-writer lock.
     Write,
@@ -73,8 +74,8 @@ pub struct LockOptions {
     pub token: bool,
     /// Whether to skip the fencing token, even on backends that issue one by default. [`Self::token`] overrides this.
     pub without_token: bool,
-    /// Whether an acquire retries an unreachable backend until it times out, instead of failing. Either way, an acquire
-    /// that is already waiting for a holder tolerates an outage of a few seconds.
+    /// Whether an acquire keeps retrying an unreachable backend until the acquire's timeout, instead of failing. Either
+    /// way, an acquire that is already waiting for a holder tolerates an outage of a few seconds.
     pub retry_unreachable: bool,
 }
 

@@ -50,7 +50,7 @@ use crate::memory::MemoryBackend;
 use crate::sync::lock;
 use crate::{Error, Guard, Locks, Primitive};
 
-/// Names whose acquires fail, with the error.
+/// Maps a lock name to the error that its acquires fail with.
 pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
 
 /// In-memory [`Locks`] with simulated contention, losses and errors. The [module docs](self) have an example.
@@ -75,7 +75,7 @@ impl TestLocks {
 
     /// The locks for the code under test. They are also a [`LockProvider`](crate::LockProvider).
     ///
-    /// For code that takes a `pilotman::Locks` or a `pilotman::blocking::Locks`, convert them with `Locks::from`.
+    /// If that code takes a `pilotman::Locks` or a `pilotman::blocking::Locks`, convert the result with `Locks::from`.
     pub fn locks(&self) -> Locks {
         self.locks.clone()
     }

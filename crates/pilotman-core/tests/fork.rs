@@ -25,7 +25,7 @@ fn forked_child_is_independent_of_its_parent() {
     a_child_does_not_set_the_timer_of_its_parent();
     a_child_does_not_cancel_requests_of_its_parent();
     a_child_does_not_send_requests_through_its_parent();
-    a_child_does_not_withdraw_the_value_of_its_parent();
+    a_child_cannot_resign_the_leadership_of_its_parent();
 }
 
 /// A backend whose requests run in the caller's own task. It grants the first attempt, and never answers later attempts
@@ -115,7 +115,7 @@ fn a_child_does_not_send_requests_through_its_parent() {
     assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
 }
 
-fn a_child_does_not_withdraw_the_value_of_its_parent() {
+fn a_child_cannot_resign_the_leadership_of_its_parent() {
     let election = Locks::memory().election("a");
     let leadership = block_on(election.campaign("parent")).unwrap();
     let child = Child::fork(|| {

@@ -211,7 +211,7 @@ async fn loss_that_only_the_release_detects_is_counted() {
     let (backend, script) = Scripted::remote();
     let mutex = Locks::new(backend).mutex("a");
     let losses = || sums.sum("pilotman_losses_total{backend=scripted,cause=gone,primitive=mutex}");
-    // A repeated release also finds its hold gone, but that is not a loss.
+    // The reply to this release is dropped, so the engine retries and finds the hold gone. That is not a loss.
     let guard = mutex.acquire().await.unwrap();
     script.drop_next_reply();
     guard.release().await.unwrap_err();

@@ -68,7 +68,7 @@ impl Address {
             return Err(Error::misconfigured(format!("this {scheme}:// URL has more than one @ before its path"))
                 .with_advice("give the user and password once, before the hosts, and write any @ in them as %40"));
         }
-        // A standard URL has only one host.
+        // The `url` crate accepts only one host, so give it the first and store the others separately.
         let mut hosts = hosts.split(',');
         let first = hosts.next().unwrap_or_default();
         let address = Self::parse(&format!("{scheme}://{user}{first}{after}"))?;

@@ -31,7 +31,7 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
             (_, content) => Err(missing_message(content)),
         };
     }
-    // The comments in a bundle may have any encoding.
+    // The comments in a bundle may have any encoding, so tolerate bytes that can't be decoded.
     let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     // Concatenated files keep their byte-order marks.
     let mut text = text.replace('\u{feff}', "");

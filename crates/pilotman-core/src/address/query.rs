@@ -78,8 +78,8 @@ impl Query {
         position.map(|at| self.remaining.remove(at)).is_some()
     }
 
-    /// Takes an option that can also be set elsewhere in the URL. `in_url` is the value found there, and `label` names
-    /// the option in errors.
+    /// Takes an option that can also be set elsewhere in the URL, and fails if it is set in both places. `in_url` is
+    /// the value found outside the query, and `label` names the option in errors.
     pub fn take_or(&mut self, option: UrlOption, in_url: Option<String>, label: &str) -> Result<Option<String>> {
         match (in_url, self.take(option)) {
             (Some(_), Some(_)) => {
@@ -94,7 +94,7 @@ impl Query {
         self.take(option).map(|word| normalize(&word))
     }
 
-    /// Takes an option whose only value is `dotnet`, and returns whether the URL had it.
+    /// Takes an option whose only valid value is `dotnet`, and returns whether the URL had it.
     pub fn take_dotnet(&mut self, option: UrlOption) -> Result<bool> {
         let parse = |text: &str| (normalize(text) == "dotnet").then_some(());
         Ok(self.take_as(option, "dotnet, which selects the layout of the .NET library", parse)?.is_some())
@@ -172,7 +172,7 @@ impl Query {
     /// Describes the first option that was not taken, for an error message.
     pub fn first_remaining(&self) -> Option<String> {
         let (name, _) = self.remaining.first()?;
-        // Text that doesn't look like a name may be a misplaced secret.
+        // Text that doesn't look like a name may be a misplaced secret, so don't quote it.
         let is_name = name.len() <= 40 && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'-' || b == b'_');
         Some(if is_name { format!("the option '{name}'") } else { "an option of the URL".into() })
     }
@@ -185,7 +185,7 @@ impl Query {
         known
     }
 
-    /// Fails if an option was given twice, or is unknown: no `take` method has consumed it.
+    /// Fails if an option was given twice or is unknown. An option is unknown if no `take` method has consumed it.
     pub fn finish(self) -> Result<()> {
         match (self.duplicate, self.first_remaining()) {
             (Some((name, other)), _) if name == other => {

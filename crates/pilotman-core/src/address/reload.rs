@@ -27,7 +27,8 @@ enum Origin {
 }
 
 impl Reloadable {
-    /// Refers to the file that `option` names. A pipe, such as `/dev/stdin`, is read only once.
+    /// Refers to the file at `path`, which may have at most `max_size` bytes. `option` is the URL option to name in
+    /// errors. A pipe, such as `/dev/stdin`, is read only once.
     pub fn file(option: &'static str, path: String, max_size: u64) -> Self {
         let is_pipe = fs::metadata(&path).is_ok_and(|found| !found.is_file() && !found.is_dir());
         Self { option, origin: Origin::File { path, max_size, is_pipe }, last_content: Arc::default() }

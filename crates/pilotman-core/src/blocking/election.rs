@@ -128,7 +128,7 @@ pub struct Term(crate::Term, Election);
 impl Term {
     /// Waits up to `limit`, and returns `true` as soon as the work must stop. A zero `limit` checks without waiting.
     ///
-    /// The work must stop when the lock is lost or about to be, the [health check](Election::health) fails, or the
+    /// The work must stop when the lock is lost or about to be lost, the [health check](Election::health) fails, or the
     /// token of [`Election::with_cancel`] is cancelled.
     pub fn stopping_within(&self, limit: Duration) -> bool {
         let Self(term, Election { inner, cancel }) = self;

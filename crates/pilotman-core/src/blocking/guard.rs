@@ -17,7 +17,7 @@ macro_rules! guard_methods {
             block_on(self.0.finish())
         }
 
-        /// Waits up to `limit` for the lock to be lost.
+        /// Waits up to `limit` for the lock to be lost. Returns the reason for the loss, or `None` on timeout.
         pub fn lost_within(&self, limit: Duration) -> Option<LossReason> {
             block_on(within(&self.held().clock(), limit, self.lost()))
         }

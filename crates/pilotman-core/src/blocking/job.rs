@@ -47,7 +47,7 @@ impl Job {
         F: FnOnce(Held, CancelToken) -> R,
         R: JobReturn,
     {
-        // Only an alarm can cancel the work, because this thread is busy running it.
+        // This thread will be busy running the work, so only the timer thread can enforce `at_most`.
         self.inner.check_timer()?;
         let (guard, run) = match wait(self.cancel.as_ref(), self.inner.begin())? {
             BeginOutcome::Skipped(outcome) => return Ok(outcome),
@@ -100,10 +100,11 @@ struct JobWatchdog {
     held: Held,
     deadline: Time,
     alarm: Option<crate::clock::Alarm>,
-    /// Keeps the waker registered with the hold.
+    /// Keeps the [`CancelWaker`] registered with the hold, so that a loss wakes it.
     _lost: Lost,
 }
 
+/// A waker that cancels the token if the deadline has passed or the lock is no longer held.
 struct CancelWaker {
     token: CancelToken,
     held: Held,

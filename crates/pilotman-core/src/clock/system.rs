@@ -34,8 +34,8 @@ impl Clock for SystemClock {
 
     fn arm(&self, at: Time, waker: Waker) -> Alarm {
         let Ok(timer_thread) = TimerThread::get() else {
-            // Without a timer thread, fall back to polling: sleep briefly, then wake the task. It checks the time and
-            // sets the alarm again.
+            // Without a timer thread, fall back to polling: sleep briefly, then wake the task. The task checks the time
+            // and sets the alarm again.
             std::thread::sleep(FALLBACK_POLL_INTERVAL);
             wake_all([waker]);
             return Alarm { at, id: Alarm::UNSET_ID };
@@ -67,7 +67,8 @@ struct TimerThread {
 
 struct AlarmSet {
     alarms: Alarms,
-    /// The time that the timer is set to. It can precede all alarms, because cancelling an alarm leaves the timer set.
+    /// When the timer fires next. This can be earlier than every alarm, because cancelling an alarm leaves the timer
+    /// unchanged.
     fires_at: Time,
 }
 

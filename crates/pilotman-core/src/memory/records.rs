@@ -14,7 +14,7 @@ pub(super) type Records = HashMap<RecordKey, StoredRecord>;
 pub(super) struct StoredRecord {
     version: RecordVersion,
     value: String,
-    /// When the holder that wrote this record first wrote it.
+    /// When the record's current author first wrote it. Updates by the same holder don't change this time.
     since: Time,
     expires_at: Time,
 }

@@ -47,7 +47,7 @@ impl Key {
 
 impl Space {
     /// Runs `work` on a lock's entry. Creates the entry if necessary, and removes it afterwards if it has no holders or
-    /// waiters. Expires leases and serves waiters both before and after.
+    /// waiters. Expires leases and grants the lock to waiters both before and after `work`.
     pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut Entry<'_>) -> T) -> T {
         let mut entries = lock(&self.entries);
         let context = Context { tokens: &self.tokens, now };

@@ -35,7 +35,7 @@ pub(crate) struct Script {
     log: Mutex<Vec<&'static str>>,
 }
 
-/// What happens after a record has been written.
+/// A fault that is injected right after a record has been written.
 #[derive(Debug)]
 pub(crate) enum RecordFault {
     /// The write returns this error.
@@ -45,7 +45,7 @@ pub(crate) enum RecordFault {
 }
 
 impl Script {
-    /// Adds a fault for one write of a record.
+    /// Queues a fault. Each write of a record triggers the oldest queued fault.
     pub(crate) fn after_record_write(&self, fault: RecordFault) {
         self.record_faults.lock().unwrap().insert(0, fault);
     }
@@ -318,7 +318,7 @@ pub(crate) async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.expect("timed out")
 }
 
-/// Waits for a condition.
+/// Waits until `condition` is true. Panics with the message `what` on timeout.
 pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {

@@ -128,7 +128,7 @@ fn stopping_within_reports_every_reason_to_stop() {
 }
 
 #[tokio::test]
-async fn elections_and_jobs_reject_another_locks_guard() {
+async fn elections_and_jobs_reject_the_guard_of_another_lock() {
     let locks = Locks::memory();
     for other in [locks.mutex("b"), Locks::memory().mutex("a")] {
         let guard = other.fenced().unwrap().acquire().await.unwrap();

@@ -151,7 +151,7 @@ async fn an_upgrade_waits_for_readers() {
     assert!(lock.try_read().await.unwrap().is_some(), "a timed-out upgrade must not block readers");
     let upgrade = async { guard.upgrade().await };
     let release = async {
-        eventually("an upgrade that waits keeps readers out", async || lock.try_read().await.unwrap().is_none()).await;
+        eventually("a waiting upgrade should block readers", async || lock.try_read().await.unwrap().is_none()).await;
         drop(reader);
     };
     tokio::join!(upgrade, release).0.unwrap();

@@ -13,7 +13,7 @@ fn lost_reply() -> RecordFault {
 }
 
 #[tokio::test]
-async fn job_runs_once_if_the_reply_to_its_start_is_lost() {
+async fn job_runs_once_if_the_reply_to_its_start_record_write_is_lost() {
     let (backend, script) = Scripted::remote();
     let job = Locks::new(backend).mutex("a").job().at_least(INTERVAL);
     script.after_record_write(lost_reply());

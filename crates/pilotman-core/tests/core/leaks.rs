@@ -85,7 +85,7 @@ async fn dropped_lost_future_removes_its_waker() {
 }
 
 #[test]
-fn released_hold_is_not_observed() {
+fn backend_is_not_asked_to_observe_a_released_hold() {
     let (backend, script) = Scripted::local();
     let locks = Locks::new(backend);
     let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
@@ -113,7 +113,7 @@ async fn cancel_token_drops_the_waker_of_a_finished_wait() {
         move || mutex.acquire_timeout(TIMEOUT).map(drop)
     });
     let keeps_a_waker = || format!("{token:?}").contains("Waker {");
-    eventually("the waiter can be cancelled", async || keeps_a_waker()).await;
+    eventually("the wait should register a waker", async || keeps_a_waker()).await;
     drop(guard);
     waiter.join().unwrap().unwrap();
     assert!(!keeps_a_waker(), "{token:?}");
@@ -161,7 +161,7 @@ async fn attempt_with_unknown_outcome_is_abandoned() {
     let locks = Locks::new(backend);
     script.drop_next_reply();
     locks.mutex("a").try_acquire().await.unwrap_err();
-    eventually("the attempt is abandoned", async || script.log() == ["abandon"]).await;
+    eventually("the attempt should be abandoned", async || script.log() == ["abandon"]).await;
     drop(locks.mutex("a").acquire_timeout(TIMEOUT).await.unwrap());
 }
 
@@ -179,6 +179,6 @@ fn release_timeout_of_a_short_lease_does_not_apply_to_a_long_lease() {
         script.delay_releases(Duration::from_millis(700));
         drop((long, short));
         let other_client = Locks::new(MemoryBackend::shared("short and long")).mutex("long");
-        eventually("the long one is released", async || other_client.try_acquire().await.unwrap().is_some()).await;
+        eventually("'long' should be released", async || other_client.try_acquire().await.unwrap().is_some()).await;
     });
 }

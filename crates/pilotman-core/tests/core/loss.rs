@@ -95,7 +95,8 @@ async fn loss_of_one_lock_is_reported_although_another_release_fails() {
     for lost_name in ["a", "b"] {
         let prepare = async || {
             let (backend, script) = Scripted::remote();
-            // On this runtime nothing is sent until the test awaits, so the release runs before the clean-up.
+            // On this runtime nothing is sent until the test awaits, so the test's release reaches the backend
+            // before the engine's background cleanup of the lost hold.
             let locks = Locks::builder(backend).runtime(tokio::runtime::Handle::current()).build();
             let all = locks.acquire_all(["a", "b"]).await.unwrap();
             locks.force_release(lost_name, Primitive::Mutex).await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of `acquire_all` on a backend where several names refer to the same lock.
+//! Tests of `acquire_all` with aliases: different names that refer to the same lock.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use pilotman_core::{Capabilities, LockOptions, Locks, Name, Result, Target};
 
 /// The memory backend with case-insensitive names.
 #[derive(Debug)]
-struct IgnoresCase(MemoryBackend, Like);
+struct IgnoresCase(MemoryBackend, CaseFolding);
 
+/// Where [`IgnoresCase`] converts names to lower case.
 #[derive(Debug, PartialEq)]
-enum Like {
-    /// The physical names show which names are the same lock.
-    Usual,
-    /// Only the server knows, as with exact names on MySQL.
-    MySql,
+enum CaseFolding {
+    /// Names that refer to the same lock have the same physical name.
+    InClient,
+    /// The physical names differ, but the server treats them as one lock. MySQL does this with exact names.
+    OnServer,
 }
 
 fn lowercase_target(target: &Target) -> Target {
@@ -40,7 +41,7 @@ impl Backend for IgnoresCase {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.0.capabilities();
-        capabilities.may_ignore_case = self.1 == Like::MySql;
+        capabilities.may_ignore_case = self.1 == CaseFolding::OnServer;
         capabilities
     }
 
@@ -54,8 +55,8 @@ impl Backend for IgnoresCase {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         match self.1 {
-            Like::Usual => self.0.physical_name(&lowercase_target(target)),
-            Like::MySql => self.0.physical_name(target),
+            CaseFolding::InClient => self.0.physical_name(&lowercase_target(target)),
+            CaseFolding::OnServer => self.0.physical_name(target),
         }
     }
 
@@ -99,10 +100,11 @@ impl LocalBackend for IgnoresCase {
 }
 
 fn locks() -> Locks {
-    Locks::new(IgnoresCase(MemoryBackend::new(), Like::Usual))
+    Locks::new(IgnoresCase(MemoryBackend::new(), CaseFolding::InClient))
 }
 
-/// `UPPER` and `LOWER` name the same lock. They look like numeric keys, so `acquire_all` treats them as aliases.
+/// `UPPER` and `LOWER` name the same lock. They look like hexadecimal keys, which can be spelled in several ways, so
+/// `acquire_all` treats them as possible aliases.
 const UPPER: &str = "ABCDEF0123456789";
 const LOWER: &str = "abcdef0123456789";
 
@@ -119,7 +121,7 @@ async fn two_names_of_one_lock_are_acquired_once() {
 }
 
 #[test]
-fn calls_that_use_different_aliases_do_not_deadlock() {
+fn acquire_all_calls_that_use_different_aliases_do_not_deadlock() {
     run_with_timeout(|| {
         let locks = locks();
         std::thread::scope(|scope| {
@@ -139,7 +141,7 @@ fn calls_that_use_different_aliases_do_not_deadlock() {
 }
 
 #[tokio::test]
-async fn call_with_an_alias_times_out_and_leaves_nothing() {
+async fn acquire_all_with_an_alias_times_out_and_leaves_nothing() {
     let locks = locks();
     for taken in ["m", UPPER] {
         let guard = locks.mutex(taken).acquire().await.unwrap();
@@ -155,12 +157,12 @@ async fn call_with_an_alias_times_out_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn call_with_an_alias_accepts_the_longest_timeout() {
+async fn acquire_all_with_an_alias_accepts_the_longest_timeout() {
     let limit = Duration::MAX - Duration::from_nanos(1);
     assert!(locks().try_acquire_all_for([LOWER, "m"], limit).await.unwrap().is_some());
 }
 
-/// Returns whether a call holds `first` while it waits for a lock that sorts after it.
+/// Returns whether `acquire_all` holds `first` while it waits for a lock that sorts after it.
 async fn holds_while_waiting(locks: &Locks, first: &str) -> bool {
     let _guard = locks.mutex("z").acquire().await.unwrap();
     let mut all = pin!(locks.acquire_all([first, "z"]));
@@ -169,7 +171,7 @@ async fn holds_while_waiting(locks: &Locks, first: &str) -> bool {
 }
 
 #[tokio::test]
-async fn call_with_another_spelling_of_a_path_holds_nothing_while_waiting() {
+async fn acquire_all_with_another_spelling_of_a_path_holds_nothing_while_waiting() {
     for name in ["./b", "a/./b", "a//b", "b/", "b/.", "/b"] {
         assert!(!holds_while_waiting(&locks(), name).await, "{name}");
     }
@@ -179,8 +181,8 @@ async fn call_with_another_spelling_of_a_path_holds_nothing_while_waiting() {
 }
 
 #[tokio::test]
-async fn call_with_capitals_on_mysql_holds_nothing_while_waiting() {
-    let locks = || Locks::new(IgnoresCase(MemoryBackend::new(), Like::MySql));
+async fn acquire_all_with_capitals_on_mysql_holds_nothing_while_waiting() {
+    let locks = || Locks::new(IgnoresCase(MemoryBackend::new(), CaseFolding::OnServer));
     assert!(!holds_while_waiting(&locks(), "B").await);
     assert!(holds_while_waiting(&locks(), "b").await);
 }

@@ -57,7 +57,7 @@ async fn lock_held_elsewhere_is_contended() {
     let limit = Duration::from_secs(1);
     assert!(mutex.try_acquire_for(limit).await.unwrap().is_none());
     assert_eq!(mutex.acquire_timeout(limit).await.unwrap_err().kind(), ErrorKind::TimedOut);
-    // Contention seen by an earlier wait doesn't count.
+    // Contention seen by an earlier wait must not hide a later outage.
     script.hang();
     assert_eq!(mutex.try_acquire_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
@@ -126,7 +126,7 @@ async fn concurrent_acquire_is_contention_only_if_it_leaves_no_room() {
         let mut first = pin!(lock.acquire());
         assert!(poll_once(first.as_mut()).is_pending());
         assert_eq!(lock.try_acquire().await.unwrap().is_some(), primitive != Primitive::Mutex, "{primitive}");
-        assert!(matches!(poll_once(first), Poll::Ready(Ok(_))), "the waiter comes first");
+        assert!(matches!(poll_once(first), Poll::Ready(Ok(_))), "the earlier waiter should get the lock");
     }
 }
 
@@ -149,7 +149,7 @@ async fn releases_of_several_locks_all_start_at_once() {
     let (backend, script) = Scripted::remote();
     let (locks, names) = (Locks::new(backend), ["a", "b", "c"]);
     script.delay_releases(Duration::from_millis(50));
-    // Each future is polled only once, so a release that waits for another one never starts.
+    // Each future is polled only once. If the releases ran in sequence, the later ones would never start.
     let mut release = pin!(locks.acquire_all(names).await.unwrap().release());
     let _ = poll_once(release.as_mut());
     let mut finish = pin!(with_timeout(locks.acquire_all(names)).await.unwrap().finish());
@@ -178,7 +178,7 @@ async fn waiter_that_retries_a_failing_local_backend_is_not_contention() {
     let mut waiter = pin!(mutex.acquire());
     assert!(poll_once(waiter.as_mut()).is_pending());
     assert_eq!(with_timeout(mutex.try_acquire()).await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(poll_once(waiter.as_mut()).is_pending(), "the waiter should not get a lock that fails");
+    assert!(poll_once(waiter.as_mut()).is_pending(), "the waiter should keep waiting while the backend fails");
     test.restore("a");
     eventually("the waiter should get the lock", async || {
         test.advance(Duration::from_secs(1));

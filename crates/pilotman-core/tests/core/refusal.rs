@@ -11,7 +11,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const SCARCE_RESOURCE_VAR: &str = "PILOTMAN_TEST_REFUSED";
 
 /// Reruns a test in a child process that limits the resource named by `scarce`.
-fn in_child(test: &str, scarce: &str) {
+fn rerun_in_child(test: &str, scarce: &str) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
         .env(SCARCE_RESOURCE_VAR, scarce)
@@ -36,7 +36,7 @@ fn set_soft_limit(resource: Resource, soft_limit: u64) {
     setrlimit(resource, Rlimit { current: Some(soft_limit), maximum: getrlimit(resource).maximum }).unwrap();
 }
 
-/// Returns the descriptor limit that leaves room for `spare` more.
+/// Returns the file descriptor limit that lets this process open exactly `spare` more descriptors.
 fn limit_with_spare(spare: usize) -> u64 {
     let is_free = |number: &u64| std::fs::symlink_metadata(format!("/proc/self/fd/{number}")).is_err();
     (0..).filter(is_free).nth(spare).unwrap()
@@ -52,7 +52,7 @@ fn address_space() -> u64 {
 fn resource_exhaustion_is_reported_as_unavailable() {
     let Ok(scarce) = std::env::var(SCARCE_RESOURCE_VAR) else {
         for scarce in ["descriptors 0", "descriptors 1", "descriptors 2", "descriptors 3", "threads"] {
-            in_child("refusal::resource_exhaustion_is_reported_as_unavailable", scarce);
+            rerun_in_child("refusal::resource_exhaustion_is_reported_as_unavailable", scarce);
         }
         return;
     };
@@ -86,7 +86,7 @@ fn resource_exhaustion_is_reported_as_unavailable() {
 #[test]
 fn timeouts_end_without_a_timer_thread() {
     if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
-        return in_child("refusal::timeouts_end_without_a_timer_thread", "descriptors");
+        return rerun_in_child("refusal::timeouts_end_without_a_timer_thread", "descriptors");
     }
     set_soft_limit(Resource::Nofile, limit_with_spare(0));
     let (locks, limit) = (Locks::memory(), Duration::from_millis(20));
@@ -102,7 +102,10 @@ fn timeouts_end_without_a_timer_thread() {
 #[test]
 fn blocking_job_with_a_time_limit_is_refused_without_a_timer_thread() {
     if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
-        return in_child("refusal::blocking_job_with_a_time_limit_is_refused_without_a_timer_thread", "descriptors");
+        return rerun_in_child(
+            "refusal::blocking_job_with_a_time_limit_is_refused_without_a_timer_thread",
+            "descriptors",
+        );
     }
     set_soft_limit(Resource::Nofile, limit_with_spare(0));
     let job = blocking::Locks::memory().mutex("job").job();

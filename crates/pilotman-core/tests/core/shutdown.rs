@@ -72,7 +72,7 @@ async fn backend_closes_after_the_last_release() {
     assert_eq!(with_timeout(waiting).await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(guard.state(), HoldState::Held);
     drop(guard);
-    eventually("the backend is closed", async || script.log() == ["abandon", "release", "close"]).await;
+    eventually("the backend should close", async || script.log() == ["abandon", "release", "close"]).await;
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn close_continues_after_its_future_is_dropped() {
         script.delay_releases(Duration::from_millis(300));
         drop(guard);
         let mut close = Box::pin(locks.close());
-        // The poll may or may not complete. Only the order of the calls matters.
+        // The poll may or may not complete the future. Only the order of the backend calls matters.
         let _ = poll_once(close.as_mut());
         drop(close);
         if closes_again {
@@ -109,7 +109,7 @@ async fn dropped_close_still_ends_waits_and_closes_the_backend() {
     let _ = poll_once(close.as_mut());
     drop(close);
     // There is no hold whose release could close the backend, so `close` must have done it.
-    eventually("the backend is closed", async || script.log() == ["abandon", "close"]).await;
+    eventually("the backend should close", async || script.log() == ["abandon", "close"]).await;
     assert_eq!(with_timeout(waiting).await.unwrap_err().kind(), ErrorKind::Closed);
 }
 

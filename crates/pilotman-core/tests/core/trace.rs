@@ -22,8 +22,8 @@ struct Events {
 
 impl Events {
     fn new() -> Self {
-        // Register a second, idle subscriber. If there is only one, `tracing` disables an event for all threads when a
-        // thread that has no subscriber logs that event first.
+        // Register a second, idle subscriber. With only one, `tracing` would disable an event for all threads if the
+        // first thread to log that event had no subscriber.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| Dispatch::new(Self { max_level: Some(LevelFilter::OFF), ..Self::default() }));
         Self::default()
