@@ -97,9 +97,9 @@ impl Sink {
         true
     }
 
-    /// Returns whether the reader is gone, or the writer thread failed to start.
+    /// Returns whether the reader is gone, or neither the writer thread nor direct writes are available.
     pub(crate) fn is_closed(&self) -> bool {
-        self.queue.lock().closed
+        self.direct.is_none() && self.queue.lock().closed
     }
 }
 

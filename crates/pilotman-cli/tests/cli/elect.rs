@@ -49,7 +49,7 @@ fn command_runs_while_its_process_leads() {
 #[test]
 fn leader_campaigns_again_until_a_signal() {
     let scratch = Scratch::new();
-    let command = scratch.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", "echo leads; test $((n=n+1)) -gt 5"]);
+    let command = scratch.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", "echo leads; false"]);
     let mut leader = Running::start(command, "leads");
     assert_eq!(leader.next_line().as_deref(), Some("leads"), "the candidate must lead again after a failure");
     signal(leader.wrapper_pid(), Signal::SIGTERM);
