@@ -67,6 +67,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
             }
         }
         let with_login = with_credentials(zookeeper, connector.clone())?;
+        tasks::ensure_driver_can_start()?;
         let (connection_string, opened) = (connection_string(zookeeper, &addresses), clock.now());
         match tasks::on_this_runtime(connect(zookeeper, &with_login, &connection_string, clock)).await {
             Ok(client) => {

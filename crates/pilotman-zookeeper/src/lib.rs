@@ -1,6 +1,7 @@
 #![doc = include_str!("../zookeeper.md")]
 #![forbid(unsafe_code)]
 
+// Modules:
 // - `options`, `host`, `acl`, `sasl`: configuration
 // - `names`, `path`, `zk_lock`: from names to paths
 // - `layout`, `sequence`, `queue`, `node_state`: names, order and state of nodes; no I/O

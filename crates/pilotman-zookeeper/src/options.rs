@@ -144,7 +144,8 @@ impl ZooKeeper {
         self
     }
 
-    /// Sets how long an unused session stays open. The next acquire opens a new one. Default: 60 s.
+    /// Sets how long an unused session stays open; a tenth of the session timeout is the minimum. The next acquire
+    /// opens a new one. Default: 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = timeout;
         self

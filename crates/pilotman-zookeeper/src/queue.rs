@@ -36,7 +36,7 @@ pub(crate) enum QueuePosition {
     Behind { name: String },
     /// Waiting for the waiter `name` to get a permit or leave.
     BehindWaiter { name: String },
-    /// First in line for a permit, and waiting for any holder to leave. `oldest` is the oldest holder's node.
+    /// First in the queue for a permit, and waiting for any holder to leave. `oldest` is the oldest holder's node.
     First { oldest: Option<String> },
 }
 

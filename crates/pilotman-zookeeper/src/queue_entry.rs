@@ -201,7 +201,7 @@ impl<'a> QueueEntry<'a> {
             }
         }
         // No mark will come: the sibling is unreadable, persistent or already marked. A sibling whose client has a
-        // higher limit can hold a permit before this node is first in line.
+        // higher limit can hold a permit before this node is the first waiter.
         self.wait_behind(Some(name)).await
     }
 

@@ -74,7 +74,8 @@ impl Session {
         environment: Environment,
         opened: Time,
     ) -> Arc<Self> {
-        let nodes = Nodes { by_id: HashMap::new(), path_bytes: 0, is_retired: false, empty_since: opened };
+        let nodes =
+            Nodes { by_id: HashMap::new(), path_bytes: 0, is_retired: false, empty_since: environment.clock.now() };
         Arc::new(Self {
             client,
             _tunnel: tunnel,

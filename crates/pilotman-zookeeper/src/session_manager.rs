@@ -14,7 +14,7 @@ use crate::parents::ParentCleanup;
 use crate::session::Session;
 use crate::sync::lock;
 use crate::zk_lock::ZkLock;
-use crate::{connect, keepalive};
+use crate::{connect, keepalive, tasks};
 
 /// Owns the current session, and opens a new one on demand.
 pub(crate) struct SessionManager {
@@ -77,8 +77,11 @@ impl SessionManager {
                 let opened = manager.within_connect_timeout(manager.open_session()).await;
                 opened.inspect_err(|error| tracing::debug!(%error, "can't open a session"))
             });
-            task.await
-                .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
+            task.await.unwrap_or_else(|error| match error.is_panic() {
+                // The driver and the resolver panic if the system refuses them a thread.
+                true => Err(tasks::start_error().with_source(error)),
+                false => Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")),
+            })
         })
         .await
     }

@@ -2,8 +2,11 @@
 //! programs the linker omits the entry, and the driver panics when it connects.
 
 use std::future::{Future, poll_fn};
+use std::io::pipe;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use pilotman_core::{Error, Result};
 use spawns_core::{Spawn, Task};
 
 /// Spawns on the current runtime.
@@ -14,6 +17,24 @@ impl Spawn for CurrentRuntime {
         // Detach the task: its errors surface in the requests of the driver's `Client`.
         drop(tokio::spawn(Box::into_pin(task.future)));
     }
+}
+
+/// Fails if the process lacks the file descriptors for the driver's first connection. That connection starts the
+/// driver's event thread, which dies permanently if it can't get its three descriptors.
+pub(crate) fn ensure_driver_can_start() -> Result<()> {
+    static HAS_STARTED: AtomicBool = AtomicBool::new(false);
+    if !HAS_STARTED.load(Ordering::Relaxed) {
+        pipe().and_then(|first| Ok((first, pipe()?))).map_err(|error| start_error().with_source(error))?;
+        HAS_STARTED.store(true, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+/// Returns the error for a driver that can't get a thread or a descriptor.
+pub(crate) fn start_error() -> Error {
+    Error::unavailable("can't start the ZooKeeper driver")
+        .with_advice("check the process's limits on threads and open files")
+        .no_effect(true)
 }
 
 /// Runs `work`, and spawns the driver's tasks on the current runtime.

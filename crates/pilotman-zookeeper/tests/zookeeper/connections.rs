@@ -16,7 +16,7 @@ use rcgen::{
 };
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::common::{eventually, locks_with, ms, options, unique, zookeeper};
+use crate::common::{WAIT_LIMIT, eventually, locks_with, ms, options, unique, zookeeper};
 
 async fn assert_works(zookeeper: ZooKeeper) {
     let locks = locks_with(zookeeper);
@@ -223,4 +223,10 @@ async fn session_that_opens_after_close_is_ended() {
     locks.close().await;
     proxy.requests(Flow::Pass);
     eventually("the session ends", || async { proxy.reply_bytes() > 0 && proxy.open_connections() == 0 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_timeout_of_zero_leaves_time_to_use_a_new_session() {
+    let locks = locks_with(options(zookeeper()).idle_timeout(ms(0)));
+    locks.mutex(unique("idle")).acquire_timeout(WAIT_LIMIT).await.unwrap().release().await.unwrap();
 }

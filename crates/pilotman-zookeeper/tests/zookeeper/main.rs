@@ -6,6 +6,7 @@ mod bad_input;
 mod common;
 mod connections;
 mod curator_semaphore;
+mod descriptors;
 mod doctor;
 mod dotnet;
 mod ensemble;
