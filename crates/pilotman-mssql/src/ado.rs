@@ -231,6 +231,10 @@ fn parse_server(text: &str) -> Result<Host> {
         "." | "(local)" => "localhost",
         name => name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name),
     };
+    // An IPv6 address has at least two colons.
+    if name.matches(':').count() == 1 {
+        return Err(invalid("Server", "written with a comma before the port, as in db.example,1433"));
+    }
     Host::new(name, port, instance)
 }
 
@@ -239,7 +243,8 @@ fn parse_server(text: &str) -> Result<Host> {
 fn parse_pairs(text: &str) -> Result<Vec<(String, String)>> {
     let bad = |why: &str| Error::misconfigured(format!("invalid connection string: {why}"));
     let mut found = Vec::new();
-    let mut rest = text;
+    // A file that was saved on Windows may start with a byte-order mark.
+    let mut rest = text.trim_start_matches('\u{feff}');
     loop {
         rest = rest.trim_start_matches(|c: char| c == ';' || c.is_whitespace());
         if rest.is_empty() {

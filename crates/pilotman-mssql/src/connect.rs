@@ -13,8 +13,8 @@ use tokio::net::{TcpStream, lookup_host};
 
 use crate::driver::{Client, Row};
 use crate::failure::{self, Failure};
-use crate::greeting::greet;
 use crate::options::{Login, MsSql};
+use crate::prelogin::negotiate;
 use crate::socket::Socket;
 use crate::statements::IDENTITY;
 use crate::wire::{self, Tiberius};
@@ -25,6 +25,8 @@ const MAX_PROGRAM_NAME: usize = 128;
 const MAX_REDIRECTS: usize = 3;
 /// The shortest keepalive time that the operating system accepts.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
+/// The longest keepalive time that Linux accepts.
+const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 
 /// Opens sessions, and holds the state that they share.
 pub(crate) struct Connector {
@@ -128,7 +130,7 @@ impl Connector {
             let name = redirect.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
             let logged_in = async {
-                let transport = greet(socket.clone(), &self.mssql, tls.clone(), name, is_federated).await?;
+                let transport = negotiate(socket.clone(), &self.mssql, tls.clone(), name, is_federated).await?;
                 wire::log_in(config, transport, &socket, clock, heartbeat).await
             };
             match logged_in.await {
@@ -176,6 +178,7 @@ async fn connect_first(addresses: Vec<SocketAddr>) -> std::io::Result<TcpStream>
 
 /// Lets the operating system check the connection during a wait, when no statement can be sent.
 fn keep_alive(stream: &TcpStream, heartbeat: Duration) -> std::io::Result<()> {
+    let heartbeat = heartbeat.min(MAX_KEEPALIVE);
     let keepalive = socket2::TcpKeepalive::new()
         .with_time((heartbeat / 2).max(MIN_KEEPALIVE))
         .with_interval((heartbeat / 4).max(MIN_KEEPALIVE))
@@ -183,7 +186,7 @@ fn keep_alive(stream: &TcpStream, heartbeat: Duration) -> std::io::Result<()> {
     let socket = socket2::SockRef::from(stream);
     // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(heartbeat.saturating_mul(2).max(MIN_KEEPALIVE * 4)))?;
+    socket.set_tcp_user_timeout(Some((heartbeat * 2).max(MIN_KEEPALIVE * 4)))?;
     socket.set_tcp_keepalive(&keepalive)
 }
 

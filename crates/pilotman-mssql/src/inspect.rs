@@ -107,7 +107,7 @@ struct LockRow {
 
 /// Returns `None` if the row is invalid or belongs to another principal.
 fn parse_row(row: &Row) -> Option<LockRow> {
-    let text = |at: usize| row.get(at).and_then(Value::text).map(str::trim).filter(|text| !text.is_empty());
+    let text = |column: usize| row.get(column).and_then(Value::text).map(str::trim).filter(|text| !text.is_empty());
     let session = i32::try_from(row.first()?.number()?).ok()?;
     let description = text(3)?;
     if !description.starts_with(PUBLIC_PRINCIPAL) {
@@ -115,9 +115,9 @@ fn parse_row(row: &Row) -> Option<LockRow> {
     }
     let mut owner = format!("session {session}");
     // The server reuses session ids at once, so only the login time distinguishes two runs of one job.
-    for (at, what) in [(4, ""), (5, "from "), (6, "login "), (7, "connected ")] {
-        if let Some(text) = text(at) {
-            owner += &format!(", {what}{}", printable(&text.chars().take(100).collect::<String>()));
+    for (column, label) in [(4, ""), (5, "from "), (6, "login "), (7, "connected ")] {
+        if let Some(text) = text(column) {
+            owner += &format!(", {label}{}", printable(&text.chars().take(100).collect::<String>()));
         }
     }
     Some(LockRow {
@@ -176,9 +176,8 @@ pub(crate) async fn can_view_locks(session: &mut MsSqlSession) -> Result<bool> {
 async fn lock_rows(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
     let mut all: Vec<LockRow> = session.rows(LOCKS, &[]).await?.iter().filter_map(parse_row).collect();
     // A session that converts its lock may have two rows, but is one holder.
-    let held: BTreeSet<_> =
-        all.iter().filter(|found| found.granted && !found.is_converting).map(LockRow::key).collect();
-    all.retain(|found| !(found.is_converting && held.contains(&found.key())));
+    let held: BTreeSet<_> = all.iter().filter(|row| row.granted && !row.is_converting).map(LockRow::key).collect();
+    all.retain(|row| !(row.is_converting && held.contains(&row.key())));
     Ok(all)
 }
 
@@ -265,10 +264,10 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
     let Naming { rule, prefix, .. } = &session.mssql().naming;
     // Only the description distinguishes long resources that begin alike.
     let mut locks: BTreeMap<(String, String), Vec<LockRow>> = BTreeMap::new();
-    for found in all {
-        locks.entry((found.resource.clone(), found.description.clone())).or_default().push(found);
+    for row in all {
+        locks.entry((row.resource.clone(), row.description.clone())).or_default().push(row);
     }
-    let to_inspection = |((resource, _), found): ((String, String), Vec<LockRow>)| {
+    let to_inspection = |((resource, _), rows): ((String, String), Vec<LockRow>)| {
         let mut inspection = Inspection::default();
         // A resource of this length may be truncated.
         let is_whole = resource.encode_utf16().count() < VISIBLE_UNITS;
@@ -277,8 +276,8 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
             .filter(|name| *rule != NameRule::Strict && is_whole && !name.is_empty())
             .map(str::to_owned);
         inspection.physical = names::mark_if_truncated(&resource);
-        inspection.holders = found.iter().filter(|found| found.granted).map(|found| found.holder(None)).collect();
-        inspection.waiters = Some(found.iter().filter(|found| !found.granted).count());
+        inspection.holders = rows.iter().filter(|row| row.granted).map(|row| row.holder(None)).collect();
+        inspection.waiters = Some(rows.iter().filter(|row| !row.granted).count());
         inspection
     };
     Ok(locks.into_iter().map(to_inspection).collect())

@@ -7,7 +7,7 @@
 // - `names`: maps lock names to `sp_getapplock` resource names
 // - `request`: a request for one lock
 // - `driver`: the interface of a driver; `wire`: its implementation with tiberius
-// - `socket`, `transport`, `greeting`, `tls`: the connection below the driver
+// - `socket`, `transport`, `prelogin`, `tls`: the connection below the driver
 // - `connect`: opens sessions
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
@@ -26,12 +26,12 @@ mod doctor;
 mod driver;
 mod failure;
 pub mod fence;
-mod greeting;
 mod inspect;
 mod locking;
 mod names;
 mod options;
 mod permits;
+mod prelogin;
 mod request;
 mod session;
 mod socket;

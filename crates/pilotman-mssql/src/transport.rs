@@ -223,12 +223,12 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// Creates the stream. `greeting` is the server's pre-login response, which the driver reads first. `is_login_only`
+    /// Creates the stream. `response` is the server's pre-login response, which the driver reads first. `is_login_only`
     /// means that only the login is encrypted.
-    pub(crate) fn new(stream: Stream, socket: Socket, greeting: Vec<u8>, is_login_only: bool) -> Self {
+    pub(crate) fn new(stream: Stream, socket: Socket, response: Vec<u8>, is_login_only: bool) -> Self {
         let login = is_login_only.then(MessageTracker::default);
         let traffic = socket.traffic();
-        Self { stream, socket, traffic, ready: (greeting, 0), is_in_prelogin: true, login, packet: Vec::new() }
+        Self { stream, socket, traffic, ready: (response, 0), is_in_prelogin: true, login, packet: Vec::new() }
     }
 
     /// Reads the next packet of the response to a lock wait or a cancellation. During a cancellation, clears its

@@ -171,3 +171,23 @@ async fn undocumented_status_is_not_treated_as_a_grant() {
     assert!(!matches!(other.mutex("m").try_acquire().await, Ok(Some(_))));
     assert_eq!(server.pending_faults(), 0);
 }
+
+#[tokio::test]
+async fn heartbeat_may_exceed_the_longest_tcp_keepalive() {
+    let server = server();
+    let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(86_400))));
+    locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[test]
+fn connection_string_may_start_with_a_byte_order_mark() {
+    assert_eq!(format!("{:?}", MsSql::ado("\u{feff}Server=h").unwrap()), format!("{:?}", MsSql::host("h").unwrap()));
+}
+
+#[test]
+fn colon_before_the_port_of_a_connection_string_is_refused() {
+    for server in ["h:1433", "tcp:h:1433"] {
+        assert_error(&MsSql::ado(format!("Server={server}")).unwrap_err(), ErrorKind::Misconfigured, &["comma"]);
+    }
+    MsSql::ado("Server=tcp:::1,1433").unwrap();
+}

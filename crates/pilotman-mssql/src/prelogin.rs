@@ -38,7 +38,7 @@ fn protocol_error(what: &'static str) -> DriverError {
 
 /// Performs the pre-login exchange, and encrypts the connection as `mssql.tls` requires. `is_federated` means that the
 /// login uses a Microsoft Entra token.
-pub(crate) async fn greet(
+pub(crate) async fn negotiate(
     socket: Socket,
     mssql: &MsSql,
     tls: Arc<ClientConfig>,
