@@ -37,7 +37,7 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(oracle: Oracle, driver: Arc<dyn Driver>) -> Self {
-        let session_logins = Logins::new(MAX_LOGINS, oracle.sessions.max_sessions + MAX_HUNG_THREADS);
+        let session_logins = Logins::new(MAX_LOGINS, oracle.sessions.max_sessions.saturating_add(MAX_HUNG_THREADS));
         let control_logins = Logins::new(MAX_CONTROL_LOGINS, MAX_CONTROL_THREADS);
         Self {
             oracle,

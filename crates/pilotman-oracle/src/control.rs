@@ -33,7 +33,7 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
             Ok(answer)
         };
         let timeout_error = || pilotman_core::Error::unavailable("the database did not respond");
-        match connector.environment.within(limit * 2, kill_session, timeout_error).await {
+        match connector.environment.within(limit.saturating_mul(2), kill_session, timeout_error).await {
             Ok(Ok(_)) => return,
             Ok(Err(failure)) if ALREADY_ENDED.contains(&failure.code) => return,
             Ok(Err(failure)) if failure::is_forbidden(&failure) => {

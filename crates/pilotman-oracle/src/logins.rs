@@ -34,7 +34,7 @@ impl Logins {
     pub(crate) fn new(max_logins: usize, max_threads: usize) -> Self {
         Self {
             login_permits: Semaphore::new(max_logins).into(),
-            thread_permits: Semaphore::new(max_threads).into(),
+            thread_permits: Semaphore::new(max_threads.min(Semaphore::MAX_PERMITS)).into(),
             running: Mutex::default(),
         }
     }
@@ -52,7 +52,7 @@ impl Logins {
             }
         };
         let permit = Arc::new(Mutex::new(Some(permit)));
-        let expires_at = clock.now().after(limit + HUNG_LOGIN_GRACE);
+        let expires_at = clock.now().after(limit.saturating_add(HUNG_LOGIN_GRACE));
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.push(RunningLogin { expires_at, permit: Arc::downgrade(&permit) });
         Some((ThreadPermit(thread), LoginPermit(permit)))

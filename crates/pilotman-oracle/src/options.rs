@@ -68,8 +68,9 @@ impl Oracle {
     /// Transparent failover would continue with another session, without its locks. The error doesn't quote the connect
     /// string.
     pub fn new(connect_string: impl Into<String>) -> Result<Self> {
-        // Descriptors that are copied from a tnsnames.ora span several lines.
-        let connect_string = connect_string.into().trim().replace(['\r', '\n', '\t'], " ");
+        // Descriptors that are copied from a tnsnames.ora span several lines, and may start with a byte-order mark.
+        let connect_string =
+            connect_string.into().trim_start_matches('\u{feff}').trim().replace(['\r', '\n', '\t'], " ");
         let bad =
             |why: &str| Error::misconfigured(format!("the connect string {why}")).with_advice(CONNECT_STRING_ADVICE);
         let characters = connect_string.chars().filter(|c| !c.is_whitespace());

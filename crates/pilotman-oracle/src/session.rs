@@ -139,7 +139,7 @@ impl OracleSession {
 
     /// Runs a block that may take as long as a slice.
     pub(crate) async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
-        let limit = Duration::from_secs(SLICE_SECONDS.into()) + self.oracle().sessions.heartbeat;
+        let limit = self.oracle().sessions.heartbeat.saturating_add(Duration::from_secs(SLICE_SECONDS.into()));
         let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
         self.mark_lost_if_unusable(answer)
     }
@@ -247,8 +247,8 @@ impl OracleSession {
     /// end the session, because names last ten days, which leaves time to retry.
     pub(crate) async fn refresh_due_name(&mut self) -> Result<()> {
         let now = self.connector.environment.now();
-        let old = self.held.iter().find(|(_, handle)| now >= handle.refresh_at);
-        let Some((name, old)) = old.map(|(name, handle)| (name.clone(), handle.text.clone())) else { return Ok(()) };
+        let due = self.held.iter().find(|(_, handle)| now >= handle.refresh_at);
+        let Some((name, old)) = due.map(|(name, handle)| (name.clone(), handle.text.clone())) else { return Ok(()) };
         let outputs = match self.run(statements::refresh(name.as_str())).await {
             Ok(outputs) => outputs,
             Err(failure) if failure.is_session_usable() => {

@@ -155,7 +155,8 @@ impl Failure {
 
 impl From<pilotman_core::Error> for Failure {
     fn from(error: pilotman_core::Error) -> Self {
-        Self::session_lost(error.to_string()).permanent()
+        let is_permanent = error.kind() != pilotman_core::ErrorKind::Unavailable;
+        Self { is_permanent, ..Self::session_lost(error.to_string()) }
     }
 }
 

@@ -139,7 +139,12 @@ impl Database {
 
     /// Makes the next block that contains `text` fail with this error code.
     pub(crate) fn fail_at(&self, text: &'static str, code: u32) {
-        self.state().error_before_block = Some((text, OraError(code, format!("ORA-{code:05}"))));
+        self.fail_at_with_message(text, code, &format!("ORA-{code:05}"));
+    }
+
+    /// Makes the next block that contains `text` fail with this error code and message.
+    pub(crate) fn fail_at_with_message(&self, text: &'static str, code: u32, message: &str) {
+        self.state().error_before_block = Some((text, OraError(code, message.to_owned())));
     }
 
     /// Makes the next dynamic statement that ends with `text` fail with this error code.

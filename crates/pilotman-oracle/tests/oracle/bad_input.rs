@@ -237,3 +237,25 @@ fn pooled_server_behind_an_alias_is_rejected() {
     let error = backend("DRCP").unwrap_err();
     assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("pooled server"), "{error}");
 }
+
+#[tokio::test]
+async fn huge_limits_do_not_overflow() {
+    let database = Database::start();
+    let mut sessions = SessionOptions::default();
+    (sessions.max_sessions, sessions.heartbeat) = (usize::MAX / 2, Duration::MAX);
+    let locks = locks_with(&database, options().connect_timeout(Duration::MAX).sessions(sessions));
+    locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[test]
+fn connect_string_may_start_with_a_byte_order_mark() {
+    assert_eq!(Oracle::new("\u{feff}db/SHOP\r\n").unwrap().connect_string(), "db/SHOP");
+}
+
+#[cfg(feature = "thin")]
+#[tokio::test]
+async fn outage_of_the_password_source_is_not_a_misconfiguration() {
+    let oracle = options().password_from(|| Err(pilotman_core::Error::unavailable("the vault is down")));
+    let error = Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+}

@@ -1,6 +1,11 @@
 //! Tests the fencing token sequence and the permission to create it.
 
+use std::cmp::Ordering;
+use std::fmt::Debug;
+use std::sync::Mutex;
+
 use pilotman_core::{ErrorKind, FenceGate};
+use tracing::{Event, Level, Metadata, Subscriber, field, span};
 
 use crate::common::{holder, locks, locks_with, options, token, with_timeout};
 use crate::fake::Database;
@@ -179,4 +184,61 @@ async fn tokens_continue_after_a_restart_with_each_kind_of_refusal() {
         database.fail_at("ALTER SEQUENCE", code);
         assert_eq!(token(&locks(&database)).await.unwrap(), last + 2);
     }
+}
+
+#[tokio::test]
+async fn ora_00604_is_a_refusal_only_if_it_wraps_the_error_of_a_trigger() {
+    for (cause, is_refusal) in [("ORA-20001: no DDL here", true), ("ORA-04031: out of shared memory", false)] {
+        let database = Database::start();
+        let last = token(&locks(&database)).await.unwrap();
+        database.reopen();
+        let message = format!("ORA-00604: error occurred at recursive SQL level 1\n{cause}");
+        database.fail_at_with_message("ALTER SEQUENCE", 604, &message);
+        // After a refusal, the sequence continues where it was. Otherwise the repeated attempt raises it.
+        let next = token(&locks(&database)).await.unwrap();
+        assert_eq!(next.cmp(&(last + 2)), if is_refusal { Ordering::Equal } else { Ordering::Greater }, "{cause}");
+    }
+}
+
+#[tokio::test]
+async fn failed_reset_of_the_increment_logs_the_statement_to_run() {
+    const RESET: &str = r#"ALTER SEQUENCE "STUCK" INCREMENT BY 1"#;
+    // The engine logs on its own thread, so the subscriber must be global.
+    tracing::subscriber::set_global_default(WarningRecorder).unwrap();
+    let database = Database::start();
+    let new_client = || locks_with(&database, options().token_sequence("STUCK").unwrap());
+    token(&new_client()).await.unwrap();
+    database.set_sequences_back(5);
+    database.reopen();
+    database.fail_inside_block("INCREMENT BY 1", 4021);
+    database.fail_at(r#"BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE "STUCK" INCREMENT BY 1';"#, 4021);
+    token(&new_client()).await.unwrap();
+    let warnings = WARNINGS.lock().unwrap().clone();
+    assert!(warnings.iter().any(|text| text.contains("can't reset") && text.contains(RESET)), "{warnings:?}");
+}
+
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Adds the fields of each warning to [`WARNINGS`].
+struct WarningRecorder;
+
+impl Subscriber for WarningRecorder {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut text = String::new();
+        event.record(&mut |_: &field::Field, value: &dyn Debug| text += &format!("{value:?} "));
+        WARNINGS.lock().unwrap().push(text);
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
 }
