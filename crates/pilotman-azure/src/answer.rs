@@ -50,8 +50,7 @@ pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> A
     }
 }
 
-/// Returns the ETag of an upload. A response without an ETag counts as not from the service, because the SDK hides the
-/// other headers that would identify the service.
+/// Returns the ETag of an upload. A response without an ETag counts as not from the service.
 pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
     etag.map_err(reclassify_proxy_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
 }

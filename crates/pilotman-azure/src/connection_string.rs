@@ -12,7 +12,7 @@ pub(crate) struct ConnectionString {
     pub(crate) account: Option<String>,
     pub(crate) key: Option<String>,
     pub(crate) sas: Option<String>,
-    blob_endpoint: Option<String>,
+    pub(crate) blob_endpoint: Option<String>,
     protocol: Option<String>,
     suffix: Option<String>,
     /// `UseDevelopmentStorage=true`.

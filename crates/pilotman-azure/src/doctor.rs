@@ -263,7 +263,7 @@ async fn probe_write(blob: &Blob, id: &str) -> azure_core::Result<()> {
 
 /// Checks the permission to list locks.
 async fn check_listing(store: &Store) -> Option<Finding> {
-    let options = BlobContainerClientListBlobsOptions { maxresults: Some(1), ..Default::default() };
+    let options = BlobContainerClientListBlobsOptions { maxresults: Some(1), ..inspect::list_options(store) };
     let mut pages = store.container()?.list_blobs(Some(options)).ok()?.into_pages();
     match pages.try_next().await {
         Ok(_) => Some(Finding::fine("list", "blobs can be listed")),
@@ -271,10 +271,11 @@ async fn check_listing(store: &Store) -> Option<Finding> {
     }
 }
 
+/// Checks the backend's default lease. A lock or the URL's `lease` can override it, so the finding gives no duration.
 fn check_lease_expiry(store: &Store) -> Finding {
     match store.options.lease {
-        Some(lease) => Finding::fine("lease", format!("a dead holder's lock is freed after {} s", lease.as_secs())),
-        None => Finding::warning("lease", "leases never end, so a dead holder's lock is never freed")
+        Some(_) => Finding::fine("lease", "a dead holder's lock is freed when its lease ends"),
+        None => Finding::warning("lease", "the default lease never ends, so a dead holder's lock is never freed")
             .advice("use leases that end, or break such locks (pilotman release --force)"),
     }
 }

@@ -37,7 +37,8 @@ pub(crate) fn has_code(error: &SdkError, codes: &[&str]) -> bool {
 /// Returns whether the blob doesn't exist. A response to `HEAD` has no body, and may have no code.
 pub(crate) fn is_missing_blob(error: &SdkError) -> bool {
     service_error(error).is_some_and(|response| {
-        response.status == 404 && !matches!(response.code, "ContainerNotFound" | "ContainerBeingDeleted")
+        response.status == 404
+            && !matches!(response.code, "ContainerNotFound" | "ContainerBeingDeleted" | "ResourceNotFound")
     })
 }
 
@@ -144,6 +145,10 @@ fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
     let error = match (status, code) {
         (404, "ContainerNotFound") => Error::misconfigured(text("the container doesn't exist"))
             .with_advice("create it, or set create-container=true"),
+        (404, "ResourceNotFound") => Error::misconfigured(text("the service doesn't know the account or container"))
+            .with_advice("check their names, and that the client has a credential"),
+        (403, "KeyBasedAuthenticationNotPermitted") => Error::misconfigured(text("the account doesn't accept its keys"))
+            .with_advice("use auth=entra, or a user delegation SAS"),
         (409, "ContainerBeingDeleted") => Error::unavailable(text("the container is being deleted"))
             .with_advice("wait for half a minute, or use another container"),
         (_, "AuthorizationPermissionMismatch" | "InsufficientAccountPermissions" | "AuthorizationResourceTypeMismatch") => {
@@ -154,8 +159,8 @@ fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
             Error::misconfigured(text("the service requires TLS")).with_advice("use an endpoint with https://")
         }
         (401 | 403, _) => Error::misconfigured(text("the service rejects this account, key, SAS or identity")).with_advice(
-            "check that it is the right one, has not expired and has the necessary permissions; for a shared key, also \
-             check that the clock of this machine is right to within 15 minutes",
+            "check that it is the right one, has not expired and has the necessary permissions, and that the account's \
+             firewall admits this machine; a shared key also needs a clock that is right to within 15 minutes",
         ),
         (400, "InvalidResourceName" | "InvalidUri" | "OutOfRangeInput") => {
             Error::invalid_name(text("the service doesn't support this name for a blob"))

@@ -21,6 +21,7 @@
 
 use azure_core::http::Etag;
 use azure_core::http::headers::ETAG;
+use azure_core::time::OffsetDateTime;
 use azure_core::{Bytes, Uuid};
 use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{BlobClientGetPropertiesResultHeaders, BlobClientUploadOptions};
@@ -71,20 +72,20 @@ async fn try_upload(
     blob: &BlobClient,
     fence: &Fence,
     content: Bytes,
-    options: BlobClientUploadOptions<'_>,
+    mut options: BlobClientUploadOptions<'_>,
 ) -> Result<()> {
     if fence.to_string().len() > MAX_FENCE_LENGTH {
         return Err(Error::invalid_name("the name of the lock is too long for the metadata of a blob"));
     }
-    let is_conditional = options.if_match.is_some() || options.if_none_match.is_some();
-    let upload_id = is_conditional.then(|| Uuid::new_v4().to_string());
+    let conditions = Conditions::take_from(&mut options);
+    let upload_id = (conditions != Conditions::default()).then(|| Uuid::new_v4().to_string());
     for _ in 0..MAX_TRIES {
         let mut options = options.clone();
-        let (etag, mut metadata) = read_metadata(blob).await?;
-        match &etag {
-            Some(etag) => options.if_match.get_or_insert_with(|| etag.clone()),
-            None => options.if_none_match.get_or_insert_with(|| Etag::from("*")),
-        };
+        let (version, mut metadata) = read_metadata(blob).await?;
+        match &version {
+            Some(version) => options.if_match = Some(version.etag.clone()),
+            None => options.if_none_match = Some(Etag::from("*")),
+        }
         // Metadata keys are case-insensitive.
         let name = metadata.keys().find(|name| name.eq_ignore_ascii_case(FENCED_BY)).cloned();
         let fences = name.and_then(|name| metadata.remove(&name)).unwrap_or_default();
@@ -92,19 +93,20 @@ async fn try_upload(
         metadata.insert(FENCED_BY.to_owned(), add_fence(&fences, fence)?);
         metadata.extend(upload_id.clone().map(|id| (UPLOAD_ID.to_owned(), id)));
         options.metadata = Some(metadata);
+        if !conditions.are_met_by(version.as_ref()) {
+            return Err(conditions_not_met().no_effect(true));
+        }
 
         match require_upload(blob.upload(content.clone().into(), Some(options)).await.map(|uploaded| uploaded.etag)) {
             Ok(_) => return Ok(()),
             Err(error) if failure::is_changed(&error) || failure::has_code(&error, &["BlobAlreadyExists"]) => {
-                if is_conditional {
+                if upload_id.is_some() {
                     // After a lost response, the client repeats the upload, which conflicts with its own first try.
                     let (current, metadata) = read_metadata(blob).await.map_err(Error::may_have_taken_effect)?;
                     if metadata.get(UPLOAD_ID) == upload_id.as_ref() {
                         return Ok(());
                     }
-                    return Err(Error::unavailable("the blob doesn't match the conditions of the upload")
-                        .with_advice("read the blob again")
-                        .no_effect(current == etag));
+                    return Err(conditions_not_met().no_effect(current == version));
                 }
             }
             Err(error) => return Err(failure::error("can't write the blob", &error)),
@@ -113,14 +115,59 @@ async fn try_upload(
     Err(Error::unavailable("can't write the blob: others keep changing it").no_effect(true))
 }
 
-/// Returns the blob's ETag and metadata. The ETag is `None` if the blob doesn't exist.
-async fn read_metadata(blob: &BlobClient) -> Result<(Option<Etag>, Metadata)> {
+/// One version of a blob.
+#[derive(PartialEq)]
+struct Version {
+    etag: Etag,
+    modified: Option<OffsetDateTime>,
+}
+
+/// The caller's conditions for an upload. Azure evaluates only one condition of a write, and the fence needs that one.
+/// So these are checked here, against the version that the upload replaces.
+#[derive(Default, PartialEq)]
+struct Conditions {
+    if_match: Option<Etag>,
+    if_none_match: Option<Etag>,
+    if_modified_since: Option<OffsetDateTime>,
+    if_unmodified_since: Option<OffsetDateTime>,
+}
+
+impl Conditions {
+    fn take_from(options: &mut BlobClientUploadOptions<'_>) -> Self {
+        Self {
+            if_match: options.if_match.take(),
+            if_none_match: options.if_none_match.take(),
+            if_modified_since: options.if_modified_since.take(),
+            if_unmodified_since: options.if_unmodified_since.take(),
+        }
+    }
+
+    /// Returns whether the conditions hold for this version. `None` stands for a missing blob.
+    fn are_met_by(&self, version: Option<&Version>) -> bool {
+        let Some(Version { etag, modified }) = version else { return self.if_match.is_none() };
+        // Listings give ETags without quotes.
+        let unquoted = |etag: &Etag| etag.to_string().trim_matches('"').to_owned();
+        let matches = |given: &Etag| ["*", &unquoted(etag)].contains(&unquoted(given).as_str());
+        let is_modified_since = |time| modified.is_none_or(|modified| modified > time);
+        self.if_match.as_ref().is_none_or(matches)
+            && !self.if_none_match.as_ref().is_some_and(matches)
+            && self.if_modified_since.is_none_or(is_modified_since)
+            && !self.if_unmodified_since.is_some_and(is_modified_since)
+    }
+}
+
+fn conditions_not_met() -> Error {
+    Error::unavailable("the blob doesn't match the conditions of the upload").with_advice("read the blob again")
+}
+
+/// Returns the blob's version and metadata. The version is `None` if the blob doesn't exist.
+async fn read_metadata(blob: &BlobClient) -> Result<(Option<Version>, Metadata)> {
     match require_service(blob.get_properties(None).await) {
         Ok(found) => {
             let etag = found.headers().get_optional_str(&ETAG).unwrap_or_default().to_owned();
             let metadata =
                 found.metadata().map_err(|error| failure::error("can't read the metadata of the blob", &error))?;
-            Ok((Some(Etag::from(etag)), metadata))
+            Ok((Some(Version { etag: Etag::from(etag), modified: found.last_modified().ok().flatten() }), metadata))
         }
         Err(error) if failure::is_missing_blob(&error) => Ok((None, Metadata::new())),
         Err(error) => Err(failure::error("can't read the blob", &error)),

@@ -1,12 +1,13 @@
 //! Builds the HTTP client for the SDK, with rustls, no redirects, and timeouts that suit leases.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use azure_core::http::{HttpClient, Url};
+use azure_core::http::{AsyncRawResponse, HttpClient, Request, Url};
 use futures_util::future::select_ok;
 use pilotman_core::{Error, Result};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use rustls::ClientConfig;
 use tokio::net::{TcpStream, lookup_host};
 
 use crate::options::Source;
@@ -16,6 +17,9 @@ use crate::tls;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between connection attempts to successive addresses.
 const HEAD_START: Duration = Duration::from_millis(250);
+/// How long the service may be silent before the pooled connections are replaced. It is below the operation timeout, so
+/// the first retry gets a new connection.
+const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// Returns a client for this endpoint.
 pub(crate) fn client(
@@ -23,20 +27,69 @@ pub(crate) fn client(
     ca: Option<Source<Vec<u8>>>,
     connect_timeout: Duration,
 ) -> Result<Arc<dyn HttpClient>> {
+    let (endpoint, tls) = (endpoint.clone(), tls::config(endpoint, ca)?);
+    let pool = Pool { client: reqwest_client(&endpoint, &tls, connect_timeout)?, waiting_since: None };
+    Ok(Arc::new(Client { endpoint, tls, connect_timeout, pool: Mutex::new(pool) }))
+}
+
+/// An HTTP client that replaces all its connections when the service falls silent. A firewall or a change of network
+/// can silence them all at once, and trying each in turn would take longer than a lease.
+#[derive(Debug)]
+struct Client {
+    endpoint: Url,
+    tls: ClientConfig,
+    connect_timeout: Duration,
+    pool: Mutex<Pool>,
+}
+
+#[derive(Debug)]
+struct Pool {
+    client: reqwest::Client,
+    /// When the first request after the last response was sent. `None` if there is no such request.
+    waiting_since: Option<Instant>,
+}
+
+impl Client {
+    fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the client for a new request. Requests that are running keep their connections.
+    fn start_request(&self) -> reqwest::Client {
+        let mut pool = self.pool();
+        if pool.waiting_since.is_some_and(|since| since.elapsed() > MAX_SILENCE)
+            && let Ok(client) = reqwest_client(&self.endpoint, &self.tls, self.connect_timeout)
+        {
+            *pool = Pool { client, waiting_since: None };
+        }
+        pool.waiting_since.get_or_insert_with(Instant::now);
+        pool.client.clone()
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpClient for Client {
+    async fn execute_request(&self, request: &Request) -> azure_core::Result<AsyncRawResponse> {
+        let response = self.start_request().execute_request(request).await?;
+        self.pool().waiting_since = None;
+        Ok(response)
+    }
+}
+
+fn reqwest_client(endpoint: &Url, tls: &ClientConfig, connect_timeout: Duration) -> Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
         .dns_resolver(Arc::new(ReachableFirst(endpoint.clone())))
         .pool_idle_timeout(IDLE_TIMEOUT)
-        .tls_backend_preconfigured(tls::config(endpoint, ca)?);
+        .tls_backend_preconfigured(tls.clone());
     if is_loopback(endpoint) {
         builder = builder.no_proxy();
     }
-    let client = builder.build().map_err(|error| {
+    builder.build().map_err(|error| {
         // The proxy environment variables may be invalid, and their URLs may contain passwords.
         Error::misconfigured("can't create an HTTP client").with_source(error.without_url())
-    })?;
-    Ok(Arc::new(client))
+    })
 }
 
 /// Resolves the endpoint's host, and puts an address that accepts connections first. Without this, the HTTP client

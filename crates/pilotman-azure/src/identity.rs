@@ -5,15 +5,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use azure_core::credentials::{AccessToken, Secret, TokenCredential, TokenRequestOptions};
+use azure_core::http::{ClientOptions, Transport};
 use azure_identity::{
-    ClientSecretCredential, DeveloperToolsCredential, ManagedIdentityCredential, ManagedIdentityCredentialOptions,
-    UserAssignedId, WorkloadIdentityCredential, WorkloadIdentityCredentialOptions,
+    ClientAssertionCredentialOptions, ClientSecretCredential, ClientSecretCredentialOptions, DeveloperToolsCredential,
+    ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
+    WorkloadIdentityCredentialOptions,
 };
 use pilotman_core::address::unquote;
 use pilotman_core::{Error, Result};
 
 /// How long to wait for the managed identity before falling back to the developer login.
 const MANAGED_IDENTITY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit for connecting to a token endpoint, as in the SDK's default client.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the credential that the environment configures; see [`AzureBlob::entra`](crate::AzureBlob::entra).
 pub(crate) fn from_environment() -> Result<Arc<dyn TokenCredential>> {
@@ -26,30 +30,59 @@ pub(crate) fn from_environment() -> Result<Arc<dyn TokenCredential>> {
                     client_id,
                     tenant_id: read_var("AZURE_TENANT_ID"),
                     token_file_path: Some(token_file.into()),
-                    ..Default::default()
+                    credential_options: ClientAssertionCredentialOptions { client_options: login_options()? },
                 };
                 WorkloadIdentityCredential::new(Some(options)).map(|credential| credential as Arc<dyn TokenCredential>)
             }
             (None, Some(secret), Some(client)) => {
                 let tenant = read_var("AZURE_TENANT_ID")
                     .ok_or_else(|| Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_TENANT_ID is not"))?;
-                ClientSecretCredential::new(&tenant, client, Secret::new(secret), None)
+                let options = ClientSecretCredentialOptions { client_options: login_options()? };
+                ClientSecretCredential::new(&tenant, client, Secret::new(secret), Some(options))
                     .map(|credential| credential as Arc<dyn TokenCredential>)
             }
             (None, Some(_), None) => {
                 return Err(Error::misconfigured("AZURE_CLIENT_SECRET is set, but AZURE_CLIENT_ID is not"));
             }
-            (None, None, client) => managed_or_developer(client),
+            (None, None, client) => managed_or_developer(client, managed_identity_options()?),
         };
     // Discard the original error, which may quote environment variables.
-    credential.map_err(|_| Error::misconfigured("the AZURE_… variables contain no valid credential"))
+    credential.map_err(|_| {
+        Error::misconfigured("the AZURE_… variables contain no valid credential").with_advice(
+            "check AZURE_TENANT_ID and AZURE_CLIENT_ID, and that the file in AZURE_FEDERATED_TOKEN_FILE is readable",
+        )
+    })
 }
 
-fn managed_or_developer(client: Option<String>) -> azure_core::Result<Arc<dyn TokenCredential>> {
-    let options = ManagedIdentityCredentialOptions {
-        user_assigned_id: client.map(UserAssignedId::ClientId),
-        ..Default::default()
-    };
+/// Returns the options for requests to Entra ID.
+fn login_options() -> Result<ClientOptions> {
+    client_options(reqwest::Client::builder())
+}
+
+/// Returns the options for requests to the managed identity's endpoint. That endpoint is local, so a proxy can't reach
+/// it. Azure serves it without TLS, so it works without CA certificates.
+fn managed_identity_options() -> Result<ClientOptions> {
+    let direct = || reqwest::Client::builder().no_proxy();
+    client_options(direct()).or_else(|_| client_options(direct().tls_certs_only([])))
+}
+
+/// Returns options with an HTTP client. The SDK's default client panics if the system has no CA certificates.
+fn client_options(builder: reqwest::ClientBuilder) -> Result<ClientOptions> {
+    let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT);
+    let client = builder.build().map_err(|error| {
+        Error::misconfigured("can't create an HTTP client for Entra ID")
+            .with_source(error.without_url())
+            .with_advice("install the system's CA certificates, or name a file with them in SSL_CERT_FILE")
+    })?;
+    Ok(ClientOptions { transport: Some(Transport::new(Arc::new(client))), ..ClientOptions::default() })
+}
+
+fn managed_or_developer(
+    client_id: Option<String>,
+    client_options: ClientOptions,
+) -> azure_core::Result<Arc<dyn TokenCredential>> {
+    let options =
+        ManagedIdentityCredentialOptions { user_assigned_id: client_id.map(UserAssignedId::ClientId), client_options };
     let managed =
         ManagedIdentityCredential::new(Some(options)).map(|credential| credential as Arc<dyn TokenCredential>);
     let developer = DeveloperToolsCredential::new(None).map(|credential| credential as Arc<dyn TokenCredential>);

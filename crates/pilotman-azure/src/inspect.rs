@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use azure_core::error::ErrorKind as SdkKind;
+use azure_storage_blob::BlobContainerClient;
 use azure_storage_blob::models::{
     BlobContainerClientListBlobsOptions, BlobItem, LeaseDuration, LeaseState, ListBlobsIncludeItem,
 };
@@ -15,7 +16,7 @@ use crate::answer::{reclassify_proxy_error, require_service};
 use crate::blob::{Answer, Blob, OWNER_KEY, Properties};
 use crate::failure;
 use crate::retry::retry;
-use crate::store::{CHECK_BLOB, Store, within};
+use crate::store::{Store, within};
 use crate::tokens;
 
 /// How long a caller-supplied client may take to break a lease, including its own retries.
@@ -31,7 +32,7 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
         store.prepare().await?;
     }
     // Query a nonexistent blob. Any credential that can lock may do that, but not all may read container properties.
-    let name = store.single_blob_name().unwrap_or(CHECK_BLOB).to_owned();
+    let name = store.single_blob_name().map_or_else(|| store.check_blob_name(), str::to_owned);
     let answer = match store.blob_by_raw_name(name.clone()) {
         Some(blob) => retry(store, || blob.properties()).await.answer,
         None => store.blob(&name)?.properties().await,
@@ -46,7 +47,7 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
 /// Checks that the container exists. A `HEAD` response has no body, so a 404 without an error code header could refer
 /// to either the blob or the container.
 async fn check_container(store: &Store, missing: &azure_core::Error) -> Result<()> {
-    let container_exists = failure::service_error(missing).is_some_and(|response| response.code == "BlobNotFound");
+    let container_exists = failure::has_code(missing, &["BlobNotFound"]);
     let Some(container) = store.container().filter(|_| !container_exists) else { return Ok(()) };
     match require_service(container.get_properties(None).await) {
         Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 404) => {
@@ -71,7 +72,7 @@ pub(crate) async fn inspect(store: &Store, target: &Target, blob: &Blob) -> Resu
 async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     match retry(store, || blob.properties()).await.answer {
         Ok(properties) => Ok(Some(properties)),
-        Err(error) if failure::is_missing_blob(&error) => Ok(None),
+        Err(error) if failure::is_missing_blob(&error) || store.will_create_container(&error) => Ok(None),
         Err(error) => Err(store.request_error("can't read the state of the lock", &error)),
     }
 }
@@ -115,17 +116,26 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
     let Some(container) = store.container() else {
         return Err(Error::unsupported("a client for one blob can't list locks"));
     };
-    let prefix = store.naming.prefix();
-    let options = BlobContainerClientListBlobsOptions {
+    match retry(store, || list_once(store, container)).await.answer {
+        Err(error) if store.will_create_container(&error) => Ok(Vec::new()),
+        answer => answer.map_err(|error| store.request_error("can't list the locks", &error)),
+    }
+}
+
+/// Returns the options that list the blobs with the prefix, and their metadata.
+pub(crate) fn list_options(store: &Store) -> BlobContainerClientListBlobsOptions<'static> {
+    BlobContainerClientListBlobsOptions {
         include: Some(vec![ListBlobsIncludeItem::Metadata]),
-        prefix: Some(prefix.to_owned()).filter(|prefix| !prefix.is_empty()),
+        prefix: Some(store.naming.prefix().to_owned()).filter(|prefix| !prefix.is_empty()),
         ..Default::default()
-    };
-    let failed = |error| store.request_error("can't list the locks", &error);
-    let mut pages = container.list_blobs(Some(options)).map_err(failed)?.into_pages();
+    }
+}
+
+async fn list_once(store: &Store, container: &BlobContainerClient) -> Answer<Vec<Inspection>> {
+    let mut pages = container.list_blobs(Some(list_options(store)))?.into_pages();
     let mut found = Vec::new();
-    while let Some(page) = pages.try_next().await.map_err(|error| failed(reclassify_proxy_error(error)))? {
-        let items = require_service(Ok(page)).and_then(|page| page.into_model()).map_err(failed)?.blob_items;
+    while let Some(page) = pages.try_next().await.map_err(reclassify_proxy_error)? {
+        let items = require_service(Ok(page))?.into_model()?.blob_items;
         found.extend(items.into_iter().filter_map(|item| inspect_item(store, item)));
     }
     Ok(found)

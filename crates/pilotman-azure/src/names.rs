@@ -61,6 +61,15 @@ impl Naming {
     }
 }
 
+/// Returns the name of the blob that stores a lock's record of this kind. The lock's blob name is hashed if the result
+/// would be too long.
+pub(crate) fn record_blob(lock_blob: &str, kind: &str) -> String {
+    let suffix = format!(".pm-{kind}");
+    let room = MAX_UNITS - suffix.len();
+    let base = if utf16_len(lock_blob) <= room { lock_blob.to_owned() } else { hashed(lock_blob, lock_blob, room) };
+    base + &suffix
+}
+
 /// Maps a name as the .NET library and its SDK do.
 fn dotnet(name: &str, max_units: usize) -> String {
     let valid = make_valid(name);

@@ -137,7 +137,7 @@ impl AzureBlob {
 
     /// Uses a container with a connection string from the portal:
     /// `DefaultEndpointsProtocol=https;AccountName=…;AccountKey=…`, one with `SharedAccessSignature=…`, or
-    /// `UseDevelopmentStorage=true`.
+    /// `UseDevelopmentStorage=true`. The last can have a `BlobEndpoint` for an emulator at another address.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl AzureBlob {
     pub fn connection_string(text: &str, container: &str) -> Result<Self> {
         let parsed = ConnectionString::parse(text)?;
         if parsed.emulator {
-            return Self::emulator(container);
+            return Self::emulator_at(parsed.blob_endpoint.as_deref().unwrap_or(EMULATOR_ENDPOINT), container);
         }
         let mut azure = Self::endpoint(&parsed.endpoint()?, container)?;
         if let Some(account) = &parsed.account {
@@ -180,7 +180,11 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the name of the container is invalid.
     pub fn emulator(container: &str) -> Result<Self> {
-        Self::endpoint(EMULATOR_ENDPOINT, container)?.account_name(EMULATOR_ACCOUNT).account_key(EMULATOR_KEY)
+        Self::emulator_at(EMULATOR_ENDPOINT, container)
+    }
+
+    fn emulator_at(endpoint: &str, container: &str) -> Result<Self> {
+        Self::endpoint(endpoint, container)?.account_name(EMULATOR_ACCOUNT).account_key(EMULATOR_KEY)
     }
 
     /// Uses an existing client, with its own credential, transport and retries. By default, the SDK retries for up to a
@@ -270,7 +274,8 @@ impl AzureBlob {
     ///
     /// # Errors
     ///
-    /// Returns `Misconfigured` if the variables are contradictory or incomplete.
+    /// Returns `Misconfigured` if the variables are invalid or incomplete, or if the login needs CA certificates and
+    /// the system has none.
     pub fn entra(self) -> Result<Self> {
         Ok(self.credential(crate::identity::from_environment()?))
     }
@@ -304,8 +309,7 @@ impl AzureBlob {
         Ok(self)
     }
 
-    /// Sets the default lease duration: 15 s to 60 s, rounded up to whole seconds by the server.
-    /// Default: 30 s.
+    /// Sets the default lease duration: 15 s to 60 s. The service gets it rounded up to whole seconds. Default: 30 s.
     ///
     /// # Errors
     ///
@@ -333,15 +337,15 @@ impl AzureBlob {
     }
 
     /// Sets whether to keep the blobs of released locks for the next holder. That saves creating them again, and
-    /// leaves no deleted blobs in an account with soft delete, but nothing removes the blobs. Default: `false`, so the
-    /// holder that created a blob deletes it, as in the .NET library.
+    /// avoids the cost of deleted blobs in an account with soft delete. But the blobs then stay forever. Default:
+    /// `false`, so a release deletes the blob that was created for the lock, as in the .NET library.
     pub fn keep_blobs(mut self, keep: bool) -> Self {
         self.keep_blobs = keep;
         self
     }
 
     /// Sets the timeout for connecting and for the initial setup: creating the container and fetching an Entra ID
-    /// token. Default: 5 s.
+    /// token. Default: 5 s. An attempt or a renewal still times out after 2 s, including any new connection.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
         self.connect_timeout = limit;
         self
@@ -396,7 +400,7 @@ fn misconfigured(message: impl Into<String>) -> Error {
 impl fmt::Debug for AzureBlob {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("AzureBlob")
-            .field("place", &self.location)
+            .field("location", &self.location)
             .field("access", &self.access)
             .field("names", &self.names)
             .field("prefix", &self.prefix)

@@ -7,8 +7,8 @@ use pilotman_core::{Error, Result};
 
 use crate::backend::AzureBackend;
 use crate::blob::{Blob, Metadata, Properties};
-use crate::failure;
 use crate::retry::retry;
+use crate::{failure, names};
 
 /// The metadata key of a record. It must differ from the keys that identify a lock.
 const RECORD_KEY: &str = "record";
@@ -46,12 +46,12 @@ impl Content {
 
 impl AzureBackend {
     fn record_blob(&self, key: &RecordKey) -> Result<Blob> {
-        let lock = self.store.blob(key.name.as_str())?;
+        let lock = self.store.blob_of(&key.name)?;
         let unsupported = || {
             Error::unsupported("a client for one blob can't store records")
                 .with_advice("use a client for the container")
         };
-        self.store.blob_by_raw_name(format!("{}.pm-{}", lock.name, key.kind.as_str())).ok_or_else(unsupported)
+        self.store.blob_by_raw_name(names::record_blob(&lock.name, key.kind.as_str())).ok_or_else(unsupported)
     }
 
     async fn read_properties(&self, blob: &Blob) -> Result<Option<Properties>> {
@@ -94,7 +94,7 @@ fn is_race(error: &azure_core::Error) -> bool {
 
 fn not_a_record(blob: &Blob) -> Error {
     Error::misconfigured(format!("the blob {} is not a record of an election or a job", blob.name))
-        .with_advice("delete it to reset the election's value or the job's last run")
+        .with_advice("use another name, or delete the blob if no other lock or program uses it")
 }
 
 impl RecordStore for AzureBackend {

@@ -49,9 +49,10 @@ impl Sas {
         url.query_pairs().find(|(given, _)| given == name).map(|(_, value)| value.into_owned())
     }
 
-    /// Returns the expiry time, or `None` if a stored access policy sets it.
+    /// Returns the expiry time, or `None` if a stored access policy sets it. A user delegation SAS ends early if its
+    /// key expires first (`ske`).
     pub(crate) fn expires(&self) -> Option<OffsetDateTime> {
-        parse_time(&self.value("se")?)
+        ["se", "ske"].into_iter().filter_map(|name| parse_time(&self.value(name)?)).min()
     }
 
     /// Returns when the signature becomes valid.
@@ -61,8 +62,8 @@ impl Sas {
 
     /// Returns which of these permissions are missing, or `None` if a policy sets them.
     pub(crate) fn missing_permissions(&self, needed: &str) -> Option<String> {
-        let rights = self.value("sp")?;
-        Some(needed.chars().filter(|right| !rights.contains(*right)).collect())
+        let granted = self.value("sp")?;
+        Some(needed.chars().filter(|permission| !granted.contains(*permission)).collect())
     }
 
     /// Returns whether the signature is for one blob, not for a container or an account.

@@ -27,8 +27,6 @@ use crate::sas::Signer;
 use crate::shared_key::SharedKey;
 use crate::{doctor, failure, http};
 
-/// A blob that is queried to check the container. It need not exist.
-pub(crate) const CHECK_BLOB: &str = "pilotman-check";
 /// The maximum number of blobs whose properties are cached.
 const MAX_CACHED: usize = 1000;
 /// How long to suspend deletions after one is denied. An administrator may grant the permission while the program runs.
@@ -147,6 +145,17 @@ impl Store {
         }
     }
 
+    /// Returns the name of a blob that is queried to check the container. The blob need not exist. Its name has the
+    /// prefix, because the credential may be limited to that.
+    pub(crate) fn check_blob_name(&self) -> String {
+        format!("{}pilotman-check", self.naming.prefix())
+    }
+
+    /// Returns whether the error means that the container is missing, and that the next attempt will create it.
+    pub(crate) fn will_create_container(&self, error: &SdkError) -> bool {
+        self.options.create_container && failure::has_code(error, &["ContainerNotFound"])
+    }
+
     /// Returns the blob name if this is a single-blob client.
     pub(crate) fn single_blob_name(&self) -> Option<&str> {
         match &self.clients {
@@ -207,8 +216,7 @@ impl Store {
         {
             bearer.reject_token();
         }
-        if failure::has_code(error, &["ContainerNotFound"]) && self.options.create_container {
-            // The container was deleted. The next attempt creates it again.
+        if self.will_create_container(error) {
             self.is_ready.store(false, Ordering::Release);
             return Error::unavailable(format!("{action}: the container was deleted")).no_effect(true);
         }
@@ -254,15 +262,24 @@ impl Store {
     /// Returns whether attempts can start. They need a cached Entra ID token, if one is used, because fetching it can
     /// exceed the operation timeout.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_ready.load(Ordering::Acquire) && self.bearer.as_ref().is_none_or(|bearer| bearer.has_token())
+        self.is_ready.load(Ordering::Acquire) && !self.lacks_token()
     }
 
-    /// Creates the container if the options say so, and gets the first Entra ID token if necessary.
+    fn lacks_token(&self) -> bool {
+        self.bearer.as_ref().is_some_and(|bearer| !bearer.has_token())
+    }
+
+    /// Creates the container if `create-container` is set, and gets the first Entra ID token if necessary.
     pub(crate) async fn prepare(&self) -> Result<()> {
         let limit = self.options.connect_timeout;
         let prepared = within(self.environment(), limit, self.prepare_without_timeout()).await;
         prepared.unwrap_or_else(|| {
-            Err(Error::unavailable(format!("the service did not respond within {limit:?}")).no_effect(true))
+            let error = match self.lacks_token() {
+                true => Error::unavailable(format!("no Entra ID token arrived within {limit:?}"))
+                    .with_advice("check the connection to Entra ID, or raise connect-timeout"),
+                false => Error::unavailable(format!("the service did not respond within {limit:?}")),
+            };
+            Err(error.no_effect(true))
         })?;
         self.is_ready.store(true, Ordering::Release);
         Ok(())
@@ -285,7 +302,7 @@ impl Store {
             // Without the permission to create a container, an existing one may still be usable.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
                 // A SAS for the container can't read the container's properties, so query a blob.
-                match require_service(container.blob_client(CHECK_BLOB).get_properties(None).await) {
+                match require_service(container.blob_client(&self.check_blob_name()).get_properties(None).await) {
                     Ok(_) => Ok(()),
                     Err(missing) if failure::is_missing_blob(&missing) => Ok(()),
                     Err(_) => Err(self.request_error("can't create the container", &error)),
@@ -318,12 +335,14 @@ pub(crate) async fn within<T>(
     pilotman_core::backend::within(&environment.clock, limit, work).await
 }
 
-/// Adds a timeout to operations that get none from the engine, such as inspecting locks.
+/// Adds a timeout to operations that get none from the engine, such as inspecting locks. They may have to
+/// connect first, so a longer `connect-timeout` replaces `limit`.
 pub(crate) async fn with_timeout<T>(
     store: &Store,
     limit: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
+    let limit = limit.max(store.options.connect_timeout);
     within(store.environment(), limit, work)
         .await
         .unwrap_or_else(|| Err(Error::unavailable(format!("the service did not respond within {limit:?}"))))

@@ -33,6 +33,28 @@ async fn connection_string_with_key_or_sas_works() {
     }
 }
 
+#[test]
+fn emulator_connection_string_can_name_its_endpoint() {
+    let text = "UseDevelopmentStorage=true;BlobEndpoint=http://azurite:10001/devstoreaccount1";
+    let azure = format!("{:?}", AzureBlob::connection_string(text, "locks").unwrap());
+    assert!(azure.contains("http://azurite:10001/") && azure.contains("account key"), "{azure}");
+}
+
+#[tokio::test]
+async fn container_that_is_not_created_yet_has_no_holders() {
+    let locks = locks_with(options(&azurite(), &unique("later")));
+    assert!(locks.inspect("a", pilotman_core::Primitive::Mutex).await.unwrap().holders.is_empty());
+    assert!(locks.list().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn user_delegation_sas_expires_with_its_key() {
+    let azure = AzureBlob::endpoint(&azurite(), "locks").unwrap();
+    let sas = "sv=2019-12-12&sr=c&sp=rwd&se=2100-01-01&ske=2020-01-01T00:00:00Z&sig=x";
+    let error = locks_with(azure.sas(sas).unwrap()).check().await.unwrap_err();
+    assert!(error.to_string().contains("the SAS has expired"), "{error}");
+}
+
 #[tokio::test]
 async fn endpoint_with_sas_works() {
     let endpoint = azurite();

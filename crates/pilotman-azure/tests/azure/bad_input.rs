@@ -219,3 +219,25 @@ fn entra_variables_may_be_quoted() {
         assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn unknown_account_is_misconfigured() {
+    let locks = locks_with(key_options(&format!("{}x", azurite()), "locks"));
+    for error in
+        [locks.mutex("a").acquire().await.unwrap_err(), locks.inspect("a", Primitive::Mutex).await.unwrap_err()]
+    {
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("account"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn rejection_names_a_firewall_or_disabled_keys() {
+    let endpoint = azurite();
+    let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
+    for (code, advice) in [("AuthorizationFailure", "firewall"), ("KeyBasedAuthenticationNotPermitted", "auth=entra")] {
+        front.respond_with(error_response("403 Forbidden", code));
+        let locks = locks_with(key_options(&crate::faults::with_port(&endpoint, front.port), "locks"));
+        let error = locks.mutex("a").acquire().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(advice), "{error}");
+    }
+}

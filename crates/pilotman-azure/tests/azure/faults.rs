@@ -334,3 +334,28 @@ async fn lost_response_does_not_hide_a_broken_lease() {
     proxy.lose_reply("DELETE /", 0);
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
 }
+
+#[tokio::test]
+async fn all_silent_connections_are_replaced_after_one_timeout() {
+    let endpoint = azurite();
+    let ((_, name), proxy) = (new_container(&endpoint, "pool").await, proxy_in_front_of(&endpoint));
+    let locks = locks_with(key_options(&with_port(&endpoint, proxy.port()), &name));
+    // Concurrent requests fill the pool with connections.
+    proxy.delay(Duration::ZERO, Duration::from_millis(100));
+    futures_util::future::try_join_all((0..16).map(|_| locks.check())).await.unwrap();
+    proxy.stall_existing();
+    let mut failures = 0;
+    while let Err(error) = locks.mutex(format!("m{failures}")).try_acquire().await {
+        failures += 1;
+        assert!(failures < 5, "each attempt takes another silent connection: {error}");
+    }
+}
+
+#[tokio::test]
+async fn listing_is_retried_after_a_lost_response() {
+    let endpoint = azurite();
+    let ((_, name), proxy) = (new_container(&endpoint, "relist").await, proxy_in_front_of(&endpoint));
+    proxy.lose_reply("comp=list", 0);
+    assert!(locks(&with_port(&endpoint, proxy.port()), &name).list().await.unwrap().is_empty());
+    assert!(proxy.wait_lost_replies(1, Duration::from_secs(10)));
+}

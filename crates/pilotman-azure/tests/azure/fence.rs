@@ -1,7 +1,9 @@
 //! Tests fenced uploads. The rules common to all kinds of fenced writes are tested in the crate `pilotman`.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
+use pilotman_azure::azure_core::time::OffsetDateTime;
 use pilotman_azure::azure_storage_blob::models::{BlobClientGetPropertiesResultHeaders, BlobClientUploadOptions};
 use pilotman_azure::fence;
 use pilotman_core::{ErrorKind, Fence};
@@ -35,4 +37,29 @@ async fn an_upload_keeps_metadata_and_the_conditions_of_its_caller() {
 
     let error = fence::upload(&blob, &Fence::new("x".repeat(5000), "redis/mutex", 9).unwrap(), "4", None).await;
     assert_eq!(error.unwrap_err().kind(), ErrorKind::InvalidName);
+}
+
+#[tokio::test]
+async fn upload_happens_only_if_its_condition_holds() {
+    let (container, _) = new_container(&azurite(), "condition").await;
+    let (blob, fence) = (container.blob_client("a"), Fence::new("m", "redis/mutex", 1).unwrap());
+    let (now, hour) = (OffsetDateTime::now_utc(), Duration::from_secs(3600));
+    let if_exists = || BlobClientUploadOptions { if_match: Some("*".into()), ..Default::default() };
+    let if_missing = || BlobClientUploadOptions { if_none_match: Some("*".into()), ..Default::default() };
+    let if_modified = |time| BlobClientUploadOptions { if_modified_since: Some(time), ..Default::default() };
+    let if_unmodified = |time| BlobClientUploadOptions { if_unmodified_since: Some(time), ..Default::default() };
+    let steps = [
+        (if_exists(), false),
+        (if_missing(), true),
+        (if_missing(), false),
+        (if_exists(), true),
+        (if_modified(now + hour), false),
+        (if_modified(now - hour), true),
+        (if_unmodified(now - hour), false),
+        (if_unmodified(now + hour), true),
+    ];
+    for (step, (options, succeeds)) in steps.into_iter().enumerate() {
+        let uploaded = fence::upload(&blob, &fence, "1", Some(options)).await;
+        assert_eq!(uploaded.is_ok(), succeeds, "step {step}: {uploaded:?}");
+    }
 }

@@ -5,12 +5,14 @@ mod access;
 mod bad_input;
 mod common;
 mod dotnet;
+mod entra;
 mod faults;
 mod fence;
 mod front;
 mod leases;
 mod middlebox;
 mod physical;
+mod records;
 mod sdk_retries;
 #[path = "../shared/mod.rs"]
 mod shared;

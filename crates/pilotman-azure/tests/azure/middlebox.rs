@@ -1,4 +1,4 @@
-//! Tests writes that an intermediary answers in place of the service, while reads still get through.
+//! Tests with an intermediary that intercepts some requests, while the others reach the service.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,10 +7,13 @@ use std::time::Duration;
 use pilotman_azure::azure_core::http::headers::Headers;
 use pilotman_azure::azure_core::http::policies::{Policy, PolicyResult};
 use pilotman_azure::azure_core::http::{
-    AsyncRawResponse, ClientOptions, Context, Method, Request, RequestContent, RetryOptions, StatusCode,
+    AsyncRawResponse, ClientOptions, Context, Method, Request, RequestContent, RetryOptions, StatusCode, Url,
 };
-use pilotman_azure::azure_storage_blob::{BlobContainerClient, BlobContainerClientOptions};
+use pilotman_azure::azure_core::time::OffsetDateTime;
+use pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions;
+use pilotman_azure::azure_storage_blob::{BlobClient, BlobContainerClient, BlobContainerClientOptions};
 use pilotman_azure::{AzureBlob, fence};
+use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Fence, Primitive};
 
 use crate::common::{azurite, locks_with, new_container};
@@ -30,11 +33,16 @@ impl Middlebox {
     }
 
     fn in_front_of(self: Arc<Self>, container: &BlobContainerClient) -> BlobContainerClient {
-        let client_options =
-            ClientOptions { per_try_policies: vec![self], retry: RetryOptions::none(), ..Default::default() };
-        let options = BlobContainerClientOptions { client_options, ..Default::default() };
-        BlobContainerClient::new(container.url().clone(), None, Some(options)).unwrap()
+        with_policy(container, self)
     }
+}
+
+/// Returns a client for the same container whose requests pass through `policy`.
+fn with_policy(container: &BlobContainerClient, policy: Arc<dyn Policy>) -> BlobContainerClient {
+    let client_options =
+        ClientOptions { per_try_policies: vec![policy], retry: RetryOptions::none(), ..Default::default() };
+    let options = BlobContainerClientOptions { client_options, ..Default::default() };
+    BlobContainerClient::new(container.url().clone(), None, Some(options)).unwrap()
 }
 
 // `send` must elide the same lifetimes as its declaration in the trait.
@@ -96,4 +104,74 @@ async fn diagnose_fails_while_the_service_is_busy() {
     let client = Middlebox::new("", StatusCode::ServiceUnavailable, "ServerBusy").in_front_of(&container);
     let error = locks_with(AzureBlob::container_client(client)).diagnose().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+}
+
+/// Denies requests outside the folder `app/`, as a SAS for a directory or a role with a condition does.
+#[derive(Debug)]
+struct OneFolder;
+
+#[allow(elided_lifetimes_in_paths)]
+#[async_trait::async_trait]
+impl Policy for OneFolder {
+    async fn send(&self, ctx: &Context, request: &mut Request, next: &[Arc<dyn Policy>]) -> PolicyResult {
+        if request.url().as_str().contains("app%2F") {
+            return next[0].send(ctx, request, &next[1..]).await;
+        }
+        let mut headers = Headers::new();
+        headers.insert("x-ms-error-code", "AuthorizationPermissionMismatch");
+        Ok(AsyncRawResponse::from_bytes(StatusCode::Forbidden, headers, Vec::new()))
+    }
+}
+
+#[tokio::test]
+async fn doctor_needs_no_permission_outside_the_prefix() {
+    let (container, _) = new_container(&azurite(), "folder").await;
+    let azure = AzureBlob::container_client(with_policy(&container, Arc::new(OneFolder))).prefix("app/").unwrap();
+    let findings = locks_with(azure).diagnose().await.unwrap();
+    let is_fine = |about| findings.iter().any(|finding| finding.about == about && finding.severity == Severity::Fine);
+    assert!(["use", "rights", "list"].into_iter().all(is_fine), "{findings:?}");
+}
+
+/// Lets a newer holder write the blob just before each upload. Also enforces Azure's rule that a write has only one
+/// condition, which Azurite doesn't.
+#[derive(Debug)]
+struct NewerHolder(Url);
+
+#[allow(elided_lifetimes_in_paths)]
+#[async_trait::async_trait]
+impl Policy for NewerHolder {
+    async fn send(&self, ctx: &Context, request: &mut Request, next: &[Arc<dyn Policy>]) -> PolicyResult {
+        if request.method() == Method::Put {
+            assert_eq!(request.headers().iter().filter(|(name, _)| name.as_str().starts_with("if-")).count(), 1);
+            let blob = BlobClient::new(self.0.clone(), None, None).unwrap();
+            fence::upload(&blob, &Fence::new("m", "redis/mutex", 2).unwrap(), "newer", None).await.unwrap();
+        }
+        next[0].send(ctx, request, &next[1..]).await
+    }
+}
+
+#[tokio::test]
+async fn conditions_of_the_caller_do_not_weaken_the_fence() {
+    let (container, _) = new_container(&azurite(), "conditions").await;
+    let older = Fence::new("m", "redis/mutex", 1).unwrap();
+    let now = OffsetDateTime::now_utc();
+    let cases = [
+        BlobClientUploadOptions { if_match: Some("*".into()), ..Default::default() },
+        BlobClientUploadOptions { if_none_match: Some("*".into()), ..Default::default() },
+        BlobClientUploadOptions { if_none_match: Some("\"0x1\"".into()), ..Default::default() },
+        BlobClientUploadOptions { if_modified_since: Some(now - Duration::from_secs(3600)), ..Default::default() },
+        BlobClientUploadOptions { if_unmodified_since: Some(now - Duration::from_secs(3600)), ..Default::default() },
+    ];
+    for options in cases {
+        for exists in [true, false] {
+            let name = crate::common::unique("a");
+            let direct = container.blob_client(&name);
+            if exists {
+                fence::upload(&direct, &older, "first", None).await.unwrap();
+            }
+            let blob = with_policy(&container, Arc::new(NewerHolder(direct.url().clone()))).blob_client(&name);
+            let error = fence::upload(&blob, &older, "late", Some(options.clone())).await.unwrap_err();
+            assert_eq!(error.advice(), Some("read the blob again"), "{error}");
+        }
+    }
 }

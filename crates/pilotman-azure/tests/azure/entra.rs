@@ -1,0 +1,93 @@
+//! Tests how `auth=entra` gets its tokens. Each test that reads the environment runs itself in a child process, whose
+//! variables name only loopback addresses.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_azure::AzureBlob;
+use pilotman_azure::azure_core::Result;
+use pilotman_azure::azure_core::credentials::{AccessToken, TokenCredential, TokenRequestOptions};
+use pilotman_core::ErrorKind;
+use pilotman_testkit::certificates::Certificates;
+
+use crate::common::{azurite, key_options, locks_with};
+use crate::faults::port_of;
+use crate::front::StubProxy;
+
+/// The variable that gives a child process the endpoint of Azurite.
+const ENDPOINT_VARIABLE: &str = "PILOTMAN_ENTRA_ENDPOINT";
+
+/// Runs a test in a child process that has these variables, no system CA certificates and no developer tools.
+async fn run_in_child(test: &str, variables: &[(&str, &str)]) {
+    let empty = tempfile::tempdir().unwrap();
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.arg(test).env_clear().envs(variables.iter().copied()).env(ENDPOINT_VARIABLE, azurite());
+    child.envs(["SSL_CERT_DIR", "PATH"].map(|name| (name, empty.path())));
+    let output = tokio::task::spawn_blocking(move || child.output()).await.unwrap().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+}
+
+/// Returns options that use TLS with a plain endpoint. A request that has its token fails in the handshake.
+fn tls_options(endpoint: &str, ca: &str) -> AzureBlob {
+    key_options(&endpoint.replace("http:", "https:"), "locks").ca(ca)
+}
+
+/// Returns a new CA certificate in PEM.
+fn some_ca() -> String {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::read_to_string(Certificates::make(directory.path()).unwrap().ca).unwrap()
+}
+
+#[tokio::test]
+async fn client_secret_without_system_certificates_is_misconfigured() {
+    if let Ok(endpoint) = std::env::var(ENDPOINT_VARIABLE) {
+        let error = key_options(&endpoint, "locks").entra().unwrap_err();
+        return assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("SSL_CERT"), "{error}");
+    }
+    let variables = ["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET"].map(|name| (name, "a"));
+    run_in_child("client_secret_without_system_certificates_is_misconfigured", &variables).await;
+}
+
+#[tokio::test]
+async fn managed_identity_needs_no_system_certificates_and_uses_no_proxy() {
+    if let Ok(endpoint) = std::env::var(ENDPOINT_VARIABLE) {
+        let azure = tls_options(&endpoint, &std::env::var("CA").unwrap());
+        let error = locks_with(azure.entra().unwrap()).check().await.unwrap_err();
+        return assert!(error.to_string().contains("doesn't use TLS"), "{error}");
+    }
+    let port = port_of(&azurite());
+    let (identity, proxy) = (StubProxy::in_front_of(port).await, StubProxy::in_front_of(port).await);
+    let token = r#"{"access_token":"a","expires_on":"9999999999","token_type":"Bearer","resource":"r"}"#;
+    for server in [&identity, &proxy] {
+        server.respond_with(format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{token}", token.len()).into());
+    }
+    let url = |server: &StubProxy| format!("http://127.0.0.1:{}", server.port);
+    // The two IDENTITY variables select the endpoint of App Service, so the metadata service is never queried.
+    let variables = [
+        ("IDENTITY_ENDPOINT", &*url(&identity)),
+        ("IDENTITY_HEADER", "a"),
+        ("HTTP_PROXY", &url(&proxy)),
+        ("CA", &some_ca()),
+    ];
+    run_in_child("managed_identity_needs_no_system_certificates_and_uses_no_proxy", &variables).await;
+    assert_eq!((identity.answered(), proxy.answered()), (1, 0));
+}
+
+/// A credential that never responds.
+#[derive(Debug)]
+struct SilentCredential;
+
+#[async_trait::async_trait]
+impl TokenCredential for SilentCredential {
+    async fn get_token(&self, _: &[&str], _: Option<TokenRequestOptions<'_>>) -> Result<AccessToken> {
+        std::future::pending().await
+    }
+}
+
+#[tokio::test]
+async fn timeout_names_the_missing_token() {
+    let azure = tls_options(&azurite(), &some_ca()).credential(Arc::new(SilentCredential));
+    let error = locks_with(azure.connect_timeout(Duration::from_millis(50))).mutex("a").acquire().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("Entra ID token"), "{error}");
+}
