@@ -127,8 +127,8 @@ impl Connector {
                 "{host} is behind a proxy, which may give a session's locks to others"
             ))
             .with_advice(
-                "connect to the server itself; if the proxy gives each connection its own session, always on the same \
-                     server, set proxy=session",
+                "connect to the server itself; if the proxy gives each connection its own session, always on the \
+                 same server, set proxy=session",
             )
             .no_effect(true));
         }

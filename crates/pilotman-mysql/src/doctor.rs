@@ -34,8 +34,8 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     findings.push(match session.mysql().trusts_proxy {
         true => Finding::note(
             "proxy",
-            "proxy=session claims that the proxy keeps each connection on its own session; the client can check that only \
-             in part",
+            "proxy=session claims that the proxy keeps each connection on its own session; the client can check \
+             that only in part",
         ),
         false => Finding::fine("proxy", "no proxy was found between this client and the server"),
     });
@@ -93,7 +93,8 @@ fn vanished_clients_finding(keepalive_seconds: Option<u64>) -> Finding {
         }
         _ => Finding::note(
             "vanished clients",
-            "if a holder's machine vanishes, its locks stay until the server's TCP keepalive fails: two hours by default",
+            "if a holder's machine vanishes, its locks stay until the server's TCP keepalive fails: two hours by \
+             default",
         )
         .advice("lower tcp_keepalive_time in MariaDB or the server's operating system, or use release --force"),
     }
@@ -144,7 +145,7 @@ fn idle_timeout_finding(server_timeout: u64, session_timeout: u64) -> Finding {
 async fn kill_rights_finding(session: &mut MySqlSession, user: &str, version: &str) -> Finding {
     let rows = session.rows("SHOW GRANTS").await.unwrap_or_default();
     match rows.iter().filter_map(|row| text(row, 0)).any(|grant| allows_kill(&grant, version)) {
-        true => Finding::fine("rights", format!("{user} may end the sessions of all users")),
+        true => Finding::fine("rights", format!("{user} may end the sessions of other users")),
         false => Finding::note(
             "rights",
             format!("{user} may only end sessions of the same user, so it can't break locks of others"),
@@ -163,6 +164,10 @@ fn allows_kill(grant: &str, version: &str) -> bool {
 async fn tokens_finding(session: &mut MySqlSession, is_durable: bool) -> Finding {
     const CLOCK_NOTE: &str = "tokens continue from the server's clock, which must not be set back";
     let table = session.mysql().quoted_token_table();
+    if session.mysql().database.is_none() && !table.contains('.') {
+        return Finding::note("tokens", "there are no fencing tokens, because no database is set")
+            .advice("add a database to the URL if you need tokens, elections or jobs");
+    }
     let finding = match tokens::check_table(session).await.map_err(failure::statement_error) {
         Ok(has_transactions) if !(has_transactions && is_durable) => Finding::note(
             "tokens",

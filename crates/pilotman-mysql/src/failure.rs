@@ -1,5 +1,7 @@
 //! Converts server and network errors into pilotman errors.
 
+use std::io;
+
 use mysql_async::{DriverError, Error as ClientError, IoError, TlsError};
 use pilotman_core::{Error, ErrorKind};
 
@@ -9,10 +11,11 @@ const NO_DATABASE: u16 = 1046;
 const UNKNOWN_DATABASE: u16 = 1049;
 const UNKNOWN_TABLE: u16 = 1146;
 const INTERRUPTED: u16 = 1317;
+const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 const NEEDS_TLS: u16 = 3159;
 /// The error numbers with which a server refuses a connection only temporarily.
 const TEMPORARY_CONNECT_ERRORS: &[u16] = &[
-    1021, 1037, 1038, 1041, 1114, 1135, // Out of disk space, memory or threads.
+    1021, 1037, 1038, 1041, 1114, 1135, 4081, // Out of disk space, memory or threads.
     1205, 1317, 1969, 3024, // A statement timed out or was killed.
     1047, 3032, 3168, // Galera is not ready, or the server is offline.
     2002, 2003, 2006, 2013, 9001, 9002, // A proxy can't reach a server.
@@ -34,6 +37,16 @@ pub(crate) fn is_interrupted(error: &ClientError) -> bool {
 /// Returns whether a table doesn't exist.
 pub(crate) fn is_missing_table(error: &ClientError) -> bool {
     code(error) == Some(UNKNOWN_TABLE)
+}
+
+/// Returns whether the server refuses the user or the password.
+pub(crate) fn is_access_denied(error: &ClientError) -> bool {
+    code(error) == Some(ACCESS_DENIED)
+}
+
+/// Returns whether MariaDB's `innodb_snapshot_isolation` refused a row that another transaction has changed.
+pub(crate) fn is_snapshot_conflict(error: &ClientError) -> bool {
+    code(error) == Some(CHANGED_SINCE_SNAPSHOT)
 }
 
 /// Returns whether the server refuses the name of a lock.
@@ -79,8 +92,9 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
         // A switchover may be in progress.
         1290 | 1836 => Error::unavailable(with_cause("the server is read-only")).with_advice("connect to the primary"),
         1792 => Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary"),
-        // The database is missing; a column is missing, too small or required; the table's engine can't be used.
-        UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1286 | 1665 | 3161 => {
+        // The database is missing; a column is missing, too small or required; the table is a read-only view; its
+        // engine can't be used.
+        UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1288 | 1471 | 1286 | 1665 | 3161 => {
             Error::misconfigured(with_cause("the table can't be used"))
                 .with_advice("compare the table's name and definition with the backend's documentation")
         }
@@ -104,13 +118,45 @@ pub(crate) fn read_only_error(host: &str) -> Error {
 
 /// Returns the error for a failed connection.
 pub(crate) fn connection_error(error: ClientError) -> Error {
-    Error::unavailable("the connection to the server failed").with_source(error).may_have_taken_effect()
+    with_driver_source(Error::unavailable("the connection to the server failed"), error).may_have_taken_effect()
+}
+
+/// Adds the driver's error as the source, without the two wrappers that both print "Input/output error".
+fn with_driver_source(error: Error, source: ClientError) -> Error {
+    match source {
+        ClientError::Io(IoError::Io(source)) => error.with_source(source),
+        source => error.with_source(source),
+    }
+}
+
+/// Returns the error for a TLS tunnel that can't create its socket. [`login_error`] unwraps it.
+#[cfg(unix)]
+pub(crate) fn tunnel_socket_error(cause: io::Error) -> ClientError {
+    use io::ErrorKind::{InvalidInput, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
+    let kind = match cause.kind() {
+        InvalidInput | NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem => ErrorKind::Misconfigured,
+        _ => ErrorKind::Unavailable,
+    };
+    let error = Error::new(kind, "can't create the temporary socket that is needed to check this certificate")
+        .with_advice("set TMPDIR to a writable directory with a short path");
+    ClientError::Other(error.with_source(cause).no_effect(true).into())
 }
 
 /// Returns the error for a failed login.
 pub(crate) fn login_error(host: &str, user: &str, error: ClientError) -> Error {
     use DriverError::{CleartextPluginDisabled, MysqlOldPasswordDisabled, UnknownAuthPlugin};
+    if let ClientError::Other(cause) = &error
+        && let Some(error) = cause.downcast_ref::<Error>()
+    {
+        return error.clone();
+    }
     match error {
+        // The server offers the account's next login method, but the driver switches methods only once.
+        ClientError::Driver(DriverError::UnexpectedPacket { .. }) => {
+            Error::misconfigured(format!("{host} refuses the first login method of the user {user:?}"))
+                .with_advice("check the password, or use an account with only one login method")
+                .no_effect(true)
+        }
         // `Other` is a driver panic, caused by MariaDB's `parsec` authentication plugin.
         ClientError::Driver(UnknownAuthPlugin { .. } | CleartextPluginDisabled | MysqlOldPasswordDisabled)
         | ClientError::Other(_) => Error::misconfigured(format!("{host} requires an unsupported login method"))
@@ -124,8 +170,9 @@ pub(crate) fn login_error(host: &str, user: &str, error: ClientError) -> Error {
 /// Returns the error for a failed connect.
 pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error {
     let misconfigured = |summary: &str| Error::misconfigured(format!("{host} {summary}"));
+    let is_socket = host.starts_with('/');
     let ClientError::Server(server_error) = &error else {
-        return match &error {
+        let converted = match &error {
             error if has_no_tls(error) => misconfigured("doesn't support TLS, but ssl-mode requires it")
                 .with_advice("configure TLS on the server, or allow connections without it (ssl-mode=preferred)"),
             ClientError::Driver(DriverError::NamedPipesDisabled) => {
@@ -147,11 +194,15 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
                 "check that the server supports TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM, and that it trusts the \
                  client certificate",
             ),
+            ClientError::Io(IoError::Io(cause)) if is_socket && cause.kind() == io::ErrorKind::PermissionDenied => {
+                misconfigured("can't be opened").with_advice("give this user access to the socket and its directories")
+            }
+            _ if is_socket => Error::unavailable(format!("can't open a session on {host}"))
+                .with_advice("check that the server is running, and that this is its socket"),
             _ => Error::unavailable(format!("can't open a session on {host}"))
                 .with_advice("check that the server is running, and that this is its SQL port (usually 3306)"),
-        }
-        .with_source(error)
-        .no_effect(true);
+        };
+        return with_driver_source(converted, error).no_effect(true);
     };
     let with_cause =
         |summary: &str| format!("{host} {summary}: {} ({})", sanitize(&server_error.message), server_error.code);
@@ -206,7 +257,8 @@ fn certificate_advice(error: &ClientError) -> String {
 
 /// Returns a server's message, escaped and shortened, because it may quote whole statements.
 fn sanitize(message: &str) -> String {
-    message.chars().take(200).flat_map(char::escape_debug).collect()
+    // Servers put names in single quotes, which need no escape here.
+    message.chars().take(200).flat_map(char::escape_debug).collect::<String>().replace("\\'", "'")
 }
 
 /// Turns a driver panic into an error that ends the session.
@@ -232,6 +284,7 @@ mod tests {
             (1059, ErrorKind::InvalidName),
             (4163, ErrorKind::InvalidName),
             (1227, ErrorKind::Misconfigured),
+            (1471, ErrorKind::Misconfigured),
             (1317, ErrorKind::Unavailable),
             (1205, ErrorKind::Unavailable),
         ] {
@@ -252,10 +305,33 @@ mod tests {
             (1040, ErrorKind::Unavailable),
             (1135, ErrorKind::Unavailable),
             (3032, ErrorKind::Unavailable),
+            (4081, ErrorKind::Unavailable),
         ] {
             let error = connect_error("db:3306", "app", server(code));
             assert_eq!(error.kind(), kind);
             assert!(error.to_string().contains("db:3306"), "{error}");
+        }
+    }
+
+    #[test]
+    fn forbidden_socket_is_a_misconfiguration() {
+        let error = |cause: io::ErrorKind| connect_error("/run/m.sock", "app", io::Error::from(cause).into());
+        assert_eq!(error(io::ErrorKind::PermissionDenied).kind(), ErrorKind::Misconfigured);
+        let missing = error(io::ErrorKind::NotFound);
+        assert_eq!(missing.kind(), ErrorKind::Unavailable);
+        assert!(!missing.to_string().contains("Input/output"), "{missing}");
+    }
+
+    #[test]
+    #[cfg(unix)]
+    fn unusable_temporary_directory_is_a_misconfiguration() {
+        for (cause, kind) in [
+            (io::ErrorKind::ReadOnlyFilesystem, ErrorKind::Misconfigured),
+            (io::ErrorKind::StorageFull, ErrorKind::Unavailable),
+        ] {
+            let error = login_error("db:3306", "app", tunnel_socket_error(cause.into()));
+            assert_eq!(error.kind(), kind);
+            assert!(error.to_string().contains("TMPDIR"), "{error}");
         }
     }
 

@@ -69,7 +69,7 @@
 
 use mysql_async::Transaction;
 use mysql_async::prelude::Queryable;
-use pilotman_core::{Error, Fence, Result};
+use pilotman_core::{Error, ErrorKind, Fence, Result};
 use pilotman_session::fence::{check_length, missing_table};
 
 use crate::failure;
@@ -140,9 +140,9 @@ pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
 /// # Errors
 ///
 /// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the table is
-/// missing: see [`create_table`]. `Deadlock` if the server rolled the transaction back: run it again. `Unavailable` if
-/// another transaction took too long, or the connection failed. `InvalidName` if the lock's name is longer than 512
-/// bytes.
+/// missing: see [`create_table`]. `Deadlock` if the server rolled the transaction back, after a deadlock or a
+/// conflict under MariaDB's `innodb_snapshot_isolation`: run it again. `Unavailable` if another transaction took too
+/// long, or the connection failed. `InvalidName` if the lock's name is longer than 512 bytes.
 ///
 /// # Cancel safety
 ///
@@ -168,8 +168,14 @@ pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<(
 }
 
 fn convert_error(error: mysql_async::Error) -> Error {
-    match failure::is_missing_table(&error) {
-        true => missing_table("mysql"),
-        false => failure::statement_error(error),
+    match error {
+        error if failure::is_missing_table(&error) => missing_table("mysql"),
+        error if failure::is_snapshot_conflict(&error) => {
+            Error::new(ErrorKind::Deadlock, "another transaction has written the fence since this one first read")
+                .with_advice("roll back, and run the transaction again")
+                .with_source(error)
+                .no_effect(true)
+        }
+        error => failure::statement_error(error),
     }
 }

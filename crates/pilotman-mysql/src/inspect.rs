@@ -6,7 +6,7 @@ use pilotman_core::{Primitive, Result, Target};
 
 use crate::names::LockName;
 use crate::session::MySqlSession;
-use crate::statements::{LABELS_ATTRIBUTE, literal, number, text};
+use crate::statements::{LABELS_ATTRIBUTE, is_on, literal, number, text};
 use crate::{failure, tokens};
 
 /// The state of a lock.
@@ -27,18 +27,18 @@ pub(crate) async fn find(session: &mut MySqlSession, name: &LockName) -> Result<
     let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
     let id = rows.first().and_then(|row| number(row, 0));
     let holder = match id {
-        Some(id) => Some(holder(session, id).await?),
+        Some(id) => Some(describe_holder(session, id).await?),
         None => None,
     };
     let (waiters, locks_in_session) = match id {
-        Some(id) => counts(session, &physical, id).await,
+        Some(id) => count_waiters_and_locks(session, &physical, id).await,
         None => (Some(0), None),
     };
     let token = tokens::last(session, name.as_str()).await;
     Ok(LockState { id, holder, waiters, token, locks_in_session })
 }
 
-async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
+async fn describe_holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
     let sql = format!("SELECT USER, HOST FROM information_schema.PROCESSLIST WHERE ID={id}");
     let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
     let sanitize = |text: String| text.chars().take(100).flat_map(char::escape_debug).collect::<String>();
@@ -48,8 +48,8 @@ async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
         // This user may lack permission to see the sessions of others.
         _ => format!("connection {id}"),
     };
-    // Without a performance schema, as on MariaDB by default, the server doesn't keep the connection attribute with the
-    // holder's labels.
+    // The holder's labels are a connection attribute. Only the performance schema keeps those, and MariaDB turns it off
+    // by default.
     let sql = format!(
         "SELECT ATTR_VALUE FROM performance_schema.session_account_connect_attrs \
          WHERE PROCESSLIST_ID={id} AND ATTR_NAME='{LABELS_ATTRIBUTE}'"
@@ -66,18 +66,23 @@ async fn holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
 /// Returns the number of waiters for a lock, and the number of locks that the holder's session holds. Both come from
 /// `performance_schema`, which few users have permission to read. They also need a `performance_schema` instrument that
 /// is off by default on MariaDB.
-async fn counts(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
+async fn count_waiters_and_locks(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
     // MySQL shows names in lower case, and ignores case when it compares them.
     let name = if session.is_mariadb() { literal(name) } else { format!("LOWER({})", literal(name)) };
+    // The column's collation ignores accents, case and trailing spaces, which distinguish locks.
+    let has_name = format!("HEX(l.OBJECT_NAME)=HEX({name})");
     let sql = format!(
-        "SELECT CAST(SUM(l.OBJECT_NAME={name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
-         CAST(SUM(t.PROCESSLIST_ID={id} AND l.LOCK_STATUS='GRANTED') AS SIGNED) \
+        "SELECT CAST(SUM({has_name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
+         CAST(SUM(t.PROCESSLIST_ID={id} AND l.LOCK_STATUS='GRANTED') AS SIGNED), MAX({has_name}) \
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
          WHERE l.OBJECT_TYPE='USER LEVEL LOCK'"
     );
-    let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?));
+    let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?, is_on(row, 2)));
     match session.rows(&sql).await.ok().and_then(|rows| parse_counts(rows.first()?)) {
-        Some((waiters, held)) if held > 0 => (Some(usize::try_from(waiters).unwrap_or(usize::MAX)), Some(held)),
+        // The column truncates long names. If it doesn't list this one, the waiters are unknown.
+        Some((waiters, held, is_listed)) if held > 0 => {
+            (is_listed.then(|| usize::try_from(waiters).unwrap_or(usize::MAX)), Some(held))
+        }
         _ => (None, None),
     }
 }
@@ -124,8 +129,8 @@ pub(crate) async fn end_holder(
         Err(error) if failure::code(&error) == Some(1094) => return Ok(Vec::new()),
         Err(error) if failure::code(&error) == Some(1095) => {
             return Err(failure::statement_error(error).with_advice(
-                "log in as the holder's user, or grant CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN; older servers: SUPER); \
-                 if the holder has SYSTEM_USER, grant that too",
+                "log in as the holder's user, or grant CONNECTION_ADMIN (MariaDB: CONNECTION ADMIN; older servers: \
+                 SUPER); if the holder has SYSTEM_USER, grant that too",
             ));
         }
         Err(error) => return Err(failure::statement_error(error)),
@@ -143,12 +148,12 @@ pub(crate) fn unsupported(primitive: Primitive) -> Option<&'static str> {
     match primitive {
         Primitive::Mutex => None,
         Primitive::Read | Primitive::Write | Primitive::UpgradeableRead => Some(
-            "GET_LOCK has only exclusive locks: a writer would have to acquire a name for each reader, and readers that are \
-             counted in a table stay there after a crash",
+            "GET_LOCK has only exclusive locks: a writer would have to acquire a name for each reader, and readers \
+             that are counted in a table stay there after a crash",
         ),
         Primitive::Permit(_) => Some(
-            "a session waits for one GET_LOCK name at a time, so a waiter could sleep on a taken permit while another one is \
-             free",
+            "a session waits for one GET_LOCK name at a time, so a waiter could sleep on a taken permit while another \
+             one is free",
         ),
     }
 }

@@ -55,6 +55,7 @@ impl Connector {
         let is_unencrypted = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
         let first = if is_unencrypted { Transport::Plain } else { Transport::DriverTls };
         let (mut transport, mut tls_error) = (first, None);
+        let mut may_repeat = self.mysql.password.is_some();
         loop {
             let error = match self.log_in_over(server, transport).await? {
                 Ok(conn) => {
@@ -70,6 +71,12 @@ impl Connector {
             transport = match (transport, server.address) {
                 #[cfg(unix)]
                 (Transport::DriverTls, Some(address)) if failure::is_certificate(&error) => Transport::Tunnel(address),
+                // The driver drops a final zero byte from MariaDB's random `ed25519` challenge, so the server refuses
+                // one correct password in 256. The error doesn't name the login method.
+                _ if may_repeat && failure::is_access_denied(&error) => {
+                    may_repeat = false;
+                    transport
+                }
                 // Fall back to an unencrypted connection, as other clients do: `Prefer` verifies nothing anyway.
                 _ if self.mysql.tls == TlsMode::Prefer && transport.is_tls_failure(&error) => {
                     tls_error = Some(error).filter(|error| !failure::has_no_tls(error));

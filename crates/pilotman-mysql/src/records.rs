@@ -55,9 +55,10 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
     let written = match session.rows(&sql).await {
         Err(error) if failure::is_missing_table(&error) => {
             let create_table = format!(
-                "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL PRIMARY KEY, \
-                 name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, revision INT UNSIGNED NOT NULL, \
-                 since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) ENGINE=InnoDB"
+                "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL \
+                 PRIMARY KEY, name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, \
+                 revision INT UNSIGNED NOT NULL, since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) \
+                 ENGINE=InnoDB"
             );
             session.rows(&create_table).await.map_err(|error| {
                 failure::statement_error(error).with_advice(format!(

@@ -21,7 +21,7 @@ pub(crate) struct MySqlSession {
     pub(crate) server: Server,
     pub(crate) conn: Conn,
     pub(crate) identity: Identity,
-    /// Whether the session is unusable, for example because we no longer know which locks it holds.
+    /// Whether the session is unusable, for example because its holds are unknown.
     pub(crate) is_lost: bool,
     /// Whether this session has created a fencing token.
     has_issued_token: bool,
@@ -78,7 +78,7 @@ impl MySqlSession {
         self.identity.is_mariadb
     }
 
-    /// Marks the session as lost, because its holds are unknown.
+    /// Marks the session as unusable.
     pub(crate) fn mark_lost(&mut self) {
         self.is_lost = true;
     }

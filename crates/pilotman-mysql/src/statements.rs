@@ -36,8 +36,8 @@ pub(crate) fn attempt(name: &str) -> String {
 
 fn get_lock(name: &str, seconds: u32) -> String {
     format!(
-        "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN {ALREADY_HELD} \
-         ELSE GET_LOCK({name},{seconds}) END AS r"
+        "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() \
+         THEN {ALREADY_HELD} ELSE GET_LOCK({name},{seconds}) END AS r"
     )
 }
 

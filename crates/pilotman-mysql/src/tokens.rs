@@ -96,8 +96,8 @@ async fn check_for_lost_tokens(session: &mut MySqlSession) {
             lock.backend = "mysql",
             lock.name = name,
             last,
-            "the server lost fencing tokens in a crash, a failover or a restore, or the table was dropped; tokens continue \
-             from the server's clock"
+            "the server lost fencing tokens in a crash, a failover or a restore, or the table was dropped; tokens \
+             continue from the server's clock"
         );
     }
 }

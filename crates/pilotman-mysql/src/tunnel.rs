@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio_rustls::TlsConnector;
 
+use crate::failure::tunnel_socket_error;
 use crate::login::KEEPALIVE;
 
 /// A login ends with a packet that starts with one of these two bytes.
@@ -32,12 +33,11 @@ const TLS_FLAG: u8 = CapabilityFlags::CLIENT_SSL.bits().to_le_bytes()[1];
 /// Logs in to the server at `address`, whose certificate is checked against `name`.
 pub(crate) async fn log_in(options: OptsBuilder, address: SocketAddr, name: &str, tls: ClientConfig) -> Result<Conn> {
     let name = ServerName::try_from(name.to_owned()).map_err(TlsError::InvalidDnsName)?;
-    let socket_error = |error| io::Error::other(format!("can't create a socket in the temporary directory: {error}"));
     // Only this user can reach the socket, and it is removed after the login.
     let directory =
-        tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(socket_error)?;
+        tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(tunnel_socket_error)?;
     let path = directory.path().join("tls");
-    let listener = UnixListener::bind(&path).map_err(socket_error)?;
+    let listener = UnixListener::bind(&path).map_err(tunnel_socket_error)?;
     let relay = async { start_relay(listener.accept().await?.0, address, name, tls).await };
     let (conn, ()) = tokio::try_join!(Conn::new(options.socket(Some(path.to_string_lossy()))), relay)?;
     Ok(conn)

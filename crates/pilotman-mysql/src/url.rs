@@ -75,11 +75,17 @@ fn read(address: &mut Address) -> Result<MySql> {
     let (user, password) = (address.username()?, address.password()?);
     let query = &mut address.query;
     let mut mysql = match (hosts == [""], query.take(SOCKET)) {
+        // `MySql::host` would treat a relative path as a host name.
+        (_, Some(socket)) if !socket.starts_with('/') => {
+            return Err(Error::misconfigured("the socket option is not an absolute path")
+                .with_advice("write it as in socket=/run/mysqld/mysqld.sock"));
+        }
         (has_no_host, Some(socket)) if has_no_host || hosts == ["localhost"] => MySql::host(socket)?,
         (false, None) => MySql::hosts(hosts)?,
         (true, None) => {
             return Err(Error::misconfigured("this mysql:// URL names no host").with_advice(
-                "write it as in mysql://user@127.0.0.1/shop, or with a socket: mysql:///shop?socket=/run/mysqld/mysqld.sock",
+                "write it as in mysql://user@127.0.0.1/shop, or with a socket: \
+                 mysql:///shop?socket=/run/mysqld/mysqld.sock",
             ));
         }
         (_, Some(_)) => return Err(Error::misconfigured("this mysql:// URL has both a host and a socket")),
@@ -189,6 +195,7 @@ mod tests {
             ("mysql://", "names no host"),
             ("mysql://h/a/b", "too many path segments"),
             ("mysql://h?socket=/run", "socket"),
+            ("mysql:///db?socket=mysql.sock", "absolute path"),
             ("mysql://h?ssl-mode=yes", "verify-identity"),
             ("mysql://u@h?username=v", "given twice"),
             ("mysql://h?ca-file=/nowhere/x", "ca-file"),

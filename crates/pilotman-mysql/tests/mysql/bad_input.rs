@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind};
-use pilotman_mysql::{MySql, SessionOptions, TlsMode};
+use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -146,7 +146,7 @@ fn packet(number: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Accepts a connection as MariaDB does, and asks the client to log in with this plugin.
-async fn request_plugin(listener: TcpListener, plugin: &[u8]) -> TcpStream {
+async fn request_plugin(listener: &TcpListener, plugin: &[u8]) -> TcpStream {
     let greeting = [
         b"\x0a10.11.0-MariaDB\0\x01\0\0\0saltsalt\0\x09\x82\x2d\x02\0\x28\0\x21".as_slice(),
         &[0; 10],
@@ -159,17 +159,56 @@ async fn request_plugin(listener: TcpListener, plugin: &[u8]) -> TcpStream {
     stream
 }
 
+const ACCESS_DENIED: &[u8] = b"\xff\x15\x04#28000no such user";
+
+/// Accepts a connection, requests an `ed25519` signature and sends this answer. Returns the signature's packet.
+async fn answer_ed25519_signature(listener: &TcpListener, answer: &[u8]) -> [u8; 4 + 64] {
+    let mut stream = request_plugin(listener, b"client_ed25519").await;
+    let mut signature = [0; 4 + 64];
+    stream.read_exact(&mut signature).await.unwrap();
+    stream.write_all(&packet(4, answer)).await.unwrap();
+    signature
+}
+
+/// The driver signs the wrong bytes if the server's random challenge ends with a zero.
+#[tokio::test]
+async fn refused_ed25519_signature_is_repeated() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, server_port) = (listener.local_addr().unwrap().port(), mariadb());
+    tokio::spawn(async move {
+        answer_ed25519_signature(&listener, ACCESS_DENIED).await;
+        let (mut client, _) = listener.accept().await.unwrap();
+        let mut server = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
+        tokio::io::copy_bidirectional(&mut client, &mut server).await
+    });
+    with_timeout("a login", locks_with(options(port).tls(TlsMode::Disable)).check()).await.unwrap();
+}
+
+/// MariaDB offers the next method of an account that is `IDENTIFIED VIA ed25519 OR mysql_native_password`.
+#[tokio::test]
+async fn second_login_method_is_a_misconfiguration() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let next_method = b"\xfemysql_native_password\0saltsaltsaltsaltsalt\0";
+    tokio::spawn(async move { answer_ed25519_signature(&listener, next_method).await });
+    let error = expect_connect_error(options(port).tls(TlsMode::Disable)).await;
+    assert_error(&error, ErrorKind::Misconfigured, "first login method");
+}
+
+#[test]
+fn zero_connect_timeout_is_refused() {
+    let error = MySqlBackend::new(options(1).connect_timeout(Duration::ZERO)).unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "connect timeout");
+}
+
 /// A MariaDB server requests an `ed25519` signature, and then refuses the user.
 #[tokio::test]
 async fn ed25519_signature_is_sent() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = tokio::spawn(async move {
-        let mut stream = request_plugin(listener, b"client_ed25519").await;
-        let mut signature = [0; 4 + 64];
-        stream.read_exact(&mut signature).await.unwrap();
-        stream.write_all(&packet(4, b"\xff\x15\x04#28000no such user")).await.unwrap();
-        signature
+        answer_ed25519_signature(&listener, ACCESS_DENIED).await;
+        answer_ed25519_signature(&listener, ACCESS_DENIED).await
     });
     let error = expect_connect_error(options(port).tls(TlsMode::Disable)).await;
     assert_error(&error, ErrorKind::Misconfigured, "refuses the user");
@@ -182,7 +221,7 @@ async fn parsec_login_is_a_misconfiguration() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let _server = tokio::spawn(async move {
-        let mut stream = request_plugin(listener, b"parsec").await;
+        let mut stream = request_plugin(&listener, b"parsec").await;
         stream.read_exact(&mut [0; 4]).await.unwrap();
         stream.write_all(&packet(4, b"\x01P\0saltsaltsaltsaltsa")).await.unwrap();
         stream

@@ -2,10 +2,11 @@
 
 use pilotman_core::Locks;
 use pilotman_core::backend::{Finding, Severity};
+use pilotman_mysql::MySql;
 use pilotman_testkit::findings::assert_all_findings_listed;
-use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server, PASSWORD};
 
-use crate::common::{flavours, locks, locks_with, options};
+use crate::common::{flavours, locks, locks_with, mariadb, options};
 
 pub(crate) async fn finding(locks: &Locks, code: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
@@ -28,7 +29,7 @@ async fn findings_appear_and_disappear_with_their_causes() {
             ("SET GLOBAL max_connections=200", "connections", Severity::Fine, "connections left"),
             ("SET GLOBAL wait_timeout=5", "idle sessions", Severity::Fine, "these sessions are kept"),
             ("SELECT 1", "rights", Severity::Note, "of the same user"),
-            (&grant, "rights", Severity::Fine, "of all users"),
+            (&grant, "rights", Severity::Fine, "of other users"),
             (&revoke, "rights", Severity::Note, "of the same user"),
             ("SET GLOBAL innodb_flush_log_at_trx_commit=2", "tokens", Severity::Note, "may lose"),
             ("SET GLOBAL innodb_flush_log_at_trx_commit=1", "tokens", Severity::Fine, "durable"),
@@ -64,6 +65,13 @@ async fn findings_appear_and_disappear_with_their_causes() {
             assert_eq!(finding(&locks, "proxy").await.severity, severity);
         }
     }
+}
+
+#[tokio::test]
+async fn missing_database_is_not_blamed_on_the_token_table() {
+    let mysql = MySql::host(format!("127.0.0.1:{}", mariadb())).unwrap().user(LOCKER).password(PASSWORD);
+    let found = finding(&locks_with(mysql), "tokens").await.to_string();
+    assert!(found.contains("add a database") && !found.contains("CREATE TABLE"), "{found}");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder, TxOpts};
 use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 
-use crate::common::{server_ports, unique};
+use crate::common::{mariadb, server_ports, unique};
 
 fn fence_with_token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
@@ -34,6 +34,22 @@ async fn repeated_and_maximum_tokens_pass_with_or_without_found_rows() {
             }
         }
     }
+}
+
+/// `innodb_snapshot_isolation` is the default since MariaDB 11.6.
+#[tokio::test]
+async fn snapshot_conflict_asks_for_a_new_transaction() {
+    let (mut slow, mut fast) = (connect(mariadb(), false).await, connect(mariadb(), false).await);
+    let fence = fence_with_token(&unique("conflict"), 7);
+    fence::create_table(&mut fast).await.unwrap();
+    slow.query_drop("SET SESSION innodb_snapshot_isolation=ON").await.unwrap();
+    let mut slow_transaction = slow.start_transaction(TxOpts::default()).await.unwrap();
+    slow_transaction.query_drop("SELECT COUNT(*) FROM pilotman_fence").await.unwrap();
+    let mut transaction = fast.start_transaction(TxOpts::default()).await.unwrap();
+    fence::admit(&mut transaction, &fence).await.unwrap();
+    transaction.commit().await.unwrap();
+    let error = fence::admit(&mut slow_transaction, &fence).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Deadlock, "{error}");
 }
 
 /// With the default isolation, the first read fixes the snapshot. The comparison must still see newer fences.

@@ -92,3 +92,28 @@ async fn inspect_shows_waiters_and_other_locks_of_the_session() {
     crate::common::with_timeout("the loss is reported", first.lost()).await;
     crate::common::with_timeout("the loss is reported", second.lost()).await;
 }
+
+#[tokio::test]
+async fn inspect_counts_only_waiters_for_the_same_name() {
+    use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD};
+    for port in server_ports() {
+        let admin = locks_with(options(port).user(ADMIN).password(ADMIN_PASSWORD)).with_physical_names();
+        let waiters = async |name: &str| admin.inspect(name, Primitive::Mutex).await.unwrap().waiters;
+        let [plain, accented] = {
+            let base = unique("count");
+            ["e", "é"].map(|letter| format!("{base}{letter}"))
+        };
+        let _guards = (admin.mutex(&plain).acquire().await.unwrap(), admin.mutex(&accented).acquire().await.unwrap());
+        let mutex = locks(port).mutex(&accented);
+        let wait = tokio::spawn(async move { mutex.acquire().await });
+        crate::common::until("it waits", async || waiters(&accented).await == Some(1)).await;
+        assert_eq!(waiters(&plain).await, Some(0));
+        wait.abort();
+        if port == mariadb() {
+            // The server lists only the first 64 characters.
+            let long = unique(&"x".repeat(100));
+            let _guard = admin.mutex(&long).acquire().await.unwrap();
+            assert_eq!(waiters(&long).await, None);
+        }
+    }
+}
