@@ -87,7 +87,7 @@ fn failed_renewals_put_a_hold_at_risk_and_then_lose_it() {
     let deadline = LEASE - DRIFT;
     world.advance_to(deadline - MILLI);
     assert_eq!((guard.state(), guard.remaining()), (HoldState::AtRisk, Some(MILLI)));
-    assert!(world.calls(Operation::Renew) >= 13, "it should keep trying: {:?}", world.times(Operation::Renew));
+    assert!(world.calls(Operation::Renew) >= 13, "renewals should be retried: {:?}", world.times(Operation::Renew));
     assert!(!lost.is_finished());
     world.advance_to(deadline);
     assert_eq!(guard.state(), HoldState::Lost);
@@ -97,7 +97,7 @@ fn failed_renewals_put_a_hold_at_risk_and_then_lose_it() {
     world.faults.heal();
     world.advance(LEASE);
     assert_eq!(world.calls(Operation::Renew), renewals, "a lost hold must not be renewed");
-    assert_eq!(guard.state(), HoldState::Lost, "lost is final");
+    assert_eq!(guard.state(), HoldState::Lost, "a loss is final");
     assert_eq!(world.run(guard.release()).unwrap(), Release::AlreadyLost(LossReason::Expired));
 }
 
@@ -129,10 +129,11 @@ fn a_hung_renewal_does_not_delay_others() {
     world.advance_to(5 * SECOND);
     let second = world.take("b");
     world.faults.hang(Operation::Renew);
-    world.advance_to(11 * SECOND);
+    world.advance_to(15 * SECOND);
+    assert_eq!(world.times(Operation::Renew).last(), Some(&15_000), "the second renewal was not sent on time");
     world.faults.heal_one(Operation::Renew);
     world.advance_to(15 * SECOND + MILLI);
-    assert_eq!(second.remaining(), Some(LEASE - DRIFT - MILLI), "renewed on time");
+    assert_eq!(second.remaining(), Some(LEASE - DRIFT - MILLI));
     assert_eq!(first.state(), HoldState::Held);
 }
 

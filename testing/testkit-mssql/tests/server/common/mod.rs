@@ -1,7 +1,5 @@
 //! Helpers for tests with the real driver.
 
-#![allow(dead_code, reason = "every test program uses its own part")]
-
 pub(crate) mod raw;
 
 use std::time::Duration;
@@ -88,6 +86,7 @@ pub(crate) fn error_number<T: std::fmt::Debug>(result: tiberius::Result<T>) -> u
     }
 }
 
+/// Returns the session's id (`@@SPID`).
 pub(crate) async fn spid(driver: &mut Driver) -> i32 {
     query_int(driver, "SELECT CAST(@@SPID AS int)").await
 }
