@@ -10,7 +10,7 @@ pub enum Severity {
     Fine,
     /// A limitation of this setup, or a check that could not run.
     Note,
-    /// Locks work, but a routine event such as a restart can lose them.
+    /// Locks work, but they can be lost in a routine event such as a restart.
     Warning,
     /// Locks fail or are unsafe until this is fixed.
     Problem,
@@ -77,7 +77,7 @@ impl Finding {
         Self::new(Severity::Note, about, what)
     }
 
-    /// Creates a finding for a setting that can lose locks.
+    /// Creates a finding for a setting that can cause locks to be lost.
     #[must_use]
     pub fn warning(about: &'static str, what: impl Into<String>) -> Self {
         Self::new(Severity::Warning, about, what)

@@ -8,7 +8,7 @@ use crate::LossReason;
 use crate::clock::Time;
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
-/// [local](super::LocalBackend) backend's `release` synchronously, so don't call it while holding a mutex.
+/// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a mutex.
 #[derive(Clone)]
 pub struct Events {
     sink: Weak<dyn Sink>,
@@ -56,9 +56,9 @@ impl Events {
     }
 
     /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) found the lock taken. The engine needs
-    /// this report to tell contention from an outage. Without it, a wait that times out fails with `Unavailable`,
-    /// unless one of the engine's own attempts found the lock taken. The call is cheap, so make it whenever the server
-    /// reports contention.
+    /// this report to tell contention from an outage. Without the report, a wait that times out fails with
+    /// `Unavailable`, unless one of the engine's own attempts found the lock taken. The call is cheap, so make it
+    /// whenever the server reports contention.
     pub fn contended(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.contended(id);

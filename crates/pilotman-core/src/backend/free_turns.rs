@@ -24,7 +24,7 @@ impl FreeTurns {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` above 90 %.
+    /// `Misconfigured` if `percent` is above 90.
     pub fn with_share(percent: u32) -> Result<Option<Self>> {
         match percent {
             0 => Ok(None),

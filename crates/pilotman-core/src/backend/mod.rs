@@ -120,7 +120,7 @@ pub struct Attempt {
     pub id: AttemptId,
     /// The lock to acquire, and its options.
     pub spec: Arc<Spec>,
-    /// Whether the caller waits if the lock is taken. A waiting writer may keep new readers out.
+    /// Whether the caller will wait if the lock is taken. If a writer will wait, the backend may keep new readers out.
     pub waits: bool,
 }
 
@@ -145,7 +145,7 @@ pub struct Grant {
     pub token: Option<u64>,
     /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].
     /// If the grant arrived in a notification from the server, use the send time of the last request that still found
-    /// the lock taken.
+    /// the lock taken: the lease can't have started earlier.
     pub valid_from: Option<Time>,
     /// The initial lease, if it is shorter than the requested one. A server that hands a lock off to a waiter should
     /// grant only a short lease, because the waiter may have died. The engine renews such a hold promptly.
@@ -203,7 +203,8 @@ pub enum Released {
     /// The hold existed, and the lock is free now.
     Free {
         /// Whether the engine should pause so that waiters in other processes go first. A backend without a queue
-        /// returns `true`. A backend with a queue returns `false`, because the queue already ensures fairness.
+        /// returns `true`, even if it can't tell whether such waiters exist. A backend with a queue returns `false`,
+        /// because the queue already ensures fairness.
         others_wait: bool,
     },
     /// The hold was gone already.
@@ -235,8 +236,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Returns whether `holders` contains one with the same owner and token, on the same kind of lock. All holds of a
-    /// reader-writer lock count as one kind, and an unknown primitive matches any kind.
+    /// Returns whether `holders` contains a holder with the same owner and token as this one, on the same kind of lock.
+    /// All holds of a reader-writer lock count as one kind, and an unknown primitive matches any kind.
     pub fn is_among(&self, holders: &[Self]) -> bool {
         let kind = |holder: &Self| match holder.primitive? {
             primitive if primitive == "write" || primitive.ends_with("read") => Some("rw"),
@@ -307,8 +308,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         let _ = environment;
     }
 
-    /// Checks the name and the options, and maps the name. It does no I/O. The engine has already checked the
-    /// capabilities.
+    /// Checks the name and the options, and maps the name to its physical name. Does no I/O. The engine has already
+    /// checked the capabilities.
     ///
     /// # Errors
     ///
@@ -371,7 +372,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Checks that the backend can be reached and used.
     fn check(&self) -> BoxFuture<'_, Result<()>>;
 
-    /// Returns the holders of a lock, across all primitives that the backend can distinguish.
+    /// Returns the holders of a lock. They include the holders of other primitives with the same name, as far as the
+    /// backend can distinguish them.
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         let _ = target;
         Box::pin(async { Err(Error::unsupported("this backend can't tell who holds a lock")) })
@@ -418,8 +420,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns `Some` if acquiring, releasing and creating tokens need only local system calls. The engine then makes
-    /// them on the caller's thread, and never calls the corresponding methods of this trait.
+    /// Returns `Some` if acquiring, releasing and creating tokens need only local system calls. The engine then calls
+    /// the [`LocalBackend`] on the caller's thread, and never calls the corresponding methods of this trait.
     fn local(&self) -> Option<&dyn LocalBackend> {
         None
     }
@@ -444,8 +446,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Checks that a hold still exists, without network I/O. Called when a guard's state is read, and before a
-    /// hand-off.
+    /// Checks that a hold still exists, without network I/O. Returns the reason if the hold is known to be lost, and
+    /// `None` otherwise. Called when a guard's state is read, and before a hand-off.
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let _ = hold;
         None
@@ -456,14 +458,14 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         let _ = hold;
     }
 
-    /// Turns an upgradeable read into a write, and waits for the readers to leave. If the future is dropped, the hold
+    /// Waits for the readers to leave, and turns an upgradeable read into a write. If the future is dropped, the hold
     /// stays an upgradeable read.
     fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
         let _ = hold;
         Box::pin(async { Err(Error::unsupported("this backend doesn't support upgradeable reads")) })
     }
 
-    /// Turns an upgradeable read into a write if there are no readers now.
+    /// Turns an upgradeable read into a write if there are no readers now. Returns whether it did.
     fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
         let _ = hold;
         Box::pin(async { Err(Error::unsupported("this backend doesn't support upgradeable reads")) })
@@ -475,7 +477,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns the votes from the last failed acquire of this lock.
+    /// Returns the quorum votes from the last failed acquire of this lock, or `None` if there are none.
     fn refusal(&self, spec: &Spec) -> Option<Votes> {
         let _ = spec;
         None

@@ -50,8 +50,8 @@ pub struct Record {
     pub version: RecordVersion,
     /// Its text.
     pub value: String,
-    /// The time since the holder with this token first wrote the record, on the server's clock. That holder's later
-    /// revisions don't reset it.
+    /// The time since the holder with the version's token first wrote the record, on the server's clock. That holder's
+    /// later revisions don't reset it.
     pub age: Duration,
 }
 
@@ -60,7 +60,7 @@ pub struct Record {
 pub struct NewRecord {
     /// Its version.
     pub version: RecordVersion,
-    /// Its text: at most [`Self::MAX_BYTES`] bytes without NUL.
+    /// Its text: at most [`Self::MAX_BYTES`] bytes, none of them NUL.
     pub value: String,
     /// How long the record must stay readable. `None` keeps it until it is replaced.
     pub keep: Option<Duration>,

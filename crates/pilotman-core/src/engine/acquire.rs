@@ -27,7 +27,7 @@ use crate::{Error, ErrorKind, Result, Verdict};
 pub(crate) enum Wait {
     /// Exactly one attempt.
     No,
-    /// Until this much time has passed.
+    /// At most this long.
     For(Duration),
     /// No time limit.
     Forever,
@@ -63,8 +63,8 @@ impl LockQueue {
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
         // A *stray* is an earlier attempt of this process that is still being abandoned. It can make a free lock look
-        // taken, so a non-waiting call retries once the strays are gone. Check for them before the request: a stray can
-        // block the request and disappear before the reply arrives.
+        // taken, so a non-waiting call retries once the strays are gone. Check for strays before the request too: a
+        // stray can block the request and disappear before the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
         let mut answer = self.acquire_without_metrics(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
@@ -89,7 +89,7 @@ impl LockQueue {
             Route::Local(local) => self.attempt_locally(local, wait)?,
             Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started)).await?,
             Route::IoThread => {
-                engine.check_system().map_err(|error| self.add_context(error))?;
+                engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
                 FirstAttempt::Undecided(None)
             }
         };
@@ -155,7 +155,7 @@ impl LockQueue {
     fn attempt_locally(self: &Arc<Self>, local: &dyn LocalBackend, wait: Wait) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         if self.spec.lease.is_some() || self.spec.options.hold_at_most.is_some() {
-            engine.check_system().map_err(|error| self.add_context(error))?;
+            engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         }
         let is_yielding = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
         let mut reserved = if is_yielding { None } else { self.queue().reserve() };
@@ -163,7 +163,8 @@ impl LockQueue {
             reserved = self.queue().reserve_ahead_of_waiters();
         }
         if reserved.is_none() {
-            // Waiters that are retrying a failing backend don't show that the lock is taken.
+            // Other tasks are ahead, which normally means that the lock is taken. But if the backend is failing, they
+            // may only be waiting for it to recover.
             if self.is_failing() {
                 return Ok(FirstAttempt::Undecided(None));
             }
@@ -171,7 +172,7 @@ impl LockQueue {
             return Ok(FirstAttempt::Contended(None));
         }
         let sent = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
-        let attempt = engine.attempt(self, false);
+        let attempt = engine.new_attempt(self, false);
         let outcome = catch_panic(|| match wait {
             Wait::No => local.try_acquire(&attempt),
             Wait::For(_) | Wait::Forever => local.begin_wait(&attempt),
@@ -198,7 +199,7 @@ impl LockQueue {
         started: Time,
     ) -> Result<FirstAttempt> {
         let engine = &*self.engine;
-        engine.check_system().map_err(|error| self.add_context(error))?;
+        engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         loop {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
                 return Ok(FirstAttempt::Undecided(None));
@@ -233,13 +234,17 @@ impl LockQueue {
                 Answer::Received(attempt_guard, Err(error)) => {
                     Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
                 }
-                Answer::None | Answer::Missed if engine.is_closed() => Err(self.add_context(closed_during_wait())),
-                Answer::None if wait == Wait::No => Ok(FirstAttempt::Failed(self.add_context(no_answer(limit)), None)),
+                Answer::TimedOut | Answer::PolledLate if engine.is_closed() => {
+                    Err(self.add_context(closed_during_wait()))
+                }
+                Answer::TimedOut if wait == Wait::No => {
+                    Ok(FirstAttempt::Failed(self.add_context(no_answer(limit)), None))
+                }
                 // Join the queue: the acquire task may find a working connection.
-                Answer::None => Ok(FirstAttempt::Undecided(reserved_ticket)),
+                Answer::TimedOut => Ok(FirstAttempt::Undecided(reserved_ticket)),
                 // The future was polled too late, and its attempt has already been abandoned.
-                Answer::Missed if matches!(engine.route(), Route::Direct(_)) => continue,
-                Answer::Missed => Ok(FirstAttempt::Undecided(None)),
+                Answer::PolledLate if matches!(engine.route(), Route::Direct(_)) => continue,
+                Answer::PolledLate => Ok(FirstAttempt::Undecided(None)),
             };
         }
     }
@@ -281,6 +286,7 @@ impl LockQueue {
         }
     }
 
+    /// Removes a waiter. If it was the last one, notifies the acquire task, which is no longer needed.
     fn cancel(&self, ticket: u64) {
         let (cancelled, is_empty) = {
             let mut queue = self.queue();
@@ -292,7 +298,8 @@ impl LockQueue {
     }
 }
 
-/// Returns the error for a dropped sender, which means that the user's runtime has shut down.
+/// Returns the error for a waiter whose channel was closed without an answer. That happens when the user's runtime
+/// shuts down.
 fn runtime_ended() -> Error {
     Error::new(ErrorKind::Closed, "the runtime shut down during the acquire")
 }
@@ -316,7 +323,7 @@ impl QueuedWait {
         is_contended: bool,
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
-        engine.check_system().map_err(|error| lock_queue.add_context(error))?;
+        engine.check_timer_and_io().map_err(|error| lock_queue.add_context(error))?;
         let limit = TimeLimit::new(lock_queue, wait, started, is_contended);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
@@ -334,7 +341,8 @@ impl QueuedWait {
         if length > 1 || lock_queue.is_at_hold_limit() || is_contended {
             lock_queue.log_waiting();
         }
-        // If `close` ran between the first check and the push, nothing else would wake this waiter.
+        // Check again: if `close` ran after the acquire began but before the waiter was queued, nothing else would wake
+        // this waiter.
         if let Err(closed) = engine.check_open() {
             lock_queue.fail_all_waiters(&closed);
         }

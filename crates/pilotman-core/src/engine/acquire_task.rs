@@ -53,8 +53,8 @@ pub(super) async fn attempt_once(mut attempt_guard: AttemptGuard, waiter: Waiter
 }
 
 /// Makes one extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. The
-/// caller, which arrived at `arrived_at`, gets it in two cases: no waiter arrived before the caller, or the lock is
-/// being left free for non-waiting attempts (a *free turn*).
+/// caller, which arrived at `arrived_at`, gets the grant in two cases: all waiters arrived after the caller, or the
+/// lock is being left free for non-waiting attempts (a *free turn*).
 pub(super) async fn attempt_behind_waiters(lock_queue: &Arc<LockQueue>, arrived_at: Time) -> Result<Option<Ownership>> {
     let mut attempt = AttemptGuard::new(lock_queue, false);
     let (grant, sent) = match attempt.try_once().await {
@@ -98,6 +98,7 @@ struct AcquireTask {
 
 /// The result of a *round*: one wait at the backend, under one attempt id.
 enum Round {
+    /// The grant, and when its request was sent.
     Granted(Grant, Time),
     /// Nobody needs the acquire task any longer.
     Unwanted,
@@ -117,8 +118,8 @@ impl AcquireTask {
                 Sleep::until(clock.clone(), until).await;
             }
             let round_began = clock.now();
-            // Unless the round ends in a grant, the guard abandons the attempt. That removes whatever it has at the
-            // backend: a hold, a queue entry, or a helper lock that it took in order to wait.
+            // Unless the round ends in a grant, the guard abandons the attempt. That removes whatever the attempt has
+            // left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
                 Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|_| attempt.restart_timeout()),
@@ -132,7 +133,8 @@ impl AcquireTask {
                 Ok(Round::Unwanted) => {}
                 Err(error) => {
                     let now = clock.now();
-                    // A cancelled wait, a killed session and a server shutdown all count as an outage.
+                    // An established wait survives a short outage. Outages include a wait that the server cancelled, a
+                    // killed session and a server shutdown.
                     if now.since(round_began) >= ESTABLISHED_AFTER && self.lock_queue.is_contended_since(began) {
                         retry_until = now.after(SHORT_OUTAGE);
                     }
@@ -181,6 +183,7 @@ impl AcquireTask {
         self.lock_queue.fail_waiters(waiters, error);
     }
 
+    /// Passes a grant to the first waiter, or releases it if no waiter is left.
     fn deliver(&self, attempt: Attempt, grant: Grant, sent: Time) {
         let waiter = self.lock_queue.queue().grant_ticketed();
         let answer = self.lock_queue.grant(attempt, grant, sent);

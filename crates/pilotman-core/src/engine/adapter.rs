@@ -20,8 +20,8 @@ pub(super) enum Route<'a> {
 }
 
 impl Engine {
-    /// Returns the route for the next call. It can change, because some backends offer the direct route only while
-    /// connected.
+    /// Returns the route for the next call. The route can change between calls, because some backends offer the direct
+    /// route only while connected.
     pub(super) fn route(&self) -> Route<'_> {
         match self.backend.local() {
             Some(local) => Route::Local(local),
@@ -38,7 +38,7 @@ impl Engine {
     }
 
     /// Releases a hold on this thread. Returns `None` if the backend isn't local.
-    pub(super) fn release_now(&self, holding: &Holding) -> Option<Result<Released>> {
+    pub(super) fn release_if_local(&self, holding: &Holding) -> Option<Result<Released>> {
         self.backend.local().map(|local| catch_panic(|| local.release(holding)))
     }
 

@@ -21,7 +21,7 @@ pub(super) struct AttemptGuard {
     /// Set if the attempt has a *reservation*: the lock queue has set room aside for its hold. The value is the ticket
     /// that keeps the caller's position in that queue.
     reserved: Option<u64>,
-    /// Present while the attempt may block other attempts of this process.
+    /// Counts the attempt as open in its lock queue, for as long as it may block other attempts of this process.
     open_attempt: Option<Pending>,
     /// Makes `close` wait for the attempt.
     _pending: Pending,
@@ -29,13 +29,13 @@ pub(super) struct AttemptGuard {
 
 impl AttemptGuard {
     pub(super) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
-        Self::from_attempt(lock_queue, lock_queue.engine.attempt(lock_queue, waits), None)
+        Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, waits), None)
     }
 
     /// Starts an attempt with a reservation. Returns `None` if another task is ahead.
     pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
         let reserved = lock_queue.queue().reserve()?;
-        Some(Self::from_attempt(lock_queue, lock_queue.engine.attempt(lock_queue, false), Some(reserved)))
+        Some(Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, false), Some(reserved)))
     }
 
     pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved: Option<u64>) -> Self {

@@ -14,7 +14,7 @@ use crate::{Error, Primitive, Target, Waiting};
 /// What this process knows about the other holders of a lock.
 #[derive(Default)]
 pub(super) struct Contention {
-    /// When the lock was last seen taken, in nanoseconds plus one. Zero means never.
+    /// When the lock was last seen taken, in nanoseconds. One is added, so that zero can mean never.
     last_seen_taken: AtomicU64,
     /// The number of this process's holds that are neither lost nor released.
     live_holds: AtomicU32,
@@ -75,7 +75,7 @@ impl LockQueue {
         was_contended
     }
 
-    /// Returns whether this process's own holds block the lock.
+    /// Returns whether this process's own holds keep a new caller from acquiring the lock.
     pub(super) fn is_held_here(&self) -> bool {
         self.is_at_hold_limit() || self.engine.has_conflicting_hold(&self.spec.target)
     }

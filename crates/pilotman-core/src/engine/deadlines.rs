@@ -28,7 +28,7 @@ struct Entries {
     /// Ordered by the last known deadline.
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
     by_id: foldhash::HashMap<AttemptId, Time>,
-    /// The earliest alarm that is set.
+    /// The time of the earliest alarm that is set, or `Time::NEVER` if there is none.
     armed: Time,
 }
 

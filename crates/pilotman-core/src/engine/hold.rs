@@ -47,7 +47,7 @@ pub(super) struct HoldStatus {
     /// Tasks to wake when the hold is lost.
     pub(super) wakers: Wakers,
     /// The alarm that enforces `hold_at_most`.
-    pub(super) limit: Option<Alarm>,
+    pub(super) limit_alarm: Option<Alarm>,
 }
 
 impl Hold {
@@ -138,7 +138,7 @@ impl Hold {
 
     /// Returns the guaranteed time left, or `None` if the hold doesn't expire.
     pub(crate) fn remaining(&self) -> Option<Duration> {
-        let limit = self.status().limit.map_or(Time::NEVER, |alarm| alarm.at);
+        let limit = self.status().limit_alarm.map_or(Time::NEVER, |alarm| alarm.at);
         let deadline = self.deadline().min(limit);
         (deadline != Time::NEVER).then(|| deadline.since(self.lock_queue.engine.clock.now()))
     }
@@ -185,7 +185,8 @@ impl Hold {
             status.loss = Some(reason.clone());
             status.wakers.take()
         };
-        // The woken holder may call `close` and exit before `after_loss` has started the release.
+        // Make `close` wait. Otherwise the woken holder could call `close` and exit before `after_loss` has started the
+        // release.
         let _pending = self.engine().releaser.begin();
         self.lock_queue.hold_ended();
         self.remove_from_gauge();
@@ -196,7 +197,7 @@ impl Hold {
         self.lock_queue.after_loss(self, &reason);
     }
 
-    /// Counts and logs a loss that the release detected, unless it is already known.
+    /// Counts and logs a loss that the release detected, unless the loss is already known.
     pub(super) fn report_loss_at_release(&self, reason: &LossReason) {
         // Only the first release request can detect a loss. A repeated one may find the hold gone just because the
         // first one removed it.
@@ -206,7 +207,7 @@ impl Hold {
         }
     }
 
-    /// Counts a request to release the hold, and returns the backend's view of the hold.
+    /// Counts a request to release the hold, and returns the `Holding` to pass to the backend.
     pub(super) fn begin_release_request(&self) -> &Arc<Holding> {
         self.release_requests.fetch_add(1, Ordering::Relaxed);
         &self.holding

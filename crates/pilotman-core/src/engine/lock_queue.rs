@@ -43,7 +43,7 @@ pub(crate) struct LockQueue {
     pub(crate) metrics: LockMetrics,
     queue: Mutex<Queue<Waiter>>,
     pub(super) contention: Contention,
-    /// The [`Time`] until which this process yields to others, or zero if it isn't yielding.
+    /// The [`Time`] until which this process yields to waiters in other processes, or zero if it isn't yielding.
     yield_until: AtomicU64,
     /// Counts the *open* attempts: those that are in flight or still being abandoned.
     attempts: OnceLock<Arc<WaitGroup>>,
@@ -87,7 +87,7 @@ impl LockQueue {
     /// Delays the next acquire so that waiters in other processes get a turn.
     pub(super) fn let_others_go_first(&self, clock: &dyn Clock) {
         let pause = match self.engine.capabilities.waiting {
-            // Every waiter polls at least once in this time.
+            // Every waiter in another process polls at least once in this time.
             Waiting::Poll => self.max_poll_interval(),
             Waiting::Queue | Waiting::Watch => YIELD_PAUSE,
         };
@@ -126,7 +126,7 @@ impl LockQueue {
         self.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL)
     }
 
-    /// Returns the time until which this process yields to others, if it is yielding.
+    /// Returns the time until which this process yields to waiters in other processes, if it is yielding.
     pub(super) fn yields_until(&self, clock: &dyn Clock) -> Option<Time> {
         let until = Time::from_nanos(self.yield_until.load(Ordering::Relaxed));
         if until == Time::ZERO {

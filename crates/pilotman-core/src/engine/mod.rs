@@ -107,7 +107,7 @@ pub(crate) struct Engine {
     /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
-    requests: Arc<deadlines::Deadlines>,
+    request_deadlines: Arc<deadlines::Deadlines>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
     closed: AtomicBool,
@@ -135,7 +135,7 @@ impl Engine {
             is_local: adapter::is_local(&*backend),
             backend,
             deadlines: deadlines::Deadlines::new(clock.clone()),
-            requests: deadlines::Deadlines::new(clock.clone()),
+            request_deadlines: deadlines::Deadlines::new(clock.clone()),
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::new(this.clone()),
             registry: registry::Registry::new(clock.clone()),
@@ -199,7 +199,7 @@ impl Engine {
     }
 
     /// Fails if the timer or the I/O thread can't start. Waits, renewals and loss detection depend on both.
-    fn check_system(&self) -> Result<()> {
+    fn check_timer_and_io(&self) -> Result<()> {
         self.clock.check()?;
         match self.runtime {
             Some(_) => Ok(()),
@@ -215,7 +215,7 @@ impl Engine {
         self.generation != crate::fork::generation()
     }
 
-    fn attempt(&self, lock_queue: &LockQueue, waits: bool) -> Attempt {
+    fn new_attempt(&self, lock_queue: &LockQueue, waits: bool) -> Attempt {
         let prefix = *self.id_prefix.get_or_init(|| self.random.next());
         let count = self.next_id.fetch_add(1, Ordering::Relaxed);
         let id = AttemptId(u128::from(prefix) << 64 | u128::from(count));
@@ -237,7 +237,7 @@ impl Engine {
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        // A child shares the parent's sockets, so its request could corrupt the parent's connection.
+        // A forked child shares the parent's sockets, so its request could corrupt the parent's connection.
         self.check_not_forked()?;
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.spawn(async move {
@@ -274,7 +274,7 @@ impl Engine {
             for lock_queue in self.registry.in_use(|_| true) {
                 lock_queue.fail_all_waiters(&closed_during_wait());
             }
-            self.requests.expire_all();
+            self.request_deadlines.expire_all();
         }
         let engine = self.clone();
         let drained = self.call_backend(async move {
@@ -286,7 +286,8 @@ impl Engine {
         }
     }
 
-    /// Waits for pending work, then closes the backend. If holds remain, the last one to end closes it instead.
+    /// Waits for pending work, then closes the backend. If holds remain, the backend is closed when the last of them
+    /// ends.
     async fn drain(&self) {
         if select::within(&self.clock, CLOSE_TIMEOUT, self.releaser.idle()).await.is_none() {
             tracing::warn!(

@@ -57,11 +57,11 @@ impl Ownership {
         if let Some(limit) = spec.options.hold_at_most {
             let waker = Waker::from(Arc::new(HoldLimitWaker { hold: Arc::downgrade(hold), epoch: self.epoch }));
             let alarm = hold.lock_queue().engine.clock.arm(hold.lock_queue().engine.clock.now().after(limit), waker);
-            hold.status().limit = Some(alarm);
+            hold.status().limit_alarm = Some(alarm);
         }
     }
 
-    /// Records metrics and logs the acquire once the caller has the hold and its final token.
+    /// Records metrics and logs the acquire. Called when the caller has received the hold and its final token.
     pub(crate) fn mark_received(&mut self) {
         self.is_received = true;
         let hold = self.hold();
@@ -111,7 +111,7 @@ impl Ownership {
             let mut status = hold.status();
             if let Some(reason) = status.loss.clone() {
                 let was_released = std::mem::replace(&mut status.released, true);
-                let (limit_alarm, wakers) = (status.limit.take(), status.wakers.take());
+                let (limit_alarm, wakers) = (status.limit_alarm.take(), status.wakers.take());
                 drop(status);
                 drop(wakers);
                 if let Some(alarm) = limit_alarm {
@@ -151,7 +151,7 @@ impl Ownership {
             lock_queue.changed.notify_one();
         }
         drop(queue);
-        let (limit_alarm, wakers) = (status.limit.take(), status.wakers.take());
+        let (limit_alarm, wakers) = (status.limit_alarm.take(), status.wakers.take());
         hold.epoch.store(epoch, Ordering::Release);
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
@@ -219,8 +219,8 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
 
 /// Gives a waiter the grant of an attempt that was sent at `sent`.
 ///
-/// The attempt may predate this waiter. On a shared lock, other holders may have received newer tokens in the meantime,
-/// so the waiter needs a fresh token.
+/// The attempt may have been sent before this waiter arrived. If the lock admits several holders, others may have
+/// received newer tokens in between. The waiter then gets a fresh token, so that its token isn't older than theirs.
 pub(super) fn send_grant(next: Ticketed<Waiter>, granted: Result<Ownership>, sent: Time) {
     let is_shared = |ownership: &Ownership| ownership.hold().lock_queue().spec.target.primitive.limit() != Some(1);
     match granted {
@@ -229,7 +229,8 @@ pub(super) fn send_grant(next: Ticketed<Waiter>, granted: Result<Ownership>, sen
     }
 }
 
-/// Sends the hold and its new token to the waiter. Without a token, requeues the waiter and releases the hold.
+/// Sends the hold and its new token to the waiter. If creating the token failed, requeues the waiter and releases the
+/// hold.
 fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
     let error = match token {
         Ok(token) => {

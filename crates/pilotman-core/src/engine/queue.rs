@@ -1,7 +1,7 @@
 //! Decides which task may call the backend, which tasks wait, and which one gets a released hold.
 //!
-//! The queue is a plain state machine behind an external mutex, so a model checker can explore every interleaving of
-//! its callers.
+//! The queue is a plain state machine, and its caller provides the mutex. A model checker can therefore explore every
+//! interleaving of its callers.
 //!
 //! A *turn* is the time for which this process keeps one grant from the backend, including its local hand-offs. A
 //! *reservation* sets room aside for a hold while a caller makes its own attempt.
@@ -50,12 +50,13 @@ pub(crate) enum ReleaseStep<W> {
     Next(Ticketed<W>),
     /// Release it at the backend, then call [`Queue::returned`].
     Backend,
-    /// Only release it at the backend. The queue has already lowered its count of holds.
+    /// Release it at the backend, but don't call [`Queue::returned`]. The queue has already lowered its count of holds.
     BackendOnly,
 }
 
 impl<W> Queue<W> {
-    /// Creates a queue that allows `limit` concurrent holds. Set `fair` if the backend queues waiting processes.
+    /// Creates a queue that allows `limit` concurrent holds, or any number for `None`. Set `fair` if the backend queues
+    /// waiting processes.
     pub(crate) fn new(limit: Option<u32>, fair: bool) -> Self {
         Self {
             waiting: VecDeque::new(),
@@ -179,7 +180,7 @@ impl<W> Queue<W> {
         self.next_action()
     }
 
-    /// Tries a hand-off. If the queue is empty, counts the release immediately, and the caller must not call
+    /// Tries a hand-off. If the queue is empty, lowers the count of holds immediately, and the caller must not call
     /// [`Self::returned`]. A new attempt can then start before the release has finished, and find the lock still taken.
     /// So use this only for backends that release in microseconds.
     pub(crate) fn hand_off_or_count_release(&mut self) -> ReleaseStep<W> {
@@ -190,7 +191,7 @@ impl<W> Queue<W> {
         self.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next)
     }
 
-    /// Counts a hold as released or lost.
+    /// Lowers the count of holds after a hold has been released or lost.
     pub(crate) fn returned(&mut self) -> TaskAction {
         self.hold_count -= 1;
         self.next_action()
@@ -238,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiters_are_served_in_order_and_others_get_a_turn() {
+    fn waiters_are_served_in_order_and_other_processes_get_a_turn() {
         let mut queue = Queue::new(Some(1), false);
         assert_eq!(queue.reserve(), Some(1));
         for waiter in 0..40 {

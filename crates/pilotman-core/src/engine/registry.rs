@@ -18,6 +18,7 @@ use crate::sync::lock;
 
 /// The interval between *sweeps*, which drop the idle locks: those that no longer have a handle.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of idle locks to keep.
 const MAX_IDLE: usize = 256;
 
 /// The lock queues of one engine. Never drop a lock queue or a spec while holding the mutex: dropping a queue would
@@ -111,7 +112,8 @@ impl Registry {
     }
 }
 
-/// Drops all idle locks, even recently used ones. Preparing those again is cheaper than timestamping every release.
+/// A waker that drops all idle locks, even recently used ones. Preparing those again is cheaper than timestamping every
+/// release.
 struct Sweep(Weak<Registry>);
 
 impl Wake for Sweep {

@@ -18,7 +18,7 @@ impl LockQueue {
     /// Releases a hold at the backend. Set `is_queue_updated` if the queue has already removed the hold from its count.
     pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_queue_updated: bool) -> ReleaseProgress {
         self.unregister(hold);
-        match self.engine.release_now(hold.holding()) {
+        match self.engine.release_if_local(hold.holding()) {
             Some(reply) => ReleaseProgress::Done(self.after_release(hold, reply, is_queue_updated)),
             None => ReleaseProgress::Pending(DeferredRelease::new(hold.clone())),
         }
@@ -68,7 +68,7 @@ impl LockQueue {
         // An expired lease stays until the backend ends it, which gives a slow holder time to stop. After any other
         // loss, release what is left of the hold on a local backend, so that it doesn't block the next waiter.
         if *reason != LossReason::Expired
-            && let Some(Err(error)) = self.engine.release_now(hold.holding())
+            && let Some(Err(error)) = self.engine.release_if_local(hold.holding())
         {
             tracing::debug!(error = %self.add_context(error), "a lost hold could not be cleaned up");
         }
@@ -129,14 +129,17 @@ impl DeferredRelease {
                         deferred.hold = None;
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
-                    Answer::None if !engine.is_closed() => return Err(hold.lock_queue().add_context(no_answer(limit))),
+                    Answer::TimedOut if !engine.is_closed() => {
+                        return Err(hold.lock_queue().add_context(no_answer(limit)));
+                    }
                     // Dropping `self` has queued a background release, which repeats the request.
-                    Answer::None | Answer::Missed => is_repeated = true,
+                    Answer::TimedOut | Answer::PolledLate => is_repeated = true,
                 }
             }
         }
         match answer.await {
-            // The first request may have released the hold.
+            // The repeated request found the hold gone. That is no sign of a loss, because the first request may have
+            // released it.
             Ok(Ok(Release::AlreadyLost(LossReason::Gone))) if is_repeated => Ok(Release::Released),
             Ok(answer) => answer,
             Err(_) => Err(Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released")),

@@ -140,7 +140,8 @@ impl Releaser {
     }
 }
 
-/// The task that sends the queued jobs. If it never runs, it drops them so that their destructors do the bookkeeping.
+/// The task that sends the queued jobs. If it is dropped without running, it drops the jobs, so that their destructors
+/// do the bookkeeping.
 struct Flush {
     engine: Arc<Engine>,
     ran: bool,
@@ -229,7 +230,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
 async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<(Arc<Holding>, Pending)>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
     let needs_request = |hold: &Arc<Holding>| {
-        let reply = engine.release_now(hold);
+        let reply = engine.release_if_local(hold);
         if let Some(Err(error)) = &reply {
             tracing::debug!(%error, "a lost hold could not be cleaned up");
         }

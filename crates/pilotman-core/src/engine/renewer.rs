@@ -209,7 +209,7 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
             engine.renewer.schedule(hold, engine.clock.now().after(pause + jitter));
         }
     }
-    // Cancel the new renewal if the hold was released or lost in the meantime.
+    // Cancel the renewal that was just scheduled if the hold was released or lost in the meantime.
     if !hold.is_live() {
         engine.renewer.forget(hold);
     }

@@ -1,7 +1,8 @@
 //! Requests that run in the caller's own future.
 //!
-//! A dropped future cleans up after its request. But a future can also sit unpolled, for example in a `select!` loop.
-//! To keep it from blocking others, a timer cancels its request after the operation timeout.
+//! A dropped future cleans up after its request. But a future can also sit unpolled, for example in a `select!` loop. A
+//! timer therefore cancels each request after the operation timeout, so that an unpolled future doesn't block other
+//! callers.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -22,9 +23,9 @@ pub(super) enum Answer<C, T> {
     /// The backend replied. Carries the reply, and the guard that would have cleaned up after the request.
     Received(C, T),
     /// The backend gave no answer in time.
-    None,
+    TimedOut,
     /// The future was woken but not polled in time. The caller may retry.
-    Missed,
+    PolledLate,
 }
 
 /// The state shared by an in-flight request, its waker and its timer.
@@ -36,7 +37,7 @@ struct Request<C> {
     /// Whether the backend has woken the request since the last poll.
     is_woken: AtomicBool,
     /// Whether the request expired between a wakeup and the next poll.
-    is_missed: AtomicBool,
+    is_polled_late: AtomicBool,
 }
 
 /// Stores the guard whose destructor cleans up if the reply is never received.
@@ -61,10 +62,10 @@ impl Engine {
             cleanup: Mutex::new(CleanupSlot { kept: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
             is_woken: AtomicBool::new(false),
-            is_missed: AtomicBool::new(false),
+            is_polled_late: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
-        self.requests.watch(id, timed, until);
+        self.request_deadlines.watch(id, timed, until);
         let _cancel_on_drop = CancelOnDrop(self, id, &request);
         let waker = Waker::from(request.clone());
         let mut work = pin!(work);
@@ -120,9 +121,9 @@ impl<C> Request<C> {
     }
 
     fn expiry_answer<T>(&self) -> Answer<C, T> {
-        match self.is_missed.load(Ordering::Acquire) {
-            true => Answer::Missed,
-            false => Answer::None,
+        match self.is_polled_late.load(Ordering::Acquire) {
+            true => Answer::PolledLate,
+            false => Answer::TimedOut,
         }
     }
 
@@ -149,7 +150,7 @@ impl<C: Send> Timed for Request<C> {
     }
 
     fn expire(self: Arc<Self>) {
-        self.is_missed.store(self.is_woken.load(Ordering::Acquire), Ordering::Release);
+        self.is_polled_late.store(self.is_woken.load(Ordering::Acquire), Ordering::Release);
         self.give_up();
         self.wake_task();
     }
@@ -160,8 +161,8 @@ struct CancelOnDrop<'a, C>(&'a Engine, AttemptId, &'a Request<C>);
 
 impl<C> Drop for CancelOnDrop<'_, C> {
     fn drop(&mut self) {
-        self.0.requests.forget(self.1);
-        // Backends may keep the waker, and the request with it, until the server answers.
+        self.0.request_deadlines.forget(self.1);
+        // Clean up explicitly: a backend may keep the waker, and with it the request, alive until the server answers.
         self.2.give_up();
         let task = lock(&self.2.task).take();
         drop(task);
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_request_gives_up_although_the_backend_keeps_its_waker() {
+    fn dropped_request_cleans_up_even_if_the_backend_keeps_its_waker() {
         let (clock, engine) = engine();
         let (cleanup, weak_cleanup) = cleanup();
         let mut kept = None;
@@ -230,12 +231,12 @@ mod tests {
         });
         let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
         let answer = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        assert!(matches!(answer, Poll::Ready(Answer::None)));
+        assert!(matches!(answer, Poll::Ready(Answer::TimedOut)));
         assert!(weak_cleanup.upgrade().is_none());
     }
 
     #[test]
-    fn panic_of_a_backend_is_an_error() {
+    fn backend_panic_becomes_an_error() {
         let (clock, engine) = engine();
         let work = Box::pin(async {
             if clock.now() == Time::ZERO {

@@ -11,7 +11,8 @@ use crate::Result;
 use crate::clock::{Sleep, Time};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
-/// attempt and can briefly take a permit, so the delay gives a slow server time to answer the original attempt.
+/// attempt and can briefly take a permit, so it shouldn't be sent needlessly. The delay gives a slow server time to
+/// answer the original attempt.
 const MAX_FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// Extra time for a late reply. Without it, a very short wait on a busy machine would report an outage instead of
 /// contention.

@@ -1,9 +1,9 @@
 //! Acquires several mutexes within one time limit: all or none.
 //!
 //! Acquiring in byte order of the names prevents deadlocks, provided that each lock has only one name. On some backends
-//! a lock has aliases: its physical name, another case, or another spelling of its path. If a name may be an alias, the
-//! call never waits while holding a lock. Instead, when it finds a lock taken, it releases everything, waits for that
-//! lock, and then tries the others without waiting.
+//! a lock has aliases: its physical name, its name in a different letter case, or another spelling of its path. If a
+//! name may be an alias, the call never waits while holding a lock. Instead, when it finds a lock taken, it releases
+//! everything, waits for that lock, and then tries the others without waiting.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -48,7 +48,7 @@ where
     if let Ok(true) = acquired {
         return Ok(Some(call.held));
     }
-    call.release().await;
+    call.roll_back().await;
     acquired.map(|_| None)
 }
 
@@ -106,8 +106,8 @@ impl AcquireAll {
 
     /// Acquires one of the mutexes. Returns `false` if someone else holds it.
     async fn acquire(&mut self, index: usize, wait: Wait) -> Result<bool> {
-        // Contention for earlier locks explains a timeout only if it used up most of the time. So forget that
-        // contention if more than half the time is left.
+        // A timeout can be blamed on contention for earlier locks only if waiting for them used up most of the time. So
+        // forget that contention if more than half the time is left.
         if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
             self.is_contended = false;
         }
@@ -116,13 +116,13 @@ impl AcquireAll {
             // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
             (Some(Duration::ZERO), _) | (Some(_), Wait::No) => {
                 let remaining = self.remaining_with_grace(GRACE).unwrap_or_default();
-                match within(&self.engine.clock, remaining, mutex.ownership(Wait::No)).await {
+                match within(&self.engine.clock, remaining, mutex.acquire_ownership(Wait::No)).await {
                     Some(acquired) => acquired,
                     None => return self.timeout_result(),
                 }
             }
-            (Some(remaining), _) => mutex.ownership(Wait::For(remaining)).await,
-            (None, wait) => mutex.ownership(wait).await,
+            (Some(remaining), _) => mutex.acquire_ownership(Wait::For(remaining)).await,
+            (None, wait) => mutex.acquire_ownership(wait).await,
         };
         self.is_contended |= matches!(acquired, Ok(None)) || mutex.was_contended_since(self.started);
         match acquired {
@@ -170,7 +170,7 @@ impl AcquireAll {
                 if self.wait == Wait::No || self.remaining() == Some(Duration::ZERO) {
                     return Ok(false);
                 }
-                self.release().await;
+                self.roll_back().await;
                 first = index;
                 // Back off with jitter to avoid a livelock between two calls.
                 let jitter = Duration::from_nanos(self.engine.random.next() % pause.as_nanos() as u64);
@@ -184,8 +184,8 @@ impl AcquireAll {
     }
 
     /// Releases the locks acquired so far. Waits for the releases, so that a program that then exits leaves nothing
-    /// behind. Has a timeout in case the server hangs.
-    async fn release(&mut self) {
+    /// behind. The wait has a timeout, in case the server hangs.
+    async fn roll_back(&mut self) {
         let limit = operation_limit(None);
         let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
         let held = std::mem::replace(&mut self.held, MultiGuard::new());

@@ -42,12 +42,12 @@ impl MultiGuard {
         self.guards.sort_by(|one, other| one.name().cmp(other.name()));
     }
 
-    /// Returns the guards, sorted by the bytes of their names.
+    /// Returns the guards, sorted by name in byte order.
     pub fn guards(&self) -> &[Guard] {
         &self.guards
     }
 
-    /// Returns the names, sorted by their bytes.
+    /// Returns the names, sorted in byte order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.guards.iter().map(Guard::name)
     }
@@ -72,7 +72,7 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Lost`](crate::ErrorKind::Lost), for the first one that is lost.
+    /// [`ErrorKind::Lost`](crate::ErrorKind::Lost), for the first lock that is lost.
     pub fn ensure_held(&self) -> Result<()> {
         self.guards.iter().try_for_each(Guard::ensure_held)
     }

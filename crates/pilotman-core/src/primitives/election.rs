@@ -149,7 +149,7 @@ impl Election {
                 continue;
             }
             let time_left = if limit == Duration::MAX { limit } else { deadline.since(self.clock().now()) };
-            match either(pin!(fenced.try_acquire_for(time_left)), pin!(self.unhealthy())).await {
+            match either(pin!(fenced.try_acquire_for(time_left)), pin!(self.until_unhealthy())).await {
                 Either::First(acquired) => match acquired? {
                     Some(guard) => break guard,
                     None => return Ok(None),
@@ -173,8 +173,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Any error of [`Self::campaign`]; `Misconfigured` for the guard of another lock, and `Lost` if the mutex is no
-    /// longer held.
+    /// Any error of [`Self::campaign`], `Misconfigured` if `guard` belongs to another lock, and `Lost` if the mutex is
+    /// no longer held.
     ///
     /// # Cancel safety
     ///
@@ -231,7 +231,8 @@ impl Election {
         loop {
             let leadership = self.campaign_with_retries(&value).await?;
             let (began, term) = (self.clock().now(), leadership.term());
-            // Poll the term first, so that a process that was suspended does no more work after losing the lock.
+            // Poll `term_over` before the work, so that a process that lost the lock while suspended does no more work
+            // when it resumes.
             let ended = either(pin!(self.term_over(&term)), pin!(work(term.clone()))).await;
             leadership.resign_or_log().await;
             if let Either::Second(ControlFlow::Break(done)) = ended {
@@ -275,7 +276,7 @@ impl Election {
 
     /// Completes when the work of this term must stop.
     pub(crate) async fn term_over(&self, term: &Term) {
-        either(pin!(term.stopping()), pin!(self.unhealthy())).await;
+        either(pin!(term.stopping()), pin!(self.until_unhealthy())).await;
     }
 
     fn is_healthy(&self) -> bool {
@@ -283,7 +284,7 @@ impl Election {
     }
 
     /// Completes when the health check fails.
-    async fn unhealthy(&self) {
+    async fn until_unhealthy(&self) {
         if self.health.is_none() {
             std::future::pending::<()>().await;
         }
@@ -316,7 +317,7 @@ impl Election {
         let record = records.read().await?;
         let version = record.as_ref().map(|record| record.version);
         let Some(record) = record.filter(|record| !record.value.is_empty()) else { return Ok((None, version)) };
-        // A dead leader leaves its record behind, so check that it still holds the mutex.
+        // A dead leader leaves its record behind, so check that the record's writer still holds the mutex.
         let holders = mutex_holders(&self.mutex).await.map_err(|error| records.add_context(error))?;
         let leads = holders.iter().any(|holder| holder.token.is_none_or(|token| token == record.version.token));
         let leader = || Leader { value: record.value, version: record.version, read_at, clock: self.clock().clone() };
@@ -335,7 +336,7 @@ impl fmt::Debug for Election {
     }
 }
 
-/// Returns the error for finding a record with a later token while this process holds the lock.
+/// Returns the error for a stored record whose token is later than `token`, although this process holds the lock.
 pub(super) fn newer_record_error(token: u64) -> Error {
     Error::unavailable(format!(
         "this process holds the lock with token {token}, but the stored record has a later fencing token"
@@ -419,7 +420,7 @@ impl Term {
     }
 
     /// Clears the proclaimed value. Call this just before releasing the guard, or others may see this leader until the
-    /// next one proclaims its value. [`Leadership::resign`] calls it for you.
+    /// next one proclaims its value. [`Leadership::resign`] calls this method for you.
     ///
     /// # Errors
     ///

@@ -45,8 +45,8 @@ pub enum Release {
     AlreadyLost(LossReason),
 }
 
-/// A held lock. Dropping the guard releases the lock in the background. [`release`](Self::release) waits for that, and
-/// returns the result.
+/// A held lock. Dropping the guard releases the lock in the background. [`release`](Self::release) waits for the
+/// release to finish, and returns its result.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
 /// no thread. In a child process made by `fork`, they do nothing.
@@ -114,7 +114,7 @@ impl Guard {
     }
 
     /// Fails if the lock is no longer held. Call it before a step that can't be undone. The lock can still be lost
-    /// between this call and the step; only a [fencing token](Self::token) covers that.
+    /// between this call and the step; only a [fencing token](Self::token) protects against that.
     ///
     /// # Errors
     ///
@@ -123,8 +123,8 @@ impl Guard {
         self.held().ensure_held()
     }
 
-    /// Completes when the lock is lost, with the reason. On backends with leases, it does so before anybody else can
-    /// hold the lock. It never completes after a release. The future doesn't borrow the guard.
+    /// Completes when the lock is lost, with the reason. On backends with leases, the future completes before anybody
+    /// else can hold the lock. It never completes after a release, and doesn't borrow the guard.
     ///
     /// # Cost
     ///

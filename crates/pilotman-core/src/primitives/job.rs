@@ -130,7 +130,7 @@ pub trait JobReturn {
     /// The value of a successful run.
     type Value;
 
-    /// The value, or the error.
+    /// Converts the work's return value into a `Result`.
     ///
     /// # Errors
     ///
@@ -201,7 +201,7 @@ impl Job {
     /// interval.
     ///
     /// The interval is not the period of the schedule. It only has to cover the spread of start times across machines,
-    /// so a few minutes are enough for a nightly job. It must not be longer than [`at_most`](Self::at_most).
+    /// so a few minutes are enough for a nightly job. The interval must not exceed [`at_most`](Self::at_most).
     ///
     /// A run starts the interval even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
     #[must_use]
@@ -283,8 +283,8 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// Any error of [`run`](Self::run); `Misconfigured` for the guard of another lock, and `Lost` if the mutex is no
-    /// longer held. The work must not begin after an error: it might run twice.
+    /// Any error of [`run`](Self::run), `Misconfigured` if `guard` belongs to another lock, and `Lost` if the mutex is
+    /// no longer held. Don't begin the work after an error, or the job might run twice.
     ///
     /// # Cancel safety
     ///
@@ -308,7 +308,7 @@ impl Job {
             && record.age < at_least
             && !record.value.starts_with(State::Withdrawn.as_str())
         {
-            let last = LastRun::read(&record.value, record.age);
+            let last = LastRun::parse(&record.value, record.age);
             if last.succeeded == Some(true) || !self.retry_failed {
                 return Ok(JobStart::Recent(last));
             }
@@ -430,7 +430,8 @@ impl JobRun {
         released.map(|()| outcome)
     }
 
-    /// Repeats a write whose reply may have been lost. Returns the first error if no attempt succeeds.
+    /// Writes the state, and repeats the write if its reply may have been lost. Returns the first error if no attempt
+    /// succeeds.
     async fn write_with_retries(&self, state: State) -> Result<bool> {
         let result = self.write(state).await;
         if let (Err(error), Some((Records { engine, .. }, _))) = (&result, &self.record)
@@ -480,7 +481,7 @@ impl State {
 }
 
 impl LastRun {
-    fn read(record: &str, ago: Duration) -> Self {
+    fn parse(record: &str, ago: Duration) -> Self {
         let (state, owner) = record.split_once(' ').unwrap_or((record, "another process"));
         let succeeded = match state {
             "succeeded" => Some(true),

@@ -106,8 +106,8 @@ impl Lock {
         self.with_options(|options| options.retry_unreachable = true)
     }
 
-    /// Acquires without a fencing token, so that [`Guard::token`] returns `None`. This saves work on Redis and on a
-    /// quorum, which create a token for every hold by default. [`Self::fenced`] overrides it.
+    /// Acquires without a fencing token, so that [`Guard::token`] returns `None`. This saves work on the Redis and
+    /// Redlock backends, which create a token for every hold by default. [`Self::fenced`] overrides this setting.
     #[must_use]
     pub fn without_token(self) -> Self {
         self.with_options(|options| options.without_token = true)
@@ -160,7 +160,7 @@ impl Lock {
     }
 
     /// Implements all acquire methods. Returns `None` if the lock is taken.
-    pub(crate) async fn ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
+    pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
         self.lock_queue()?.acquire(wait).await
     }
 
@@ -193,7 +193,7 @@ impl Lock {
     /// fencing tokens on request, a token adds one durable write. Local backends make a few system calls on this
     /// thread.
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
-        Ok(self.ownership(Wait::No).await?.map(Guard))
+        Ok(self.acquire_ownership(Wait::No).await?.map(Guard))
     }
 
     /// Waits up to `limit` for the lock. Returns `None` if it stays taken. Zero makes one attempt, and
@@ -212,7 +212,7 @@ impl Lock {
     ///
     /// The same as [`Self::acquire`]. The call returns at most 50 ms after `limit`, even if the server hangs.
     pub async fn try_acquire_for(&self, limit: Duration) -> Result<Option<Guard>> {
-        Ok(self.ownership(limit.into()).await?.map(Guard))
+        Ok(self.acquire_ownership(limit.into()).await?.map(Guard))
     }
 
     /// Waits for the lock, without a limit.
@@ -224,10 +224,10 @@ impl Lock {
     ///
     /// # Cost
     ///
-    /// One round trip if the lock is free. Otherwise, one waiter of each process waits at the backend. The others wait
-    /// in their process and cost nothing.
+    /// One round trip if the lock is free. Otherwise, one waiter per process waits at the backend. The other waiters
+    /// queue inside their process and send no requests.
     pub async fn acquire(&self) -> Result<Guard> {
-        self.ownership(Wait::Forever).await?.map(Guard).ok_or_else(|| self.timed_out(None))
+        self.acquire_ownership(Wait::Forever).await?.map(Guard).ok_or_else(|| self.timed_out(None))
     }
 
     /// Waits up to `limit` for the lock.
@@ -314,8 +314,8 @@ pub struct Mutex(Lock);
 
 /// A lock with a fixed number of permits. Each guard holds one permit. Dereferences to [`Lock`].
 ///
-/// All users of a name must give the same number of permits. The page of each backend says what happens if the numbers
-/// differ.
+/// All users of a name must give the same number of permits. Each backend's documentation says what happens if the
+/// numbers differ.
 ///
 /// ```
 /// # use pilotman_core as pilotman;

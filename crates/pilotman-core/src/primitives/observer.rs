@@ -97,7 +97,7 @@ impl Observer {
     ///
     /// # Cost
     ///
-    /// Two requests each second, and up to three more on backends that push changes.
+    /// Two requests each second, and up to three more on backends that notify the observer of changes.
     pub async fn next(&mut self) -> Result<Option<Leader>> {
         let clock = self.election.clock().clone();
         loop {

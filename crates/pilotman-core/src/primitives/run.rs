@@ -30,7 +30,8 @@ where
 }
 
 impl Guard {
-    /// Releases the lock, and fails only if it was lost. The engine retries a release that fails.
+    /// Releases the lock, and fails only if it was lost. Other errors are only logged, because the engine retries a
+    /// release that fails.
     pub(crate) async fn release_after_work(self) -> Result<()> {
         self.ensure_held()?;
         match self.finish().await {
@@ -51,8 +52,8 @@ impl Held {
     /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Await it to
     /// stop cleanly before being cancelled. Never completes after a release.
     ///
-    /// For a hold with a lease, the future also completes a sixth of the lease before the `hold_at_most` limit, but
-    /// never in the first half of that limit.
+    /// If a hold has both a lease and a `hold_at_most` limit, the future also completes shortly before that limit. The
+    /// margin is a sixth of the lease or half the limit, whichever is shorter.
     ///
     /// # Cost
     ///

@@ -226,7 +226,7 @@ impl UpgradeableGuard {
         self.upgrade_within(Wait::Forever).await.map(drop)
     }
 
-    /// Upgrades to a write if there are no readers right now.
+    /// Upgrades to a write if there are no readers right now. Returns whether it did.
     ///
     /// # Cost
     ///
@@ -288,7 +288,7 @@ impl UpgradeableGuard {
                 match either(upgrade.as_mut(), pin!(limit)).await {
                     Either::First(upgraded) => upgraded,
                     Either::Second(()) => {
-                        // The upgrade may still win the race against the cancellation.
+                        // Cancel, but wait for the result: the upgrade may still win the race against the cancellation.
                         cancel.0.notify_one();
                         upgrade.await
                     }
