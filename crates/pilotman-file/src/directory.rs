@@ -226,7 +226,7 @@ mod tests {
             std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(bad)).unwrap();
             let error = open(root.path(), trust(false)).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Misconfigured);
-            assert!(error.advice().unwrap().contains("chmod"));
+            assert_eq!(error.advice().unwrap().contains("chmod"), bad != 0o1777, "{error}");
             assert!(open(root.path(), trust(true)).unwrap().is_some());
         }
         let stranger = Trust { shared: true, user: u32::MAX - 5 };

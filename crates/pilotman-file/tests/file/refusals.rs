@@ -165,6 +165,7 @@ fn check_leaves_no_files() {
     assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 0);
 }
 
+#[cfg(feature = "url")]
 #[test]
 fn relative_fallback_in_a_url_is_refused() {
     let directory = tempfile::tempdir().unwrap();
