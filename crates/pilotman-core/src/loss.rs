@@ -7,7 +7,8 @@ use std::fmt;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LossReason {
-    /// The lease ended before a renewal succeeded. When the guard reports this, nobody else can have held the lock yet.
+    /// The lease ended before a renewal succeeded. Unless the process was paused, the guard reports this before anyone
+    /// else can hold the lock.
     Expired,
     /// The hold no longer exists at the backend: the lock was force-released, or the server lost its data.
     Gone,

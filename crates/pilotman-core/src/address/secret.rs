@@ -35,7 +35,8 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Returns the current secret, or `Misconfigured` if its variable or file is empty or has never been readable.
+    /// Returns the current secret, or `Misconfigured` if its variable or file is empty, isn't text, or has never been
+    /// readable.
     pub fn read(&self) -> Result<String> {
         let source = match self {
             Self::Given(secret) => return Ok(secret.clone()),
