@@ -8,7 +8,7 @@ pub(crate) const MAX_UNITS: usize = 260;
 /// The prefix of the objects that all sessions share.
 pub(crate) const GLOBAL: &str = r"Global\";
 
-/// Returns the name of the kernel object with its prefix. If Windows would reject the name, it is sanitized and a hash
+/// Returns the name of the kernel object with its prefix. A name that Windows would reject is sanitized, and a hash
 /// is appended.
 pub(crate) fn dotnet(name: &str) -> String {
     format!("{GLOBAL}{}", sanitize(name.strip_prefix(GLOBAL).unwrap_or(name), MAX_UNITS - GLOBAL.len()))
@@ -75,8 +75,8 @@ mod tests {
         for line in include_str!("../tests/dotnet-names.jsonl").lines() {
             let row: Vec<String> = serde_json::from_str(line).unwrap();
             // The test data has a replacement character for half a surrogate pair, which `cut` omits.
-            let whole = |name: &str| name.replace('\u{fffd}', "");
-            assert_eq!(whole(&dotnet(&row[0])), whole(row.last().unwrap()), "{:?}", row[0]);
+            let normalize = |name: &str| name.replace('\u{fffd}', "");
+            assert_eq!(normalize(&dotnet(&row[0])), normalize(row.last().unwrap()), "{:?}", row[0]);
         }
     }
 }

@@ -165,7 +165,7 @@ impl Backend for OsBackend {
         let observed = self.shared.find_in_tables(|process| {
             let Some(entry) = process.find_hold(slot, id, RELEASE_TIMEOUT)? else { return Ok(None) };
             if lock(&process.observed).insert(id, (entry, environment.events.clone())).is_none() {
-                process.observers.fetch_add(1, Ordering::SeqCst);
+                process.observed_count.fetch_add(1, Ordering::SeqCst);
             }
             process.wake(process.member());
             Ok(Some(()))
@@ -212,8 +212,8 @@ impl LocalBackend for OsBackend {
     fn release(&self, hold: &Holding) -> Result<Released> {
         let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
         let released = self.shared.find_in_tables(|process| {
-            if process.observers.load(Ordering::SeqCst) > 0 && lock(&process.observed).remove(&id).is_some() {
-                process.observers.fetch_sub(1, Ordering::SeqCst);
+            if process.observed_count.load(Ordering::SeqCst) > 0 && lock(&process.observed).remove(&id).is_some() {
+                process.observed_count.fetch_sub(1, Ordering::SeqCst);
             }
             let others_wait = process.release(slot, id, true, RELEASE_TIMEOUT)?;
             Ok(others_wait.map(|others_wait| (others_wait, process.is_stale())))

@@ -18,7 +18,7 @@ const PARENT_MODE: u32 = 0o755;
 const PRIVATE_MODE: u32 = 0o700;
 
 /// Opens the directory, and creates it if it is missing. Refuses a directory in which others could replace the table:
-/// one that they can write and that has no sticky bit.
+/// one that they can write to and that has no sticky bit.
 pub(crate) fn open(path: &Path, shared: bool) -> Result<OwnedFd> {
     let fail = |errno| failed("can't open the lock table's directory", path, errno);
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

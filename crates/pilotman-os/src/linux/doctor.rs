@@ -64,7 +64,7 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Warns that systemd removes the table that `owner` owns from `/dev/shm`, and says when.
+/// Returns a note that says when systemd removes the table from `/dev/shm`. `owner` is the uid of the table's owner.
 fn removal_finding(shared: &Shared, owner: u32) -> Finding {
     let user = if shared.options.shared { "the user who created the shared table" } else { "this user" };
     if owner >= FIRST_REGULAR_USER && !DYNAMIC_USERS.contains(&owner) {

@@ -37,7 +37,8 @@ pub(crate) fn has_stopped(pid: u32, start: u64) -> bool {
         .any(|status| may_still_act(&String::from_utf8_lossy(&status)))
 }
 
-/// Returns whether a thread has a pending SIGKILL, as all threads of a dying process have, and has not ended yet.
+/// Returns whether a thread has been killed but has not ended yet. All threads of a dying process have a pending
+/// SIGKILL. `status` is the content of the thread's `status` file in `/proc`.
 fn may_still_act(status: &str) -> bool {
     let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
     let ended = field("State:").is_none_or(|state| state.starts_with(['Z', 'X']));
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn living_process_is_not_gone_and_has_a_start() {
+    fn living_process_is_not_gone_and_has_a_start_time() {
         let pid = std::process::id();
         let start = start_time_of(pid).unwrap();
         assert!(!is_gone(pid, start));

@@ -16,7 +16,8 @@ use super::slot::Slot;
 use super::wait::Wait;
 use crate::sync::lock;
 
-/// The maximum number of blocking processes that a waiter watches for death. The retry timer covers the rest.
+/// The maximum number of blocking processes that a waiter watches for death. If one of the others dies, the
+/// waiter finds out at its next periodic retry.
 const MAX_BLOCKERS: usize = 100;
 
 /// A waiter that has made no attempt for this long is considered stopped, and blocks nobody until it resumes. A running
@@ -28,6 +29,7 @@ const RESERVATION_TIMEOUT_MS: u64 = 500;
 
 /// The state of one key, as seen by one attempt.
 struct Survey {
+    /// The number of holds of other attempts.
     holds: u32,
     /// A writer holds the lock.
     writes: bool,
@@ -45,6 +47,7 @@ struct Survey {
 pub(crate) enum AttemptResult {
     /// Granted, with this token.
     Granted(u64),
+    /// Others hold the lock, or it is reserved for a waiter.
     Contended,
     /// Another process has held the latch for too long. Try again soon.
     Busy,
@@ -142,8 +145,9 @@ impl Process {
         Err(self.table_full_error())
     }
 
-    /// Removes an attempt's hold entry if `holds` is true, and otherwise its wait entry. Returns whether others wait if
-    /// a hold was removed, and otherwise `None`. After an error, the lock thread tries again in the background.
+    /// Removes an attempt's hold entry if `holds` is true, and otherwise its wait entry. If a hold was removed, returns
+    /// whether others wait for the lock. Returns `None` in all other cases. After an error, the lock thread tries again
+    /// in the background.
     pub(crate) fn release(&self, slot: &Slot, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
         self.try_release(slot, id, holds, timeout).map_err(|error| {
             // Queue the release for a retry, because the caller might not try again.
@@ -306,6 +310,7 @@ pub(super) fn key_of(entry: &Entry) -> [u64; 2] {
 }
 
 impl Survey {
+    /// Returns whether the lock can be granted. `reserved` is the number of earlier waiters that it is reserved for.
     fn admits(&self, slot: &Slot, reserved: u32) -> bool {
         match slot.kind {
             READ => !self.writes && !self.writer_waits,
@@ -380,6 +385,7 @@ impl Latched<'_> {
         true
     }
 
+    /// Returns the index and state of the entry that this process has for an attempt.
     fn find(&self, key: [u64; 2], id: AttemptId) -> Result<Option<(u32, u32)>> {
         let mut found = None;
         self.each(|index, entry| {
@@ -443,7 +449,7 @@ impl Latched<'_> {
         self.notify_next(key, false)
     }
 
-    /// Breaks the holds of a key for which `should_break` returns `true`.
+    /// Force-releases each hold of `key` for which `should_break` returns `true`.
     pub(super) fn break_holds(&mut self, key: [u64; 2], mut should_break: impl FnMut(&Entry) -> bool) -> Result<()> {
         for index in self.entries()? {
             let Some(entry) = self.process.entry(index) else { continue };

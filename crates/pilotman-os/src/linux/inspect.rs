@@ -1,4 +1,4 @@
-//! Lists holders and breaks their holds.
+//! Lists holders and force-releases their holds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -73,7 +73,7 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
     Ok(found.into_values().filter(|found| !found.holders.is_empty() || found.waiters != Some(0)).collect())
 }
 
-/// Breaks the holds of a target, and returns them. If `shown` is given, breaks only the holds listed in it.
+/// Force-releases the holds of a target, and returns them. If `shown` is given, releases only the holds listed in it.
 pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let slot = Slot::new(shared.options.names, &shared.location, target)?;
     let Some(process) = shared.join_existing_table()? else { return Ok(Vec::new()) };

@@ -39,7 +39,7 @@ pub(crate) fn join(location: &TablePath) -> Result<Arc<Process>> {
 }
 
 fn start(table: Arc<Table>) -> Result<Arc<Process>> {
-    // Leaked, because the thread and the kernel use it until the thread ends.
+    // The robust futex list is leaked, because the lock thread and the kernel use it until that thread ends.
     let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
     let (sender, receiver) = mpsc::channel();
     let process_cell: Arc<OnceLock<Weak<Process>>> = Arc::default();

@@ -20,13 +20,14 @@ use crate::sync::lock;
 
 /// The timeout for callers that retry anyway, and for shared threads that must not block.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(2);
-/// The timeout for a single attempt. It is well below the time by which an acquire may overrun its own timeout.
+/// The timeout for a single attempt. An acquire may overrun its own timeout slightly; this is well within that margin.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
 /// The timeout for operations whose failure is reported to the caller.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a waiter checks that the owner still exists.
+/// How often a thread that waits for a latch checks that the latch's owner still exists.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How many times a thread spins on a busy latch before it sleeps.
 const SPINS: u32 = 100;
 
 /// A guard for a bucket latch. Dropping it releases the latch and sends the queued notifications.
@@ -245,7 +246,7 @@ impl Latched<'_> {
         Ok(())
     }
 
-    /// Wakes the process of an entry when the latch is released.
+    /// Arranges for the process `owner` to be woken when the latch is released.
     pub(super) fn notify(&mut self, owner: u64) {
         self.notify.push(owner);
     }

@@ -49,7 +49,7 @@ pub(crate) struct Layout {
 #[repr(C, align(4096))]
 pub(crate) struct Header {
     pub(crate) magic: AtomicU64,
-    /// The id of the boot in which the table was created or reset. A reboot invalidates the table's contents.
+    /// The kernel's boot id at the time when the table was created or reset. A reboot invalidates the table's contents.
     pub(crate) boot: AtomicU64,
     /// The PID namespace of the process ids in the table.
     pub(crate) pid_namespace: AtomicU64,
@@ -79,7 +79,7 @@ pub(crate) struct Member {
     /// The futex word, which holds the id of the process's *lock thread* (see `thread.rs`), or zero if the slot is
     /// free. The kernel sets `DIED` when the thread ends.
     pub(crate) word: AtomicU32,
-    /// The futex on which the lock thread sleeps. Incrementing and waking it makes that thread check the table.
+    /// The futex on which the lock thread sleeps. To make that thread check the table, increment and wake this futex.
     pub(crate) inbox: AtomicU32,
     /// How many processes have occupied this slot so far.
     pub(crate) generation: AtomicU32,
@@ -89,8 +89,8 @@ pub(crate) struct Member {
     pub(crate) user: AtomicU32,
     /// The id of the thread that claimed this member. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
-    /// The value of `generation` when the labels were written. If it differs from `generation`, the labels are an
-    /// earlier process's: the first pilotman version neither writes nor clears them.
+    /// The value of `generation` when the labels were written. If the two differ, the labels belong to an earlier
+    /// process. They can be left over because the first pilotman release neither writes nor clears labels.
     pub(crate) labels_generation: AtomicU32,
     /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABEL_BYTES / 4],
@@ -146,7 +146,7 @@ pub(crate) struct Entry {
     /// The length of `name`, in bytes.
     pub(crate) length: AtomicU32,
     /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`] if `since` is the time of its last
-    /// attempt. The first pilotman version doesn't set that marker.
+    /// attempt. The first pilotman release doesn't set that marker.
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

@@ -29,7 +29,7 @@ pub(crate) struct Process {
     index: u32,
     /// The [`Entry::owner`] value of this process's entries.
     pub(crate) owner: u64,
-    /// The fork generation in which this membership was created.
+    /// The value of [`fork::generation`] when this membership was created. A forked child sees a different value.
     fork_generation: u32,
     /// Where the search for a free table entry starts. The mutex also limits this process to one bucket lock (*latch*)
     /// at a time, because the robust list can name only one pending futex.
@@ -38,8 +38,8 @@ pub(crate) struct Process {
     /// The holds that are watched for loss, each with the index of its entry.
     pub(super) observed: Mutex<HashMap<AttemptId, (u32, Events)>>,
     /// The size of `observed`, readable without its mutex.
-    pub(super) observers: AtomicUsize,
-    /// When the path of the table was last checked.
+    pub(super) observed_count: AtomicUsize,
+    /// When the path of the table was last checked, in milliseconds since 1970.
     last_check: AtomicU64,
     pub(super) stalled_owners: StalledOwners,
     /// Failed releases: the lock, the attempt, and whether it was a hold rather than a wait.
@@ -68,7 +68,7 @@ impl Process {
             next_free: Mutex::new(index as usize * 16 % ENTRIES),
             waits: Mutex::default(),
             observed: Mutex::default(),
-            observers: AtomicUsize::new(0),
+            observed_count: AtomicUsize::new(0),
             stalled_owners: StalledOwners::default(),
             last_check: AtomicU64::new(now()),
             pending: Mutex::default(),
@@ -103,7 +103,7 @@ impl Process {
         !self.is_current(now())
     }
 
-    /// Wakes the lock thread of a process to check the table.
+    /// Wakes the lock thread of a process, so that it checks the table.
     pub(super) fn wake(&self, member: &Member) {
         member.inbox.fetch_add(1, Ordering::SeqCst);
         if let Err(errno) = rustix::thread::futex::wake(&member.inbox, rustix::thread::futex::Flags::empty(), 1) {
@@ -142,8 +142,8 @@ impl Process {
         members.filter(|member| is_dead(member.word.load(Ordering::SeqCst))).all(has_stopped)
     }
 
-    /// Marks ended processes as dead if the kernel did not. The kernel can't read the robust list of a process whose
-    /// memory it had to reclaim.
+    /// Marks ended processes as dead if the kernel did not. That happens if the kernel has already reclaimed a
+    /// process's memory, and so can't read its robust list.
     pub(super) fn mark_dead(&self, owners: impl Iterator<Item = u64>) {
         for owner in owners {
             let Some(member) = self.member_of(owner) else { continue };
@@ -168,7 +168,7 @@ impl Process {
     }
 
     /// Returns whether this process has holds or waits. If so, a replaced table is still needed.
-    pub(crate) fn is_used(&self) -> bool {
+    pub(crate) fn has_holds_or_waits(&self) -> bool {
         let is_ours = |entry: &Entry| entry.owner.load(Ordering::SeqCst) == self.owner;
         self.table.used().iter().any(is_ours) || !lock(&self.waits).is_empty()
     }

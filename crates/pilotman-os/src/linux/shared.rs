@@ -72,7 +72,7 @@ impl Shared {
         if let Some(last) = joined.last().filter(|last| last.is_this_process() && last.is_current(now())) {
             return Ok(last.clone());
         }
-        joined.retain(|process| process.is_this_process() && process.is_used());
+        joined.retain(|process| process.is_this_process() && process.has_holds_or_waits());
         let process = join(&self.location)?;
         if let Some(environment) = self.environment().filter(|environment| !environment.labels().is_empty()) {
             process.member().set_labels(environment.labelled("", LABEL_BYTES + 1).trim_start());

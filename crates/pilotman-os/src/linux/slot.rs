@@ -7,17 +7,20 @@ use super::layout::{BUCKETS, MUTEX, PERMIT, READ, WRITE};
 use super::table::TablePath;
 use crate::names;
 
-/// Identifies a lock in the table by a key hashed from its name and primitive.
+/// Identifies a lock in the table by a key hashed from its name and primitive. Despite its name, it is not a position
+/// in the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Slot {
     pub(crate) key: [u64; 2],
+    /// The primitive, as stored in an entry: [`MUTEX`], [`READ`], [`WRITE`] or [`PERMIT`].
     pub(crate) kind: u32,
     /// The number of permits of a semaphore; 1 for a mutex or write lock, and 0 for a read lock.
     pub(crate) limit: u32,
     pub(crate) name: Box<str>,
 }
 
-/// The kinds of locks that one name can have. They are independent of each other.
+/// The kinds of lock that can share a name. A mutex, a reader-writer lock and a semaphore with the same name are
+/// independent of each other.
 pub(crate) const DOMAINS: [&str; 3] = ["mutex", "rw", "permit"];
 
 /// Returns which of the [`DOMAINS`] an entry's kind belongs to.

@@ -62,6 +62,7 @@ pub(crate) struct Table {
     pub(crate) location: TablePath,
     /// Holds a shared `flock` while this process uses the table, so that nobody resets it.
     _file: OwnedFd,
+    /// The device and inode numbers of the file.
     id: (u64, u64),
 }
 
@@ -144,8 +145,8 @@ impl Table {
                         return Ok(table);
                     }
                 }
-                // Reset the table only if nobody uses it, in which case all its contents are stale. Don't remove it: in
-                // a sticky directory, only its owner could.
+                // Reset the table only if nobody uses it, in which case all its contents are stale. Reset it in place:
+                // in a sticky directory, only the table's owner could remove it.
                 mismatch => match rustix::fs::flock(&table._file, FlockOperation::NonBlockingLockExclusive) {
                     Ok(()) if table.is_replaced() => {}
                     Ok(()) => table.reset(context),
@@ -204,7 +205,8 @@ impl Table {
             Ok(()) if self.is_replaced() => return Ok(false),
             Ok(()) => self.reset(context),
             Err(Errno::WOULDBLOCK) => {
-                // Store the boot id, so that processes that know theirs can join, including older versions.
+                // If the table has no boot id, store this process's. Other processes, including those of older
+                // versions, can then match it against their own and join.
                 let _ =
                     self.header.boot.compare_exchange(UNKNOWN_BOOT, context.boot, Ordering::SeqCst, Ordering::SeqCst);
             }
@@ -340,9 +342,9 @@ fn with_temporary_table(
         ),
         errno => fail(errno),
     })?;
-    let made = initialize(location, file, context).and_then(|()| publish(&temporary).map_err(fail));
+    let created = initialize(location, file, context).and_then(|()| publish(&temporary).map_err(fail));
     let removed = rustix::fs::unlinkat(directory, &*temporary, AtFlags::empty()).map_err(fail);
-    made.and(removed)
+    created.and(removed)
 }
 
 fn initialize(location: &TablePath, file: OwnedFd, context: &PidContext) -> Result<()> {
@@ -354,7 +356,7 @@ fn initialize(location: &TablePath, file: OwnedFd, context: &PidContext) -> Resu
             "use a directory on tmpfs, ext4 or xfs, such as /dev/shm",
         ));
     }
-    // Beyond this limit, the kernel would kill the process with a signal.
+    // The kernel kills a process that grows a file beyond its file size limit, so check that limit first.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
     if limit.is_some_and(|limit| limit < SIZE as u64) {
         return Err(fail(Errno::FBIG));
@@ -379,8 +381,8 @@ fn first_token() -> u64 {
     u64::try_from(now.as_micros()).unwrap_or(0)
 }
 
-/// Returns whether the file system keeps shared mappings coherent and lets allocated blocks be overwritten. For
-/// exceptions to the latter, see [`copies_blocks`].
+/// Returns whether the file system keeps shared mappings coherent and normally overwrites allocated blocks in place.
+/// Two of the supported ones sometimes copy a block instead: see [`copies_blocks`].
 fn is_supported(file: &OwnedFd) -> Result<bool, Errno> {
     Ok([EXT, XFS, TMPFS, OVERLAY].contains(&file_system(file)?))
 }
@@ -397,7 +399,7 @@ const XFS: u64 = 0x5846_5342;
 const TMPFS: u64 = 0x0102_1994;
 const OVERLAY: u64 = 0x794c_7630;
 
-// The type of the field depends on the architecture.
+// The type of `f_type` depends on the architecture, so the cast is needed on some.
 #[allow(clippy::unnecessary_cast)]
 fn file_system(file: &OwnedFd) -> Result<u64, Errno> {
     Ok(rustix::fs::fstatfs(file)?.f_type as u64 & 0xffff_ffff)
@@ -408,7 +410,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_with_unknown_boot_shares_table_with_others() {
+    fn process_with_unknown_boot_id_shares_table_with_others() {
         let directory = tempfile::tempdir().unwrap();
         let location = TablePath::new(directory.path(), false).unwrap();
         let known = PidContext::current().unwrap();

@@ -44,7 +44,7 @@ pub(super) fn run(table: &Arc<Table>, process_cell: &OnceLock<Weak<Process>>, in
         let inbox = member.inbox.load(Ordering::SeqCst);
         let mut limit = None;
         let mut words = Vec::new();
-        // Until the thread that adds this process to the table fills `process_cell`, there is nothing to do but sleep.
+        // The thread that started this one fills `process_cell`. Until then, there is nothing to do but sleep.
         if let Some(process) = process_cell.get() {
             let Some(process) = process.upgrade() else { return leave(table, member) };
             process.deliver();
@@ -54,7 +54,7 @@ pub(super) fn run(table: &Arc<Table>, process_cell: &OnceLock<Weak<Process>>, in
                 pause = (pause * 2).min(MAX_SWEEP_PAUSE);
             } else {
                 pause = MIN_SWEEP_PAUSE;
-                if process.observers.load(Ordering::SeqCst) > 0 {
+                if process.observed_count.load(Ordering::SeqCst) > 0 {
                     limit = Some(TABLE_CHECK_INTERVAL);
                 }
             }
@@ -156,7 +156,7 @@ impl Process {
         for wait in waits {
             catch_panic(|| wait.notify());
         }
-        if self.observers.load(Ordering::SeqCst) == 0 {
+        if self.observed_count.load(Ordering::SeqCst) == 0 {
             return;
         }
         let replaced = self.table.is_replaced();
@@ -168,7 +168,7 @@ impl Process {
                     && entry.state.load(Ordering::SeqCst) == HELD
             });
             if !held || replaced {
-                self.observers.fetch_sub(1, Ordering::SeqCst);
+                self.observed_count.fetch_sub(1, Ordering::SeqCst);
                 lost.push((*id, events.clone(), if held { LossReason::Replaced } else { LossReason::Gone }));
             }
             held && !replaced

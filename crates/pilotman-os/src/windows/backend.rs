@@ -125,7 +125,7 @@ impl Backend for OsBackend {
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
-        Ok(self.physical(target)?.shown())
+        Ok(self.physical(target)?.display_name())
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {

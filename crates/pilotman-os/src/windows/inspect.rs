@@ -9,7 +9,7 @@ use super::directory;
 use super::failure::failed;
 use super::lock_thread::LockThread;
 use super::object::Object;
-use super::physical::{self, LOCAL, Layout, PART, PERMIT, Physical, STRICT};
+use super::physical::{self, AUXILIARY_PREFIX, LOCAL, Layout, PERMIT, Physical, STRICT_PREFIX};
 use super::thread::MAX_TRIED_PERMITS;
 use crate::names::GLOBAL;
 use crate::options::{OsOptions, Scope};
@@ -79,15 +79,17 @@ pub(crate) fn list(options: &OsOptions) -> Result<Vec<Inspection>> {
 /// primitive.
 fn lock_of(rule: NameRule, prefix: &str, object: &str) -> Option<(Option<String>, String, Primitive)> {
     let physical = format!("{prefix}{object}");
-    if object.starts_with(PART) {
+    if object.starts_with(AUXILIARY_PREFIX) {
         let (semaphore, number) = physical.rsplit_once('.')?;
         number.parse::<u32>().ok()?;
         let permit = Primitive::Permit(std::num::NonZeroU32::MIN);
         return semaphore.ends_with(PERMIT).then(|| (None, semaphore.to_owned(), permit));
     }
     match rule {
-        NameRule::DotNet if !object.starts_with(STRICT) => Some((Some(object.to_owned()), physical, Primitive::Mutex)),
-        NameRule::Strict if object.starts_with(STRICT) => Some((None, physical, Primitive::Mutex)),
+        NameRule::DotNet if !object.starts_with(STRICT_PREFIX) => {
+            Some((Some(object.to_owned()), physical, Primitive::Mutex))
+        }
+        NameRule::Strict if object.starts_with(STRICT_PREFIX) => Some((None, physical, Primitive::Mutex)),
         NameRule::Exact => Some((Some(physical.clone()), physical, Primitive::Mutex)),
         _ => None,
     }
@@ -106,11 +108,14 @@ mod tests {
         assert_eq!(of(NameRule::DotNet, "a"), Some((name("a"), r"Global\a".to_owned(), "mutex")));
         assert_eq!(of(NameRule::Exact, "a"), Some((name(r"Global\a"), r"Global\a".to_owned(), "mutex")));
         assert_eq!(of(NameRule::Strict, "a"), None);
-        let strict = format!("{STRICT}00ff");
+        let strict = format!("{STRICT_PREFIX}00ff");
         assert_eq!(of(NameRule::DotNet, &strict), None);
         assert_eq!(of(NameRule::Strict, &strict), Some((None, format!("{GLOBAL}{strict}"), "mutex")));
-        let permit = format!("{PART}00ff{PERMIT}.7");
-        assert_eq!(of(NameRule::DotNet, &permit), Some((None, format!("{GLOBAL}{PART}00ff{PERMIT}"), "permit")));
+        let permit = format!("{AUXILIARY_PREFIX}00ff{PERMIT}.7");
+        assert_eq!(
+            of(NameRule::DotNet, &permit),
+            Some((None, format!("{GLOBAL}{AUXILIARY_PREFIX}00ff{PERMIT}"), "permit"))
+        );
         for other in ["pilotman.00ff.permit.token", "pilotman.", "pilotman.7"] {
             assert_eq!(of(NameRule::DotNet, other), None, "{other}");
         }

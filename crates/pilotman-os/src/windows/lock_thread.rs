@@ -24,7 +24,7 @@ use crate::sync::lock;
 pub(crate) struct LockThread {
     pub(super) wake_event: Object,
     pub(super) commands: Mutex<VecDeque<Command>>,
-    /// The total number of kernel objects in this thread's waits.
+    /// The total number of kernel objects that this thread waits for.
     pub(super) load: AtomicUsize,
 }
 
@@ -57,11 +57,11 @@ impl LockThread {
     fn with_room(physical: &Physical) -> Result<Arc<Self>> {
         let needed = wait_object_count(physical) as usize;
         let mut lock_threads = lock(&LOCK_THREADS);
-        let roomy = lock_threads
+        let existing = lock_threads
             .iter()
             .find(|lock_thread| lock_thread.load.load(Ordering::SeqCst) + needed < MAX_WAIT_OBJECTS)
             .cloned();
-        let lock_thread = match roomy {
+        let lock_thread = match existing {
             Some(lock_thread) => lock_thread,
             None => Self::start(&mut lock_threads)?,
         };

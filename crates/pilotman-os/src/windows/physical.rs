@@ -18,10 +18,10 @@ use crate::sync::lock;
 /// The namespace prefix for session-local objects.
 pub(crate) const LOCAL: &str = r"Local\";
 /// The prefix, after the namespace, of object names hashed by the strict rule.
-pub(crate) const STRICT: &str = "pilotman-strict.";
+pub(crate) const STRICT_PREFIX: &str = "pilotman-strict.";
 /// The prefix, after the namespace, of a lock's auxiliary objects, such as permits.
-pub(crate) const PART: &str = "pilotman.";
-/// Separates the hash from the number of the permit.
+pub(crate) const AUXILIARY_PREFIX: &str = "pilotman.";
+/// The part of a permit's object name between the lock's hash and the permit's number.
 pub(crate) const PERMIT: &str = ".permit";
 /// The maximum number of handles that a semaphore keeps open. One attempt tries at most this many permits.
 const MAX_OPEN: usize = MAX_TRIED_PERMITS as usize;
@@ -34,9 +34,11 @@ pub(crate) struct Physical {
     /// The common prefix of the object names of the lock's permits and token counter.
     derived: String,
     security: Arc<Security>,
+    /// The cached handles of mutexes, by object index.
     open: Mutex<HashMap<u32, Arc<Object>>>,
 }
 
+/// The kinds of kernel object that implement a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
     /// A mutex.
@@ -69,20 +71,21 @@ impl Physical {
         let prefix = if name.starts_with(LOCAL) { LOCAL } else { GLOBAL };
         let derived = match layout {
             Layout::Permits(_) if target.name.is_physical() => {
-                // Expect the form that `shown` returns for a semaphore: `derived` followed by `PERMIT`.
-                let derived = name.strip_suffix(PERMIT).filter(|rest| rest.starts_with(&format!("{prefix}{PART}")));
+                // Expect the form that `display_name` returns for a semaphore: `derived` followed by `PERMIT`.
+                let derived =
+                    name.strip_suffix(PERMIT).filter(|rest| rest.starts_with(&format!("{prefix}{AUXILIARY_PREFIX}")));
                 derived.map(str::to_owned).ok_or_else(|| {
                     Error::invalid_name("this is not the physical name of a semaphore")
                         .with_advice("use the name that `pilotman name` prints")
                 })?
             }
-            _ => format!("{prefix}{PART}{hash}"),
+            _ => format!("{prefix}{AUXILIARY_PREFIX}{hash}"),
         };
         Ok(Self { derived, name, layout, security, open: Mutex::default() })
     }
 
     /// Returns the physical name, as shown to users.
-    pub(crate) fn shown(&self) -> String {
+    pub(crate) fn display_name(&self) -> String {
         match self.layout {
             Layout::Permits(_) => format!("{}{PERMIT}", self.derived),
             _ => self.name.clone(),
@@ -180,13 +183,14 @@ fn object_name(options: &OsOptions, name: &str, session: u32) -> Result<String> 
         }
         NameRule::Strict => {
             let hash: String = Sha512::digest(name.as_bytes())[..32].iter().map(|byte| format!("{byte:02x}")).collect();
-            Ok(format!("{prefix}{STRICT}{hash}"))
+            Ok(format!("{prefix}{STRICT_PREFIX}{hash}"))
         }
         NameRule::Exact => exact(name, session),
         _ => Err(Error::unsupported("the os backend doesn't support this name rule")),
     }
 }
 
+/// Validates a full object name, and returns it with the prefix that applies in this Windows session.
 fn exact(name: &str, session: u32) -> Result<String> {
     let refuse = |why: &str| Err(Error::invalid_name(format!("the exact name of a kernel object {why}")));
     let (prefix, rest) = match (name.strip_prefix(GLOBAL), name.strip_prefix(LOCAL)) {

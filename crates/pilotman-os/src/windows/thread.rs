@@ -16,7 +16,7 @@ use super::physical::{Layout, Physical};
 use crate::panics::catch_panic;
 use crate::sync::lock;
 
-/// How many permits of a semaphore are waited for at once. The others are searched after each [`RESCAN_INTERVAL`].
+/// How many permits of a semaphore are waited for at once. The others are scanned once per [`RESCAN_INTERVAL`].
 const MAX_WAITED_PERMITS: u32 = 32;
 const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// How many permits one attempt tries.
@@ -40,7 +40,7 @@ pub(super) struct LockLoop {
     holds: HashMap<AttemptId, Hold>,
     /// The pending waits, in order of arrival. `refresh` moves the ones that it handles to the end.
     waits: Vec<Waiting>,
-    /// The names of the mutexes that this thread owns. Windows would let it take them again.
+    /// The names of the mutexes that this thread owns. Windows mutexes are recursive, so attempts must skip these.
     owned: HashSet<String>,
     random_state: u64,
 }
@@ -55,7 +55,7 @@ struct Waiting {
     physical: Arc<Physical>,
     cell: Arc<Cell>,
     objects: Vec<(u32, Arc<Object>)>,
-    /// When to search the permits that are not in `objects`, or to reopen the objects.
+    /// When to scan the permits that are not in `objects`, or to reopen the objects.
     next_check: Option<Instant>,
     lock_thread: Arc<LockThread>,
 }
@@ -108,7 +108,7 @@ impl LockLoop {
 
     fn execute(&mut self, command: Command) {
         match command {
-            // Ignore a failed reply: any hold is still released later by its attempt id.
+            // A reply that can't be sent is ignored: any hold is still released later by its attempt id.
             Command::Try(id, physical, reply) => drop(reply.send(self.attempt(id, &physical))),
             Command::Wait(id, physical, cell) => self.start_wait(id, physical, cell),
             Command::Release(id, reply) => drop(reply.send(self.release(id))),
@@ -159,7 +159,7 @@ impl LockLoop {
             }
             let objects: Vec<&Object> = batch.iter().map(|(_, object)| &**object).collect();
             let waited = object::wait(&objects, Some(Duration::ZERO));
-            match waited.map_err(|code| failed("can't take one of", &physical.shown(), code))? {
+            match waited.map_err(|code| failed("can't take one of", &physical.display_name(), code))? {
                 Waited::Taken(index) => {
                     let (name, object) = batch.swap_remove(index);
                     self.hold(id, object, name);
@@ -190,8 +190,8 @@ impl LockLoop {
     fn open_objects(&mut self, waiting: &mut Waiting) -> Result<()> {
         let physical = waiting.physical.clone();
         let count = physical.count();
-        let many = count > MAX_WAITED_PERMITS;
-        let first = if many { self.random(count) } else { 0 };
+        let has_many_permits = count > MAX_WAITED_PERMITS;
+        let first = if has_many_permits { self.random(count) } else { 0 };
         waiting.objects.clear();
         for step in 0..wait_object_count(&physical) {
             let index = nth(first, step, count);
@@ -199,7 +199,7 @@ impl LockLoop {
         }
         waiting.next_check = match physical.layout {
             Layout::Event | Layout::Semaphore(_) => Some(Instant::now() + until_reopen()),
-            _ if many => Some(Instant::now() + RESCAN_INTERVAL),
+            _ if has_many_permits => Some(Instant::now() + RESCAN_INTERVAL),
             _ => None,
         };
         Ok(())
@@ -259,8 +259,8 @@ impl LockLoop {
         for (number, waiting) in self.waits.iter().enumerate() {
             for (place, (index, object)) in waiting.objects.iter().enumerate() {
                 if object.class() == Class::Mutex {
-                    // Skip mutexes that this thread owns, since they would be taken again at once. Skip duplicates,
-                    // since both would be taken.
+                    // Skip mutexes that this thread owns, since they would be taken again at once. Add each mutex only
+                    // once, even if several waits want it, so that it is not taken twice.
                     let name = waiting.physical.object_name(*index);
                     if self.owned.contains(&name) || !names.insert(name) {
                         continue;
@@ -287,7 +287,7 @@ impl LockLoop {
             }
             Err(code) => {
                 for waiting in std::mem::take(&mut self.waits) {
-                    let error = failed("can't wait for", &waiting.physical.shown(), code);
+                    let error = failed("can't wait for", &waiting.physical.display_name(), code);
                     waiting.end(Err(error));
                 }
             }
@@ -303,7 +303,7 @@ impl LockLoop {
     }
 }
 
-/// Returns the permit that lies `step` steps after the first.
+/// Returns the index of the permit `step` places after `first`, wrapping around at `count`.
 fn nth(first: u32, step: u32, count: u32) -> u32 {
     ((u64::from(first) + u64::from(step)) % u64::from(count)) as u32
 }

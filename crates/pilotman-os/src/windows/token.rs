@@ -41,7 +41,7 @@ impl Counter {
         if counter.view.Value.is_null() { Err(fail()) } else { Ok(counter) }
     }
 
-    /// Returns the next token of a lock, and its counter. Only the holder of the lock may call this.
+    /// Opens a lock's counter, and returns it together with the next token. Only the holder of the lock may call this.
     pub(crate) fn next(name: &str, security: &Security) -> Result<(Self, u64)> {
         let counter = Self::open(name, security)?;
         let token = counter.advance();

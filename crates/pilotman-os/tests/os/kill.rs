@@ -46,13 +46,17 @@ fn name(directory: &Path) -> String {
 /// A file-backed array of `u64` values, shared by the processes of a test.
 struct Board(File);
 
-/// Board offsets of three values for each worker. `HOLDING`: its role and run number while it holds the lock. `KILLED`:
-/// its last killed run. `TURNS`: its number of completed holds. Each start of a worker process is a new *run*.
+// Offsets into the board. Each start of a worker process is a new *run*, with a unique number.
+
+/// For each worker, its role and run number while it holds the lock.
 const HOLDING: usize = 0;
+/// For each worker, the number of its last run that was killed.
 const KILLED: usize = WORKERS;
+/// For each worker, its number of completed holds.
 const TURNS: usize = 2 * WORKERS;
-/// The last exclusive holder, and the number of overlaps.
+/// The last exclusive holder.
 const LAST: usize = 3 * WORKERS;
+/// How often holds have overlapped.
 const OVERLAPS: usize = 3 * WORKERS + 1;
 
 impl Board {
@@ -348,7 +352,7 @@ fn surviving_forked_child_keeps_no_lock() {
     rustix::process::kill_process(child, rustix::process::Signal::KILL).unwrap();
 }
 
-/// The kernel reports the death of one thread while others of its process still run.
+/// The kernel can report a process as dead while some of its threads still run. The lock must not be handed off yet.
 #[cfg(target_os = "linux")]
 #[test]
 fn lock_passes_on_only_after_all_threads_have_stopped() {
@@ -382,7 +386,7 @@ fn lock_passes_on_only_after_all_threads_have_stopped() {
             assert!(start.elapsed() < TIMEOUT, "not all threads started counting");
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Try in a tight loop: a wait would take longer than the gap that this test looks for.
+        // Try in a tight loop. A waiter would wake too late to see the brief period in which other threads still run.
         let pid = rustix::process::Pid::from_raw(holder.child.id().try_into().unwrap()).unwrap();
         let killer = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(2));

@@ -33,6 +33,7 @@ fn assert_refused(error: Error, kind: ErrorKind, word: &str) {
     assert!(error.has_no_effect() && error.advice().is_some(), "{error:?}");
 }
 
+/// Returns the error of an attempt to take a lock whose table is in `directory`.
 fn refusal(directory: &Path) -> Error {
     locks(directory).mutex("a").try_acquire().map(drop).unwrap_err()
 }
@@ -49,6 +50,7 @@ fn child(test: &str, role: &str, directory: &Path) -> Child {
         .unwrap()
 }
 
+/// Returns the role and directory that [`child`] passed to this process, or `None` in the parent.
 fn role() -> Option<(String, PathBuf)> {
     Some((std::env::var(ROLE).ok()?, std::env::var_os(DIRECTORY).unwrap().into()))
 }
@@ -452,7 +454,7 @@ fn forked_child_has_its_own_locks() {
         let forked = unsafe { libc::fork() };
         if forked == 0 {
             let passed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-                // The handles of the parent don't work here.
+                // The parent's `Locks` value doesn't work in the child.
                 let refused = parent.mutex("b").try_acquire().map(drop).unwrap_err().kind() == ErrorKind::Closed;
                 drop(guard);
                 let own = locks(&directory);

@@ -50,8 +50,8 @@ struct Stopped {
 }
 
 impl Stopped {
-    /// Starts and stops a process, then writes its thread id into the latch of the mutex `a`. Latches are normally held
-    /// too briefly to stop a process at that moment.
+    /// Starts and stops a process, then writes its thread id into the latch of the mutex `a`. A real latch is held
+    /// so briefly that a test could not stop its owner in time.
     fn owning_latch(directory: &Path, locks: &Locks) -> Self {
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["stopped::another_process", "--exact", "--nocapture", "--test-threads=1"])
@@ -91,22 +91,23 @@ impl Stopped {
         stopped
     }
 
+    /// Sets the latch's futex word.
     fn write(&self, word: u32) {
         self.table.write_all_at(&word.to_ne_bytes(), self.latch).unwrap();
     }
 
-    /// The process finishes its operation.
+    /// Simulates the process finishing its operation, by clearing the latch.
     fn continues(&mut self) {
         self.write(0);
     }
 
-    /// The process dies, and the kernel marks the latch.
+    /// Kills the process, and marks the latch as the kernel would.
     fn dies(&mut self) {
         self.dies_unnoticed();
         self.write(0x4000_0000);
     }
 
-    /// The process dies, but the kernel doesn't mark the latch.
+    /// Kills the process, and leaves the latch unmarked.
     fn dies_unnoticed(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -121,6 +122,7 @@ impl Drop for Stopped {
     }
 }
 
+/// Not a real test: this is the code of the child process that [`Stopped::owning_latch`] starts.
 #[test]
 fn another_process() {
     if std::env::var_os(ROLE).is_none() {

@@ -28,7 +28,7 @@ fn locks(directory: &Path, shared: bool) -> Locks {
 
 /// Returns whether this process can become two other users.
 fn can_switch_users() -> bool {
-    // In a user namespace, root may have no other users.
+    // Being root is not enough: a user namespace might map no other user.
     let becomes = |user: &u32| Command::new("true").uid(*user).gid(*user).status().is_ok_and(|status| status.success());
     let root = rustix::process::geteuid().is_root() && [FIRST_USER, SECOND_USER].iter().all(becomes);
     if !root {
@@ -71,7 +71,7 @@ impl User {
         Self { child, stdin, stdout }
     }
 
-    /// Returns its next message.
+    /// Returns the process's next message.
     fn next_message(&mut self) -> String {
         loop {
             let mut line = String::new();
@@ -138,7 +138,7 @@ fn perform_role() -> bool {
     true
 }
 
-/// Switches to the user for good, with a umask that excludes all others.
+/// Switches to the user permanently, and sets a umask that denies all other users access.
 fn become_user(user: u32) {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     // SAFETY: plain system calls, which the C library applies to all threads.

@@ -15,12 +15,12 @@ use windows_sys::Win32::System::Threading::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
 
-fn with(options: OsOptions) -> Locks {
+fn locks_with(options: OsOptions) -> Locks {
     Locks::from(pilotman_core::Locks::builder_shared(Arc::new(OsBackend::new(options).unwrap())).build())
 }
 
 fn dotnet() -> Locks {
-    with(OsOptions::new().dotnet_compatible(true))
+    locks_with(OsOptions::new().dotnet_compatible(true))
 }
 
 /// Returns a name that no other run uses.
@@ -28,25 +28,25 @@ fn unique(test: &str) -> String {
     format!("pilotman-test-{test}-{}", std::process::id())
 }
 
-/// A kernel object, used as the .NET library does.
-struct Foreign(HANDLE);
+/// A kernel object that the test uses in the same way as the .NET library would.
+struct DotNetObject(HANDLE);
 
-impl Foreign {
+impl DotNetObject {
     fn event(name: &str) -> Self {
         let name: Vec<u16> = name.encode_utf16().chain([0]).collect();
         // SAFETY: the name ends with a zero.
         #[allow(unsafe_code)]
-        Self::made(unsafe { CreateEventW(std::ptr::null(), 0, 1, name.as_ptr()) })
+        Self::from_handle(unsafe { CreateEventW(std::ptr::null(), 0, 1, name.as_ptr()) })
     }
 
     fn semaphore(name: &str, permits: i32) -> Self {
         let name: Vec<u16> = name.encode_utf16().chain([0]).collect();
         // SAFETY: the name ends with a zero.
         #[allow(unsafe_code)]
-        Self::made(unsafe { CreateSemaphoreW(std::ptr::null(), permits, permits, name.as_ptr()) })
+        Self::from_handle(unsafe { CreateSemaphoreW(std::ptr::null(), permits, permits, name.as_ptr()) })
     }
 
-    fn made(handle: HANDLE) -> Self {
+    fn from_handle(handle: HANDLE) -> Self {
         assert!(!handle.is_null(), "{}", std::io::Error::last_os_error());
         Self(handle)
     }
@@ -73,7 +73,7 @@ impl Foreign {
     }
 }
 
-impl Drop for Foreign {
+impl Drop for DotNetObject {
     fn drop(&mut self) {
         // SAFETY: this owns the handle, and nothing uses it afterwards.
         #[allow(unsafe_code)]
@@ -91,15 +91,16 @@ fn linux_options_and_invalid_values_are_refused() {
     ] {
         assert_eq!(OsBackend::new(options).unwrap_err().kind(), ErrorKind::Misconfigured);
     }
-    let shared = with(OsOptions::new().shared(true)).mutex(unique("shared")).try_acquire().unwrap();
+    let shared = locks_with(OsOptions::new().shared(true)).mutex(unique("shared")).try_acquire().unwrap();
     assert!(shared.is_some());
-    let described = with(OsOptions::new().security("D:(A;;GA;;;WD)")).mutex(unique("sddl")).try_acquire().unwrap();
+    let described =
+        locks_with(OsOptions::new().security("D:(A;;GA;;;WD)")).mutex(unique("sddl")).try_acquire().unwrap();
     assert!(described.is_some());
 }
 
 #[test]
 fn odd_names_work() {
-    let locks = with(OsOptions::new());
+    let locks = locks_with(OsOptions::new());
     let base = unique("windows::odd_names");
     let long = "x".repeat(300);
     for name in [format!(r"{base}\b"), format!(r"Global\{base}"), format!("{base}{long}"), format!("{base}/:é")] {
@@ -108,8 +109,8 @@ fn odd_names_work() {
     }
     let physical = |locks: &Locks, name: &str| locks.physical_name(name, Primitive::Mutex).unwrap();
     assert_eq!(physical(&locks, "abc"), r"Global\abc");
-    assert_eq!(physical(&with(OsOptions::new().scope(Scope::Session)), "abc"), r"Local\abc");
-    let exact = with(OsOptions::new().names(NameRule::Exact));
+    assert_eq!(physical(&locks_with(OsOptions::new().scope(Scope::Session)), "abc"), r"Local\abc");
+    let exact = locks_with(OsOptions::new().names(NameRule::Exact));
     for bad in ["abc", r"Global\", r"Global\a\b", r"global\abc", &format!(r"Global\{long}")] {
         assert_eq!(exact.mutex(bad).try_acquire().map(drop).unwrap_err().kind(), ErrorKind::InvalidName, "{bad}");
     }
@@ -120,45 +121,45 @@ fn odd_names_work() {
 #[test]
 fn object_of_other_kind_is_an_error() {
     let name = unique("kind");
-    let foreign = Foreign::event(&format!(r"Global\{name}"));
-    let error = with(OsOptions::new()).mutex(&name).try_acquire().map(drop).unwrap_err();
+    let theirs = DotNetObject::event(&format!(r"Global\{name}"));
+    let error = locks_with(OsOptions::new()).mutex(&name).try_acquire().map(drop).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("another kind") && error.has_no_effect(), "{error}");
     let error = dotnet().semaphore(&name, 2).try_acquire().map(drop).unwrap_err();
     assert!(error.to_string().contains("another kind"), "{error}");
-    drop(foreign);
-    assert!(with(OsOptions::new()).mutex(&name).try_acquire().unwrap().is_some());
+    drop(theirs);
+    assert!(locks_with(OsOptions::new()).mutex(&name).try_acquire().unwrap().is_some());
 }
 
 #[test]
 fn dotnet_holders_exclude_this_crate() {
     let name = unique("mutex");
     let ours = dotnet();
-    let foreign = Foreign::event(&format!(r"Global\{name}"));
-    assert!(foreign.take());
+    let theirs = DotNetObject::event(&format!(r"Global\{name}"));
+    assert!(theirs.take());
     assert!(ours.mutex(&name).try_acquire().unwrap().is_none());
     let waiting = ours.mutex(&name);
     let waiter = std::thread::spawn(move || waiting.acquire().unwrap());
     std::thread::sleep(Duration::from_millis(100));
     assert!(!waiter.is_finished());
-    foreign.set();
+    theirs.set();
     let guard = waiter.join().unwrap();
-    assert!(!foreign.take(), "this crate's holder excludes .NET");
+    assert!(!theirs.take(), "this crate's holder excludes .NET");
     guard.release().unwrap();
-    assert!(foreign.take());
-    foreign.set();
+    assert!(theirs.take());
+    theirs.set();
 
     let name = unique("semaphore");
-    let foreign = Foreign::semaphore(&format!(r"Global\{name}"), 2);
-    assert!(foreign.take());
+    let theirs = DotNetObject::semaphore(&format!(r"Global\{name}"), 2);
+    assert!(theirs.take());
     let guard = ours.semaphore(&name, 2).try_acquire().unwrap();
-    assert!(guard.is_some() && !foreign.take());
+    assert!(guard.is_some() && !theirs.take());
     assert!(ours.semaphore(&name, 2).try_acquire().unwrap().is_none());
     drop(guard);
     ours.close();
-    assert!(foreign.take());
-    foreign.post();
-    foreign.post();
+    assert!(theirs.take());
+    theirs.post();
+    theirs.post();
     let error = ours.semaphore(&name, u32::MAX).try_acquire().map(drop).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
 }
@@ -178,7 +179,7 @@ fn abandoned_wait_loses_no_signal() {
 #[test]
 fn free_permit_among_many_is_found_soon() {
     const PERMITS: u32 = 1500;
-    let locks = with(OsOptions::new());
+    let locks = locks_with(OsOptions::new());
     let name = unique("many");
     let semaphore = locks.semaphore(&name, PERMITS);
     let mut held: Vec<_> = (0..PERMITS)
@@ -197,14 +198,14 @@ fn free_permit_among_many_is_found_soon() {
         held.push(waiter.join().unwrap().expect("a permit is free"));
     }
     println!("six of {PERMITS} permits were found within {:?}", start.elapsed());
-    // Checking 32 permits every 100 ms would take half a minute.
+    // A waiter that checked only 32 permits every 100 ms would need half a minute.
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 }
 
 #[test]
 fn inspect_and_list_show_holders() {
     let base = unique("seen");
-    let locks = with(OsOptions::new());
+    let locks = locks_with(OsOptions::new());
     let physical = locks.physical_name(&base, Primitive::Mutex).unwrap();
     let listed = |locks: &Locks, physical: &str| {
         let mut list = locks.list().unwrap();
@@ -214,26 +215,28 @@ fn inspect_and_list_show_holders() {
     assert_eq!(listed(&locks, &physical), None);
     let guard = locks.mutex(&base).acquire().unwrap();
     // `inspect` must never take the mutex, however often it runs.
-    let looking = locks.clone();
-    let looked = base.clone();
-    let looker = std::thread::spawn(move || {
-        (0..200).for_each(|_| assert_eq!(looking.inspect(&looked, Primitive::Mutex).unwrap().waiters, None));
+    let inspector_locks = locks.clone();
+    let inspected_name = base.clone();
+    let inspector = std::thread::spawn(move || {
+        (0..200).for_each(|_| {
+            assert_eq!(inspector_locks.inspect(&inspected_name, Primitive::Mutex).unwrap().waiters, None)
+        });
     });
     assert_eq!(listed(&locks, &physical), Some((Some(base.clone()), 1)));
     guard.release().unwrap();
-    while !looker.is_finished() {
+    while !inspector.is_finished() {
         assert!(locks.mutex(&base).try_acquire().unwrap().is_some(), "`inspect` took the mutex");
     }
-    looker.join().unwrap();
+    inspector.join().unwrap();
     assert_eq!(listed(&locks, &physical), None);
 
     let permits: Vec<_> = (0..2).map(|_| locks.semaphore(&base, 3).acquire().unwrap()).collect();
     let physical = locks.physical_name(&base, Primitive::Permit(3.try_into().unwrap())).unwrap();
     assert_eq!(listed(&locks, &physical), Some((None, 2)));
     drop(permits);
-    let session = with(OsOptions::new().scope(Scope::Session));
-    let strict = with(OsOptions::new().names(NameRule::Strict));
-    let exact = with(OsOptions::new().names(NameRule::Exact));
+    let session = locks_with(OsOptions::new().scope(Scope::Session));
+    let strict = locks_with(OsOptions::new().names(NameRule::Strict));
+    let exact = locks_with(OsOptions::new().names(NameRule::Exact));
     for (locks, name, shown) in [
         (&session, base.clone(), Some(base.clone())),
         (&strict, base.clone(), None),
@@ -254,7 +257,7 @@ fn inspect_and_list_show_holders() {
     );
 }
 
-fn holder(test: &str, name: &str) -> Child {
+fn spawn_holder(test: &str, name: &str) -> Child {
     let child = Command::new(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture", "--test-threads=1"])
         .env(ROLE, name)
@@ -264,14 +267,14 @@ fn holder(test: &str, name: &str) -> Child {
     child.unwrap()
 }
 
-/// Kills a holder, and prints how long a waiter takes to get its lock.
-fn print_time_after_kill(test: &str, locks: &Locks) {
+/// Kills a holder, asserts that a waiter gets its lock, and prints how long that takes.
+fn assert_freed_after_kill(test: &str, locks: &Locks) {
     if let Ok(name) = std::env::var(ROLE) {
         let _guard = locks.mutex(&name).acquire().unwrap();
         std::thread::sleep(TIMEOUT * 2);
     }
     let name = unique(test);
-    let mut child = holder(test, &name);
+    let mut child = spawn_holder(test, &name);
     let start = Instant::now();
     while locks.mutex(&name).try_acquire().unwrap().is_some() {
         assert!(start.elapsed() < TIMEOUT, "the other process never gets the lock");
@@ -289,10 +292,10 @@ fn print_time_after_kill(test: &str, locks: &Locks) {
 
 #[test]
 fn mutex_of_killed_holder_is_free_at_once() {
-    print_time_after_kill("windows::mutex_of_killed_holder_is_free_at_once", &with(OsOptions::new()));
+    assert_freed_after_kill("windows::mutex_of_killed_holder_is_free_at_once", &locks_with(OsOptions::new()));
 }
 
 #[test]
 fn event_of_killed_holder_is_free_after_reopening() {
-    print_time_after_kill("windows::event_of_killed_holder_is_free_after_reopening", &dotnet());
+    assert_freed_after_kill("windows::event_of_killed_holder_is_free_after_reopening", &dotnet());
 }
