@@ -7,7 +7,8 @@ use zookeeper_client::{Acl, AuthId, Permission};
 
 /// An entry in the access control list of new nodes: an identity and its permissions.
 ///
-/// Its text form is `scheme:id:permissions`. The permissions are letters: `c`reate, `d`elete, `r`ead, `w`rite, `a`dmin.
+/// Its text form is `scheme:id:permissions`. The permissions are letters: `c` (create), `d` (delete), `r` (read),
+/// `w` (write) and `a` (admin).
 ///
 /// ```
 /// use pilotman_zookeeper::AccessControl;

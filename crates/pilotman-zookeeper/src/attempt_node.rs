@@ -13,8 +13,8 @@ use crate::session::Session;
 use crate::zk_lock::ZkLock;
 use crate::{failure, layout, parents, path, reads};
 
-/// A node's owner is checked again before deletion if the node was last seen longer ago than this. Checking sooner
-/// gains nothing: the result would be about this old by the time the deletion arrives.
+/// A node's owner is checked again before deletion if the node was last seen longer ago than this. For a node seen more
+/// recently, a check gains nothing: its result would be about this old by the time the deletion reaches the server.
 const RECHECK_AFTER: Duration = Duration::from_millis(20);
 
 /// The children of a lock's node.
@@ -30,7 +30,7 @@ pub(crate) struct NewNode {
     pub(crate) path: String,
     /// The transaction that created it.
     pub(crate) zxid: i64,
-    /// The children of its parent right after the creation.
+    /// The children of its parent right after the creation. `None` if listing them failed or the reply was lost.
     pub(crate) listing: Option<Listing>,
 }
 
@@ -254,7 +254,7 @@ pub(crate) fn tag(id: AttemptId) -> String {
     format!("{id} ")
 }
 
-/// Returns the printable owner from the data of a node.
+/// Returns the owner that a node's data names, without the [`tag`], and escaped for printing.
 pub(crate) fn owner(data: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(data).ok()?;
     let is_tag = |word: &str| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -43,7 +43,7 @@ fn members(zookeeper: &ZooKeeper) -> String {
 /// Opens a session. The caller must enforce the connect timeout.
 pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let clock = &environment.clock;
-    // A DNS lookup that hangs must leave time for the other members.
+    // Limit each DNS lookup to half of the timeout, so that one that hangs leaves time to connect to the other members.
     let fallback = |host| tcp::fallback_address(clock, tcp::addresses(host), zookeeper.connect_timeout / 2);
     let fallback_addresses = join_all(zookeeper.hosts.iter().map(fallback)).await;
     // The driver verifies certificates against the host it connects to, so TLS with another server name or a specific
@@ -92,7 +92,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
             Err(error) => {
                 tracing::debug!(%error, "no member of the ensemble opened a session");
                 match probe(zookeeper, rules, clock).await {
-                    // The tunnel may accept a certificate that the driver rejects.
+                    // Retry through the tunnel, which may accept a certificate that the driver rejects.
                     Err(error)
                         if error.kind() == ErrorKind::Misconfigured
                             && zookeeper.tls.is_some()
@@ -185,8 +185,8 @@ async fn probe_member(
     clock: &Arc<dyn Clock>,
 ) -> Result<Option<Error>, String> {
     let stream = tcp::connect(clock, host).await.map_err(|error| format!("{host}: {error}"))?;
-    // One port can serve both TLS and plain text. The newline completes the five bytes by which the server tells them
-    // apart.
+    // One port can serve both TLS and plain text. Such a port waits for five bytes to tell them apart, so add a newline
+    // to the four-letter command.
     let plain_reply = async || four_letter::query(clock, host, "srvr\n").await.unwrap_or_default().to_lowercase();
     let error = match &zookeeper.tls {
         Some(options) => match tls::probe(options, rules, host, stream, clock).await {

@@ -179,10 +179,11 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
             Finding::problem("rights", format!("this client has no permission to {operation} nodes at {location}"))
                 .advice("check the access control list of that node and the option acl, or use another user")
         }
+        // The session still works, so it has not expired. Some servers return this error for a local session.
         Err((_, DriverError::SessionExpired)) if client.check_stat("/").await.is_ok() => {
             Finding::problem("rights", failure::local_session().to_string())
         }
-        // The connection failed meanwhile, which says nothing about rights.
+        // The connection failed meanwhile, which says nothing about permissions.
         Err((_, error)) if failure::is_uncertain(&error) => {
             Finding::note("rights", format!("can't check the permissions: {error}"))
         }

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_have_kind_and_effect() {
+    fn driver_errors_map_to_the_right_kind_and_effect() {
         for (error, kind, no_effect) in [
             (DriverError::NoAuth, ErrorKind::Misconfigured, true),
             (DriverError::InvalidAcl, ErrorKind::Misconfigured, true),

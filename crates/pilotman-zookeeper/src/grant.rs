@@ -12,13 +12,13 @@ use crate::layout::{Kind, Layout};
 /// The data of a held permit in the .NET layout. The next waiter watches for it.
 pub(crate) const ACQUIRED: &[u8] = b"ACQUIRED";
 
-/// The listing of the lock's children that showed that the node holds the lock. `changed` is the last transaction that
-/// changed the children.
+/// Which listing of the lock's children showed that the node holds the lock. In both variants, `changed` is the id of
+/// the last transaction that changed the children.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum GrantSource {
     /// The listing was pipelined with the create request, whose transaction id is `created`.
     FirstListing { created: i64, changed: i64 },
-    /// A later listing.
+    /// The listing was requested separately, after the node's creation.
     LaterListing { changed: i64 },
 }
 
@@ -27,7 +27,7 @@ pub(crate) async fn grant(node: &Arc<AttemptNode>, attempt: &Attempt, source: Gr
     let token = token(node, source).await?;
     let lease = attempt.spec.lease.unwrap_or(node.session.requested_timeout());
     let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.may_have_taken_effect())?;
-    node.state.hold(lease, from);
+    node.state.set_held(lease, from);
     Ok(Grant { token: Some(token), valid_from: Some(from), lease: None, state: Some(Box::new(node.clone())) })
 }
 
@@ -41,7 +41,8 @@ async fn token(node: &AttemptNode, source: GrantSource) -> Result<u64> {
             Kind::Mutex | Kind::Write,
             GrantSource::FirstListing { changed, .. } | GrantSource::LaterListing { changed },
         ) => changed,
-        // One change can admit several readers, and each needs a unique token.
+        // One change can admit several readers, and each needs a unique token. So a reader can use the last change only
+        // if that change is its own creation. Any other reader writes to its node.
         (Kind::Read, GrantSource::FirstListing { created, changed }) if created == changed => created,
         (Kind::Read, _) => write(node, data(node)).await?,
     };
@@ -64,6 +65,7 @@ pub(crate) fn record_grant_time(node: &AttemptNode) {
     }
 }
 
+/// Returns the data that a holder writes to its node.
 fn data(node: &AttemptNode) -> Vec<u8> {
     let node_options = &node.state.lock.node_options;
     match (node.state.lock.kind, node_options.layout) {

@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::zk_lock::ZkLock;
 use crate::{attempt_node, failure, layout, names, path, reads};
 
-/// The queues of a lock. Readers and writers share one.
+/// One kind for each queue of a lock. `Write` stands for the queue that readers and writers share.
 const QUEUES: [Kind; 3] = [Kind::Mutex, Kind::Write, Kind::Permit];
 
 /// The data and metadata of a node. `None` if this client has no permission to read it.
@@ -22,6 +22,7 @@ type Content = Option<(Vec<u8>, Stat)>;
 /// The nodes of one queue, holders first.
 struct Queue {
     nodes: Vec<(Sibling, Content)>,
+    /// The number of holders.
     holders: usize,
 }
 
@@ -43,7 +44,8 @@ async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names:
     };
     let mut nodes = read(LEASES, kind).await?.nodes;
     let waiters = read(GATE, Kind::Mutex).await?.nodes;
-    // The first waiter also has a node among the permits: the newest of its session, created after it entered the gate.
+    // The first waiter also has a node among the permits, which must not count as a holder. That node is the newest one
+    // of the waiter's session, and was created after its node in the gate.
     if let Some((_, Some((_, gate)))) = waiters.first() {
         let is_waiting = |stat: &Stat| stat.ephemeral_owner == gate.ephemeral_owner && stat.czxid > gate.czxid;
         if let Some(index) =
@@ -131,7 +133,8 @@ fn holder(sibling: &Sibling, content: &Content) -> Holder {
     if let Some((data, stat)) = content {
         let owner = if data == ACQUIRED { None } else { attempt_node::owner(data) };
         holder.owner = owner.unwrap_or_else(|| format!("session 0x{:x}", stat.ephemeral_owner));
-        // Local hand-offs, long waits and most shared grants write to the node, so use its last change.
+        // Use the time of the node's last change, not of its creation. The holder writes to the node at a local
+        // hand-off, after a long wait, and for most grants of a read lock or permit.
         let since = u64::try_from(stat.mtime).ok().map(Duration::from_millis);
         holder.since = since.and_then(|since| SystemTime::UNIX_EPOCH.checked_add(since));
     }

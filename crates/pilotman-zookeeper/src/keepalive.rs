@@ -75,7 +75,8 @@ fn tick(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session: &Arc<Sessi
         });
         return true;
     }
-    // The first tick comes before the caller that opened the session can use it, so that tick must not close it.
+    // The first tick comes before any caller can use the new session, and must not close it. So the idle timeout is at
+    // least one heartbeat interval.
     if session.retire_if_idle(zookeeper.idle_timeout.max(SessionDeadline::heartbeat_interval(session.timeout()))) {
         tracing::debug!("closing the idle session");
         return false;

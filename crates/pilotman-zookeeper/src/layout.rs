@@ -130,8 +130,8 @@ pub(crate) fn attempt_prefix(id: AttemptId) -> String {
     format!("_c_{}-{}-{}-{}-{}-", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }
 
-/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`attempt_prefix`]. Nodes created by
-/// Curator itself never do.
+/// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`attempt_prefix`]. Curator itself gives each
+/// node a different prefix, so the result is always `false` for its nodes.
 pub(crate) fn is_same_attempt(waiter: &str, lease: &str) -> bool {
     let prefix = waiter.rsplit_once(Layout::Curator.marker(Kind::Mutex));
     prefix.is_some_and(|(prefix, _)| !prefix.is_empty() && lease.starts_with(prefix))

@@ -69,9 +69,9 @@ fn strict(name: &str) -> String {
     format!("{HASH_PREFIX}{hash}")
 }
 
-/// Returns the lock name for a node, if the mapping leaves that name unchanged.
+/// Returns the name of a lock that maps to this node name, or `None` if `rule` would change or reject the node name.
 pub(crate) fn lock_name(node: &str, directory: &str, rule: NameRule) -> Option<String> {
-    // A node that the strict rule has hashed yields `None`, because that rule hashes its name again.
+    // A name that the strict rule has hashed yields `None`, because that rule hashes any name that starts like a hash.
     node_name(node, directory, rule).ok().filter(|mapped| mapped == node)
 }
 

@@ -110,8 +110,8 @@ impl NodeState {
         lock(&self.state).is_deleting
     }
 
-    /// Marks the node as a hold.
-    pub(crate) fn hold(&self, lease: Duration, from: Time) {
+    /// Marks the node as a hold whose lease starts at `from`.
+    pub(crate) fn set_held(&self, lease: Duration, from: Time) {
         lock(&self.state).held = Some((lease, from.after(lease)));
     }
 
@@ -132,7 +132,7 @@ impl NodeState {
     }
 
     /// Returns the lease duration and expiry time, if the node is a hold.
-    pub(crate) fn held(&self) -> Option<(Duration, Time)> {
+    pub(crate) fn lease_and_expiry(&self) -> Option<(Duration, Time)> {
         lock(&self.state).held
     }
 
@@ -142,7 +142,7 @@ impl NodeState {
     }
 
     /// Starts the periodic cleanup (the *sweep*) of this node. Ends the hold if its lease has expired. Returns whether
-    /// the caller must delete the node, which is also the case after a cancelled deletion.
+    /// the caller must delete the node: its lease has expired, or an earlier deletion failed or was cancelled.
     pub(crate) fn begin_sweep(&self, now: Time) -> bool {
         let mut state = lock(&self.state);
         if state.held.is_some_and(|(_, until)| until <= now) {
@@ -170,7 +170,7 @@ impl NodeState {
         lock(&self.state).is_gone = true;
     }
 
-    /// Returns whether the caller must set the watch. Returns `false` if one is already set.
+    /// Marks the node as watched. Returns `true` if the caller must set the watch, and `false` if one is already set.
     pub(crate) fn begin_watch(&self) -> bool {
         !std::mem::replace(&mut lock(&self.state).is_watched, true)
     }

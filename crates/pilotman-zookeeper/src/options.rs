@@ -144,8 +144,8 @@ impl ZooKeeper {
         self
     }
 
-    /// Sets how long an unused session stays open; a tenth of the session timeout is the minimum. The next acquire
-    /// opens a new one. Default: 60 s.
+    /// Sets how long an unused session stays open. It stays open for at least a tenth of the session timeout. After it
+    /// closes, the next acquire opens a new session. Default: 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = timeout;
         self
@@ -245,8 +245,8 @@ impl ZooKeeper {
         self.client_certificate_from(move || Ok(identity.clone()))
     }
 
-    /// Enables TLS, and calls `source` for the client certificate and its key before each new connection. It must not
-    /// block for long.
+    /// Enables TLS, and calls `source` for the client certificate and its key before each new connection. `source`
+    /// must not block for long.
     pub fn client_certificate_from(
         mut self,
         source: impl Fn() -> Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
@@ -257,7 +257,8 @@ impl ZooKeeper {
 
     /// Enables TLS, and verifies each member's certificate against this name instead of its host name.
     ///
-    /// The driver can only verify host names, so it connects through a tunnel on a loopback port of this process.
+    /// The driver can verify a certificate only against the host that it connects to. So with this option, it connects
+    /// through a tunnel on a loopback port of this process.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.tls.get_or_insert_default().server_name = Some(name.into());
         self

@@ -17,7 +17,7 @@ use crate::{failure, path};
 const LINGER: Duration = Duration::from_secs(1);
 /// The number of concurrent deletions.
 const BATCH_SIZE: usize = 512;
-/// Marks a lock's node as created by this crate, which may therefore delete it.
+/// The data of a lock's node that this crate created. The cleanup deletes only nodes with this data.
 pub(crate) const LOCK_MARKER: &[u8] = b"pilotman";
 
 /// Creates a node that contains `data`. Missing ancestors are created empty. Adds each new path to `created`.
@@ -108,7 +108,8 @@ impl ParentCleanup {
         due
     }
 
-    /// Deletes the empty nodes that are due, or all empty ones if `now` is `None`.
+    /// Deletes the empty nodes that are due, or all empty ones if `now` is `None`. Skips paths for which `is_used`
+    /// returns `true`.
     pub(crate) async fn remove(&self, client: &Client, now: Option<Time>, is_used: impl Fn(&str) -> bool) {
         let due: Vec<String> = self.take(now).into_iter().filter(|path| !is_used(path)).collect();
         for batch in due.chunks(BATCH_SIZE) {

@@ -51,7 +51,7 @@ impl QueuePosition {
     }
 }
 
-/// Returns the position of the node `own`. `permits` applies to semaphores.
+/// Returns the position of the node named `own`. `permits` is a semaphore's limit; other primitives ignore it.
 pub(crate) fn position(queue: &[Sibling], own: &str, permits: usize) -> QueuePosition {
     let Some(index) = queue.iter().position(|sibling| sibling.name == own) else { return QueuePosition::Missing };
     let before = &queue[..index];

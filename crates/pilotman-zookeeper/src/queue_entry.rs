@@ -139,7 +139,7 @@ impl<'a> QueueEntry<'a> {
         self.node.session.pause_or_fail(error, &self.node.state.lock.queue_path).await
     }
 
-    /// Sorts nodes by the transactions that created them.
+    /// Sorts nodes by the transactions that created them, and omits those that no longer exist.
     async fn sort_by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
         let client = &self.node.session.client;
         let paths: Vec<String> = queue.iter().map(|sibling| self.sibling_path(&sibling.name)).collect();
@@ -169,7 +169,8 @@ impl<'a> QueueEntry<'a> {
     async fn wait_until_deleted(&self, name: &str) -> Result<()> {
         let path = self.sibling_path(name);
         loop {
-            // Some servers accept an `exists` watch on an unreadable node, and never send its event.
+            // Watch with a read, which fails on an unreadable node. Some servers accept an `exists` watch on such a
+            // node, but never send its event.
             match self.node.session.client.get_and_watch_data(&path).await {
                 Err(DriverError::NoNode) => return Ok(()),
                 Ok((_, stat, _)) if !layout::is_ephemeral(&stat) => {
@@ -200,8 +201,8 @@ impl<'a> QueueEntry<'a> {
                 Err(error) => self.pause_or_fail(error).await?,
             }
         }
-        // No mark will come: the sibling is unreadable, persistent or already marked. A sibling whose client has a
-        // higher limit can hold a permit before this node is the first waiter.
+        // No mark will come: the sibling is unreadable, persistent or already marked. The last case arises if the
+        // sibling's client has a higher limit: it then holds a permit, although this client counts it as a waiter.
         self.wait_behind(Some(name)).await
     }
 
@@ -210,7 +211,7 @@ impl<'a> QueueEntry<'a> {
         loop {
             match self.node.session.client.get_and_watch_children(&self.node.state.lock.queue_path).await {
                 Ok((children, _, watcher)) => {
-                    // The watch doesn't report earlier changes.
+                    // The watch doesn't report changes made before it was set, so check the position again first.
                     if !matches!(self.position(&children).await?, QueuePosition::Holder | QueuePosition::Missing) {
                         self.event(watcher).await?;
                     }

@@ -7,8 +7,8 @@ use crate::session::Session;
 
 /// The maximum number of nodes in one request.
 const BATCH_NODES: usize = 128;
-/// The maximum total size of the paths in one request. By default, a server closes the connection on a request of 1
-/// MiB.
+/// The maximum total size of the paths in one request. By default, a server closes the connection on a request of
+/// 1 MiB.
 const BATCH_BYTES: usize = 128 * 1024;
 
 /// The result of reading one node.

@@ -18,7 +18,8 @@ const CLOCK_NODE: &str = "/pilotman-records/clock";
 const MAX_ATTEMPTS: usize = 100;
 
 /// The data of a record's node: `<token> <revision> <since> <value>`. `since` is the server's time of the holder's
-/// first write. That write itself stores 0, which stands for the node's modification time.
+/// first write. The client doesn't know that time in advance, so the first write stores 0, which stands for the node's
+/// modification time.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -85,7 +86,7 @@ impl ZooKeeperBackend {
             Err(error) => return Err(failure::map_request_error(error, &node).no_effect(true)),
         };
         if data.is_empty() {
-            // Another client has just created the node.
+            // Another client has created the node, but hasn't written the record yet.
             return Ok(None);
         }
         let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;

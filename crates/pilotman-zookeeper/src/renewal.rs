@@ -76,12 +76,12 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
 async fn wait_for_progress(nodes: &[Option<Arc<AttemptNode>>], start: Time) {
     let is_stalled = |node: &Arc<AttemptNode>| {
         let is_fully_extended = |(lease, until)| node.session.valid_from(lease).after(lease) <= until;
-        node.loss().is_none() && node.state.held().is_some_and(is_fully_extended)
+        node.loss().is_none() && node.state.lease_and_expiry().is_some_and(is_fully_extended)
     };
     if let Some(node) = nodes.iter().flatten().next()
         && nodes.iter().flatten().all(is_stalled)
     {
         let end = start.after(operation_limit(node.state.held_lease()) / 2);
-        node.session.next_heartbeat(end.since(node.session.now())).await;
+        node.session.wait_for_heartbeat(end.since(node.session.now())).await;
     }
 }

@@ -115,8 +115,8 @@ impl Session {
         is_lower
     }
 
-    /// Reports all holds as lost once a session whose timeout was shortened may have expired. The engine's deadlines
-    /// may still be based on the longer timeout.
+    /// Reports all holds as lost if the session's timeout was shortened and the session may have expired. The engine
+    /// could notice that too late, because its deadlines may still be based on the longer timeout.
     pub(crate) fn report_early_expiry(&self) {
         let may_have_ended = {
             let deadline = lock(&self.deadline);
@@ -201,7 +201,7 @@ impl Session {
     }
 
     /// Waits until a heartbeat is answered or the session ends, but at most for `limit`.
-    pub(crate) async fn next_heartbeat(&self, limit: Duration) {
+    pub(crate) async fn wait_for_heartbeat(&self, limit: Duration) {
         within(self.clock(), limit, self.deadline_changed.notified()).await;
     }
 

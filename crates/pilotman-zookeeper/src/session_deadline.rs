@@ -14,6 +14,7 @@ use pilotman_core::clock::Time;
 #[derive(Debug)]
 pub(crate) struct SessionDeadline {
     timeout: Duration,
+    /// The minimum time from a heartbeat's reply to the sending of the heartbeat that confirms it.
     gap: Duration,
     /// The send time of the latest confirmed heartbeat.
     last_confirmed: Time,
@@ -93,8 +94,8 @@ mod tests {
         let deadline = SessionDeadline::new(TIMEOUT, at(100));
         assert_eq!(deadline.earliest_expiry(), at(108));
         assert_eq!(deadline.valid_from(TIMEOUT, at(101)), at(100));
-        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(101)), at(101), "a short lease is not cut");
-        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(107)), at(106), "unless the session ends first");
+        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(101)), at(101), "a short lease starts now");
+        assert_eq!(deadline.valid_from(Duration::from_secs(2), at(107)), at(106), "no lease outlasts the session");
     }
 
     #[test]
@@ -115,7 +116,7 @@ mod tests {
         let mut deadline = SessionDeadline::new(TIMEOUT, at(100));
         deadline.record_reply(at(101), at(104));
         deadline.record_reply(at(105), at(105));
-        assert_eq!(deadline.earliest_expiry(), at(108), "the leader may have polled before it arrived");
+        assert_eq!(deadline.earliest_expiry(), at(108), "the leader may have polled before the heartbeat arrived");
         deadline.record_reply(at(106), at(106));
         assert_eq!(deadline.earliest_expiry(), at(109));
     }

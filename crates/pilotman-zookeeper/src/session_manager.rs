@@ -43,7 +43,7 @@ impl SessionManager {
     }
 
     pub(crate) fn start(&self, environment: Environment) {
-        // A backend belongs to one engine. Ignore a second one.
+        // A backend belongs to one engine. If a second engine starts it, keep the first environment.
         let _ = self.environment.set(environment);
     }
 
@@ -69,8 +69,8 @@ impl SessionManager {
             if let Some(session) = self.current_session() {
                 return Ok(session);
             }
-            // Connecting gets its own task and a full timeout. After an outage, each queued caller may have too little
-            // time left to connect, so no session would ever open.
+            // Connecting gets its own task and a full timeout. Otherwise no session might ever open after an outage,
+            // because each queued caller could have too little time left to connect.
             let manager = self.clone();
             let task = tokio::spawn(async move {
                 let _opening = opening;
@@ -102,7 +102,8 @@ impl SessionManager {
         self.ensure_not_closed()?;
         let session = connect::open_session(&self.zookeeper, self.environment()?).await?;
         {
-            // Check under the mutex: either `close` finds the session, or dropping it here ends it.
+            // Check again under the mutex. Then either a concurrent `close` finds the session and ends it, or this
+            // check fails and drops the session, which also ends it.
             let mut current = lock(&self.current);
             self.ensure_not_closed()?;
             *current = Some(session.clone());
@@ -154,7 +155,7 @@ impl SessionManager {
         }
     }
 
-    /// Schedules the lock's parent node for deletion, because it may have no children left.
+    /// Schedules the lock's node (the parent of its holders' nodes) for deletion, because it may have no children left.
     pub(crate) fn schedule_parent_cleanup(&self, zk_lock: &ZkLock) {
         let node_options = &zk_lock.node_options;
         if !node_options.assume_path_exists

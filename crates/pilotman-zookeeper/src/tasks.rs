@@ -24,6 +24,7 @@ impl Spawn for CurrentRuntime {
 pub(crate) fn ensure_driver_can_start() -> Result<()> {
     static HAS_STARTED: AtomicBool = AtomicBool::new(false);
     if !HAS_STARTED.load(Ordering::Relaxed) {
+        // Two pipes take four descriptors, which are closed again at once.
         pipe().and_then(|first| Ok((first, pipe()?))).map_err(|error| start_error().with_source(error))?;
         HAS_STARTED.store(true, Ordering::Relaxed);
     }

@@ -148,6 +148,7 @@ pub(crate) async fn is_offered(host: &Host, stream: TcpStream, clock: &Arc<dyn C
     }
 }
 
+/// Converts a TLS failure to an error that names its cause.
 fn explain(error: io::Error, host: &Host) -> Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => {

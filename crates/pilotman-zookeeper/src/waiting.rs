@@ -2,8 +2,8 @@
 //!
 //! Curator's semaphore has two queues. A waiter first acquires a mutex, the *gate*. It then creates a permit node,
 //! waits until the nodes ahead of it leave a permit free, and releases the gate. The gate only orders waiters; safety
-//! comes from each holder counting all older permit nodes. So a non-waiting attempt skips the gate, where another
-//! client's brief hold would make it fail. To stay fair, it leaves one permit for each waiter.
+//! comes from each holder counting all older permit nodes. So a non-waiting attempt can skip the gate. Otherwise it
+//! would fail whenever another client briefly holds the gate. To stay fair, it leaves one permit for each waiter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::zk_lock::ZkLock;
 
 /// The pause before a waiter creates another node.
 const REQUEUE_PAUSE: Duration = Duration::from_millis(100);
-/// A holder that waited this long records the time of its grant.
+/// A holder that waited at least this long records the time of its grant.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 fn lock_of(attempt: &Attempt) -> &Arc<ZkLock> {
@@ -120,7 +120,7 @@ async fn wait_for_grant(node: &Arc<AttemptNode>, attempt: &Attempt) -> Result<Op
     none_if_deleted(node, grant(node, attempt, source).await)
 }
 
-/// Creates the node, and waits for its turn. Returns `None` if its name is taken or another client deletes it.
+/// Creates the node, and waits for its turn. Returns `None` if the name is taken or another client deletes the node.
 async fn wait_in_queue(node: &Arc<AttemptNode>) -> Result<Option<GrantSource>> {
     let Some(created) = node.create().await? else {
         node.session.report_contended(node.state.id);

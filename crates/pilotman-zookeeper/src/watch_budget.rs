@@ -24,7 +24,8 @@ impl WatchBudget {
         Self { bytes: Arc::new(Semaphore::new(bytes)), chroot_bytes: chroot.len() }
     }
 
-    /// Reserves room for a watch on `path` or its parent. Keep the permit for as long as the watch is set.
+    /// Reserves room for a watch on `path` or its parent. Returns `None` if there is no room. Keep the reservation for
+    /// as long as the watch is set.
     pub(crate) fn reserve(&self, path: &str) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(self.chroot_bytes + path.len()).ok()?;
         self.bytes.clone().try_acquire_many_owned(bytes).ok()

@@ -16,7 +16,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The session timeout on an ensemble.
 const ENSEMBLE_SESSION_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Where a run keeps its locks: `<ports, separated by dots>-<random>`.
+/// The servers and the directory in which a test case keeps its locks. Its text form is
+/// `<ports, separated by dots>-<random>`.
 struct Namespace {
     addresses: Vec<String>,
     directory: String,

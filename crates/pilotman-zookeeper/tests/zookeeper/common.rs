@@ -91,7 +91,7 @@ pub(crate) fn waiter(lock: &Lock) -> tokio::task::JoinHandle<Result<(Guard, Inst
 pub(crate) async fn wait_for_grant(waiter: tokio::task::JoinHandle<Result<(Guard, Instant)>>) -> (Guard, Instant) {
     tokio::time::timeout(WAIT_LIMIT, waiter)
         .await
-        .expect("it gets the lock in time")
-        .expect("no panic")
-        .expect("no error")
+        .expect("the waiter should get the lock in time")
+        .expect("the waiter should not panic")
+        .expect("the acquire should succeed")
 }

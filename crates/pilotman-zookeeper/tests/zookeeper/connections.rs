@@ -29,7 +29,7 @@ async fn assert_misconfigured(zookeeper: ZooKeeper, text: &str) {
     assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(text), "{error}");
 }
 
-/// Returns a self-signed authority with this host name.
+/// Returns a self-signed CA certificate for this host name.
 fn authority(name: &str) -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -183,7 +183,8 @@ async fn holds_survive_a_member_that_falls_silent() {
     let (silent, zookeeper) = two_members();
     let clients: Vec<_> = (0..24).map(|_| locks_with(zookeeper.clone())).collect();
     let guards = join_all(clients.iter().map(async |locks| locks.mutex(unique("m")).acquire().await.unwrap())).await;
-    // A new session has more time left than an older one, whose deadline trails its heartbeats. Let the sessions age.
+    // Let the sessions age, which is the harder case. A new session has its whole timeout left, but an older one counts
+    // from its last confirmed heartbeat.
     tokio::time::sleep(ms(4500)).await;
     silent.requests(Flow::Hold);
     tokio::time::sleep(ms(10_000)).await;
@@ -218,7 +219,7 @@ async fn session_that_opens_after_close_is_ended() {
     let locks = locks_with(options(proxy.port()).idle_timeout(ms(600_000)));
     tokio::select! {
         checked = locks.check() => panic!("{checked:?}"),
-        () = eventually("it connects", || async { proxy.connections() > 0 }) => {}
+        () = eventually("the client connects", || async { proxy.connections() > 0 }) => {}
     }
     locks.close().await;
     proxy.requests(Flow::Pass);

@@ -52,7 +52,7 @@ async fn try_acquire_skips_the_gate_but_leaves_a_permit_for_each_waiter() {
     let sequential = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
     client.create(&format!("/{name}/locks/_c_x-lock-"), b"", &sequential).await.unwrap();
     assert!(locks.semaphore(&name, 1).try_acquire().await.unwrap().is_none());
-    // The waiter still counts once when it has both nodes.
+    // The waiter counts only once, even when it has a node in both `locks/` and `leases/`.
     client.create(&format!("/{name}/leases/_c_x-lease-"), b"", &sequential).await.unwrap();
     let semaphore = locks.semaphore(&name, 2);
     let guard = semaphore.try_acquire().await.unwrap().expect("the second permit is free");

@@ -19,7 +19,7 @@ async fn test_does_not_attempt_to_create_or_delete_existing_node() {
     let error = locks.mutex(&name).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("does not exist"), "{error}");
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "it was not created");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "the backend must not create the node");
     create_node(&client, &path).await;
     for guard in [
         locks.mutex(&name).acquire().await.unwrap(),
@@ -30,7 +30,7 @@ async fn test_does_not_attempt_to_create_or_delete_existing_node() {
     }
     locks.close().await;
     tokio::time::sleep(ms(300)).await;
-    assert!(client.check_stat(&path).await.unwrap().is_some(), "it was not removed");
+    assert!(client.check_stat(&path).await.unwrap().is_some(), "the backend must not remove the node");
     client.delete(&path, None).await.unwrap();
 }
 
@@ -44,7 +44,7 @@ async fn empty_lock_node_is_deleted() {
     eventually("the node is deleted", || async { client.check_stat(&path).await.unwrap().is_none() }).await;
     locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
     locks.close().await;
-    assert!(client.check_stat(&path).await.unwrap().is_none(), "a close deletes it at once");
+    assert!(client.check_stat(&path).await.unwrap().is_none(), "`close` should delete the node at once");
 }
 
 #[test]
@@ -113,7 +113,7 @@ async fn test_custom_acl_and_auth() {
     other.close().await;
     // The stranger can acquire once the protected node is gone.
     let can_acquire = || async { matches!(stranger.mutex(&name).try_acquire().await, Ok(Some(_))) };
-    eventually("the stranger gets it", can_acquire).await;
+    eventually("the stranger gets the lock", can_acquire).await;
     stranger.close().await;
 }
 
@@ -153,7 +153,7 @@ async fn test_deep_directory_creation() {
     }
 }
 
-/// Despite the test's name, only .NET fails the wait. In pilotman, the waiter rejoins the queue at the back.
+/// The name describes the .NET library, where the wait fails. In pilotman, the waiter rejoins the queue at the back.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_throws_if_path_deleted_while_waiting() {
     let port = zookeeper();
@@ -168,7 +168,7 @@ async fn test_throws_if_path_deleted_while_waiting() {
     let nodes = children(&client, &path).await;
     client.delete(&format!("{path}/{}", nodes[1]), None).await.unwrap();
     wait_for_queue(&client, &path, 2).await;
-    assert!(!next.is_finished(), "the holder still has it");
+    assert!(!next.is_finished(), "the holder still has the lock");
     guard.release().await.unwrap();
     let (guard, _) = wait_for_grant(next).await;
     guard.ensure_held().unwrap();
@@ -197,7 +197,7 @@ async fn test_connection_pool_shares_and_closes() {
         let node = children(&client, &path).await.remove(0);
         owners.push(client.check_stat(&format!("{path}/{node}")).await.unwrap().unwrap().ephemeral_owner);
     }
-    assert_eq!(owners[0], owners[1], "one session for both");
+    assert_eq!(owners[0], owners[1], "both holds should share one session");
     first.release().await.unwrap();
     tokio::time::sleep(ms(1500)).await;
     assert!(backend.has_session() && second.ensure_held().is_ok(), "a session with a hold is kept");

@@ -42,7 +42,7 @@ async fn holds_and_waits_outlive_the_leader() {
         let (new_guard, _) = wait_for_grant(waiter(&third.mutex(format!("new-{round}")))).await;
         new_guard.release().await.unwrap();
         assert!(third.mutex("m").try_acquire().await.unwrap().is_none());
-        assert!(waits.iter().all(|wait| !wait.is_finished()), "nobody else was let in");
+        assert!(waits.iter().all(|wait| !wait.is_finished()), "no waiter should have got its lock");
         ensemble.members[leader].restart().unwrap();
     }
     for guard in [mutex, write, permit] {
@@ -66,8 +66,8 @@ async fn error_for_local_sessions_names_the_setting_to_change() {
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("localSessionsUpgradingEnabled"), "{error}");
     let is_found = |finding: &Finding| finding.about == "rights" && finding.what.contains("local session");
-    // A local session ends whenever its connection does.
-    eventually("the doctor finds it, too", || async {
+    // Retry, because a local session ends whenever its connection does, which can interrupt the diagnosis.
+    eventually("`doctor` reports the local session, too", || async {
         locks.diagnose().await.is_ok_and(|findings| findings.iter().any(is_found))
     })
     .await;
@@ -118,14 +118,14 @@ async fn lagging_member_does_not_show_a_held_lock_as_free() {
         tokio::time::sleep(ms(300)).await;
         link.pass().unwrap();
     };
-    let (inspection, listed, broken, ()) = tokio::join!(
+    let (inspection, listed, released, ()) = tokio::join!(
         ours.inspect("m", Primitive::Mutex),
         ours.list(),
         ours.force_release("n", Primitive::Mutex),
         catch_up
     );
     let is_listed = listed.unwrap().iter().any(|lock| lock.physical == "/m");
-    assert_eq!((inspection.unwrap().holders.len(), is_listed, broken.unwrap().len()), (1, true, 1));
+    assert_eq!((inspection.unwrap().holders.len(), is_listed, released.unwrap().len()), (1, true, 1));
 }
 
 /// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty

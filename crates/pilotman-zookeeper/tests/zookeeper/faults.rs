@@ -155,7 +155,7 @@ async fn hold_survives_server_restart() {
     assert!(others.mutex(&name).try_acquire().await.unwrap().is_none());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = others.mutex(&name).acquire().await.unwrap();
-    assert!(next.token().unwrap() > token, "tokens increase over a restart");
+    assert!(next.token().unwrap() > token, "tokens should increase across a restart");
     next.release().await.unwrap();
 }
 
@@ -167,7 +167,7 @@ async fn close_ends_while_server_is_frozen() {
     server.freeze().unwrap();
     drop(guard);
     let start = Instant::now();
-    tokio::time::timeout(WAIT_LIMIT, ours.close()).await.expect("the close ends");
+    tokio::time::timeout(WAIT_LIMIT, ours.close()).await.expect("`close` should return");
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 

@@ -56,7 +56,7 @@ async fn take_turns(contenders: &[Locks], name: &str) {
         guard.release().await.unwrap();
         while !waits.is_empty() {
             let (next, _, others) =
-                tokio::time::timeout(WAIT_LIMIT, select_all(waits)).await.expect("one of them gets it");
+                tokio::time::timeout(WAIT_LIMIT, select_all(waits)).await.expect("a waiter should get the lock");
             let (guard, _) = next.unwrap().unwrap();
             waits = others;
             assert!(guard.token().unwrap() > token);

@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::common::{locks, ms, unique, zookeeper};
 
 /// The default lease starts at the last confirmed heartbeat, about a third of the lease ago. So a renewal is almost
-/// always due.
+/// always due, and renewals would run in a busy loop if they didn't wait for the next heartbeat.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it holds a lock for longer than its lease"]
 async fn renewals_wait_for_heartbeats() {

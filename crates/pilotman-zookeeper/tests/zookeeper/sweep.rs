@@ -101,6 +101,7 @@ async fn expired_hold_is_deleted_in_live_session() {
     let mutex = locks.mutex(&name).lease(LEASE);
     // With such a short lease, a busy server may answer too late.
     eventually("the lock is acquired", || async { matches!(mutex.try_acquire().await, Ok(Some(_))) }).await;
-    eventually("it is swept again", || async { crate::common::children(&admin, &path).await.is_empty() }).await;
+    eventually("the second node is deleted, too", || async { crate::common::children(&admin, &path).await.is_empty() })
+        .await;
     locks.close().await;
 }

@@ -25,7 +25,7 @@ async fn assert_survives_cut(proxy: &Proxy, ours: &Locks, others: &Locks, prefix
     let mut observer = ours.election(unique(prefix)).observe();
     tokio::spawn(async move { while observer.next().await.is_ok() {} });
     tokio::time::sleep(ms(300)).await;
-    // Delay the replies, so that the driver resends all its watches before it gets the first one.
+    // Delay the replies, so that the driver resends all its watches before it gets the first reply.
     proxy.delay(ms(0), ms(20));
     proxy.cut(Cut::Reset);
     for (guard, waiting) in waits {
