@@ -12,6 +12,7 @@ use azure_core::http::{Etag, Response, StatusCode};
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
 const LEASE_ID: HeaderName = HeaderName::from_static("x-ms-lease-id");
 
+/// The result of an SDK request.
 pub(crate) type Answer<T> = azure_core::Result<T>;
 
 /// A response that didn't come from the service, or that belongs to another request.
@@ -26,7 +27,7 @@ impl fmt::Display for NotFromService {
 
 impl std::error::Error for NotFromService {}
 
-/// Returns the error for a response with this status that is not from the service.
+/// Returns the error for a response that is not from the service. `status` is the status of that response.
 pub(crate) fn not_from_service(status: StatusCode) -> SdkError {
     // Use the same error kind as for a broken connection, since the request may have reached the service.
     SdkError::with_error(SdkKind::Io, NotFromService(status), "the response is not from the service")
@@ -41,7 +42,7 @@ pub(crate) fn require_service<T, F>(answer: Answer<Response<T, F>>) -> Answer<Re
     }
 }
 
-/// Returns the response if it is from the service and has the id of this lease.
+/// Returns the response if it is from the service and echoes the lease id `id`.
 pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
     let answer = require_service(answer)?;
     match answer.headers().get_optional_str(&LEASE_ID) {

@@ -53,12 +53,12 @@ impl AzureBackend {
         Ok(Self { store: Arc::new(store), in_flight: InFlight::default() })
     }
 
-    fn lock_for(&self, target: &Target, token: bool) -> Result<Lock> {
+    fn lock_for(&self, target: &Target, wants_token: bool) -> Result<Lock> {
         match target.primitive {
             Primitive::Mutex => {}
             other => return Err(unsupported(other)),
         }
-        Ok(Lock { blob: Arc::new(self.store.blob_of(&target.name)?), token })
+        Ok(Lock { blob: Arc::new(self.store.blob_of(&target.name)?), wants_token })
     }
 
     fn blob(&self, target: &Target) -> Result<Arc<Blob>> {
@@ -86,7 +86,7 @@ impl AzureBackend {
 
 fn unsupported(primitive: Primitive) -> Error {
     Error::unsupported(format!(
-        "Azure Blob Storage has no {primitive} locks: a blob has one lease, and a list of holders would keep dead ones"
+        "Azure Blob Storage has no {primitive} locks: a blob has one lease, and metadata can't track live holders"
     ))
     .with_advice("use a mutex, or a backend that supports them (redis, postgres)")
 }
@@ -107,7 +107,7 @@ fn lease_of(hold: &Holding) -> Result<&BlobLease> {
 }
 
 /// Runs a batch of requests concurrently, within the time that the engine allows for all of them. Requests that don't
-/// finish in time fail, and the engine repeats them.
+/// finish in time fail, and the engine retries them.
 async fn run_batch<T>(
     store: &Store,
     lease: Option<Duration>,

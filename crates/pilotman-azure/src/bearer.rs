@@ -49,8 +49,9 @@ struct State {
     /// Whether the service has rejected the token.
     is_rejected: bool,
     request: Option<SharedRequest>,
-    /// When the credential last responded, and its error if it failed.
+    /// When the credential last responded.
     answered_at: Option<OffsetDateTime>,
+    /// The error of the last request, if it failed.
     last_error: Option<Arc<SdkError>>,
 }
 
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn error_without_token_tells_whether_it_is_temporary() {
+    async fn credential_error_shows_whether_it_is_transient() {
         let (script, bearer) = ScriptedCredential::with_replies(&[Reply::Refuse, Reply::Unreachable]);
         for (times, is_temporary) in [(1, false), (1, false), (2, true)] {
             if times == 2 {

@@ -20,7 +20,7 @@ use crate::answer::{self, require_lease, require_service};
 
 /// The metadata key that marks a blob as created for a lock, as in the .NET library. Keys are case-insensitive.
 pub(crate) const MARKER_KEY: &str = "__DistributedLock";
-/// The metadata key for the process that last wrote the blob, as shown to users.
+/// The metadata key that names the process that last wrote the blob. `pilotman status` shows its value.
 pub(crate) const OWNER_KEY: &str = "pilotman_owner";
 /// The metadata key for the last fencing token.
 pub(crate) const TOKEN_KEY: &str = "pilotman_token";
@@ -36,12 +36,14 @@ pub(crate) struct Properties {
     pub(crate) metadata: Metadata,
     pub(crate) size: u64,
     pub(crate) lease: Option<LeaseState>,
+    /// Whether the lease is infinite.
     pub(crate) is_infinite: bool,
     /// Whether this client wrote this version of the blob.
     pub(crate) is_own: bool,
-    /// When the blob last changed, and when the service responded, in seconds since 1970.
+    /// When the blob last changed, in seconds since 1970.
     pub(crate) modified: u64,
-    pub(crate) now: u64,
+    /// When the service reported these properties, in seconds since 1970 by its clock.
+    pub(crate) reported_at: u64,
 }
 
 impl Properties {
@@ -50,8 +52,8 @@ impl Properties {
         self.metadata.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// Returns whether the blob was created for a lock and contains nothing else. Requires an ETag, because without one
-    /// the deletion could hit a newer blob.
+    /// Returns whether a release should delete the blob: it was created for a lock, and has neither data nor a token
+    /// counter. The ETag must be known, because a deletion without one could hit a newer blob.
     pub(crate) fn is_disposable(&self) -> bool {
         self.value(MARKER_KEY).is_some() && self.value(TOKEN_KEY).is_none() && self.size == 0 && !self.etag.is_empty()
     }
@@ -136,7 +138,7 @@ impl Blob {
             is_infinite: found.duration()? == Some(LeaseDuration::Infinite),
             is_own: false,
             modified: header_time(found.headers(), "last-modified"),
-            now: header_time(found.headers(), "date"),
+            reported_at: header_time(found.headers(), "date"),
         })
     }
 

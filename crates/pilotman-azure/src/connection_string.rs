@@ -20,7 +20,8 @@ pub(crate) struct ConnectionString {
 }
 
 impl ConnectionString {
-    /// Parses `Name=value;Name=value`. Errors contain no part of the text, except for known names.
+    /// Parses `Name=value;Name=value`. The text is secret, so errors quote nothing from it but well-known setting
+    /// names.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut parsed = Self::default();
         let mut seen_names = Vec::new();

@@ -62,7 +62,7 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
 }
 
 /// Returns why the service rejected the credential and what to do, if that is known. [`diagnose`] can't report this as
-/// a finding, because its first request already fails with such a credential.
+/// a finding, because a rejected credential makes it fail at its first request.
 pub(crate) fn explain_rejection(access: &Access, error: &azure_core::Error) -> Option<String> {
     let SdkKind::HttpResponse { status: StatusCode::Forbidden, raw_response, .. } = error.kind() else { return None };
     let findings = match access {
@@ -77,7 +77,7 @@ pub(crate) fn explain_rejection(access: &Access, error: &azure_core::Error) -> O
 fn check_transport(store: &Store) -> Finding {
     let BlobLocation::Endpoint { endpoint, .. } = &store.options.location else {
         return Finding::note("client", "the retries and timeouts of a client that the program supplies are unknown")
-            .advice("let it give up within a few seconds, since a lease lasts 15 s to 60 s");
+            .advice("make the client time out within a few seconds, since a lease lasts 15 s to 60 s");
     };
     match endpoint.scheme() {
         "https" => Finding::fine("transport", "requests use TLS"),
@@ -116,7 +116,7 @@ fn check_sas(sas: &Sas, now: OffsetDateTime) -> Vec<Finding> {
     match sas.missing_permissions("rwd") {
         Some(missing) if missing.contains(['r', 'w']) => findings.push(
             Finding::problem("rights", format!("the SAS lacks the permissions '{missing}'"))
-                .advice("use one with rwdl"),
+                .advice("use a SAS with the permissions rwdl"),
         ),
         _ => {}
     }
@@ -178,15 +178,15 @@ fn check_clock(headers: &Headers, uses_shared_key: bool) -> Finding {
     // Allow one second of error, because the service reports whole seconds.
     let skew = ahead.abs() - 1;
     let side = if ahead > 0 { "behind" } else { "ahead of" };
-    let what = format!("the clock of this machine is {} s {side} that of the service", ahead.abs());
+    let what = format!("this machine's clock is {} s {side} the service's clock", ahead.abs());
     match skew {
-        ..=2 => Finding::fine("clock", "the clock of this machine agrees with that of the service"),
+        ..=2 => Finding::fine("clock", "this machine's clock agrees with the service's clock"),
         _ if skew >= MAX_SIGNATURE_AGE && uses_shared_key => {
-            Finding::problem("clock", what + ", which rejects its signatures").advice("correct the clock")
+            Finding::problem("clock", what + ", so the service rejects signed requests").advice("correct the clock")
         }
         _ if skew >= CLOCK_SKEW_WARNING => Finding::warning("clock", what).advice(
-            "correct the clock: it shifts the validity of a SAS, and the service rejects signatures once the skew \
-             reaches 15 minutes",
+            "correct the clock: the skew shifts the times at which a SAS starts and expires, and the service rejects \
+             signatures once the skew reaches 15 minutes",
         ),
         _ => Finding::note("clock", what),
     }
@@ -249,10 +249,10 @@ async fn check_permissions(store: &Store) -> Result<Finding> {
     Ok(match denied.as_slice() {
         [] => Finding::fine("rights", "blobs can be read, written, leased and deleted"),
         ["delete blobs"] if store.keeps_blobs() => Finding::fine("rights", "blobs can be read, written and leased"),
-        ["delete blobs"] => Finding::warning("rights", "blobs can't be deleted, so each lock leaves one")
+        ["delete blobs"] => Finding::warning("rights", "blobs can't be deleted, so each lock leaves its blob behind")
             .advice("grant the permission to delete, or keep the blobs (keep-blobs=true)"),
         denied => Finding::problem("rights", format!("this program has no permission to {}", denied.join(", ")))
-            .advice("grant the role Storage Blob Data Contributor, or use a SAS with rwdl"),
+            .advice("grant the role Storage Blob Data Contributor, or use a SAS with the permissions rwdl"),
     })
 }
 
@@ -276,7 +276,7 @@ fn check_lease_expiry(store: &Store) -> Finding {
     match store.options.lease {
         Some(_) => Finding::fine("lease", "a dead holder's lock is freed when its lease ends"),
         None => Finding::warning("lease", "the default lease never ends, so a dead holder's lock is never freed")
-            .advice("use leases that end, or break such locks (pilotman release --force)"),
+            .advice("use finite leases, or free such locks with pilotman release --force"),
     }
 }
 

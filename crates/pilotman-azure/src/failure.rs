@@ -63,7 +63,8 @@ pub(crate) fn is_lease_lost(error: &SdkError) -> bool {
         "LeaseIsBreakingAndCannotBeChanged",
         "LeaseLost",
     ];
-    // Require the code: these requests don't use `HEAD`, so a 404 without a code is not from the service.
+    // A 404 status is not enough. The service omits the error code only in responses to `HEAD`, and requests that name
+    // a lease don't use `HEAD`.
     has_code(error, &lease_codes)
         || has_code(error, &["BlobNotFound", "ResourceNotFound", "ContainerNotFound", "ContainerBeingDeleted"])
 }
@@ -109,7 +110,7 @@ pub(crate) fn not_signed(error: Error) -> SdkError {
     SdkError::with_error(SdkKind::Credential, error, text)
 }
 
-/// Returns the error for the caller. `action` is the failed action, such as "can't acquire the lease".
+/// Converts an SDK error to a pilotman error. `action` is the failed action, such as "can't acquire the lease".
 pub(crate) fn error(action: &str, error: &SdkError) -> Error {
     if let Some(source_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         return source_error.clone().no_effect(true);
@@ -160,7 +161,7 @@ fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
         }
         (401 | 403, _) => Error::misconfigured(text("the service rejects this account, key, SAS or identity")).with_advice(
             "check that it is the right one, has not expired and has the necessary permissions, and that the account's \
-             firewall admits this machine; a shared key also needs a clock that is right to within 15 minutes",
+             firewall admits this machine; a shared key also needs a clock that is accurate to within 15 minutes",
         ),
         (400, "InvalidResourceName" | "InvalidUri" | "OutOfRangeInput") => {
             Error::invalid_name(text("the service doesn't support this name for a blob"))
@@ -251,11 +252,11 @@ mod tests {
             (500, "OperationTimedOut", ErrorKind::Unavailable, false),
             (418, "Teapot", ErrorKind::Unavailable, true),
         ] {
-            let error = error("it can't be", &http(status, code));
+            let error = error("can't test", &http(status, code));
             assert_eq!((error.kind(), error.has_no_effect()), (kind, has_no_effect), "{error}");
             assert!(error.to_string().contains(code), "{error}");
         }
-        assert!(!error("it can't be", &http(418, "")).is_retryable());
+        assert!(!error("can't test", &http(418, "")).is_retryable());
     }
 
     #[test]
@@ -277,7 +278,7 @@ mod tests {
         // Nothing listens on port 1 of this machine.
         let refused = runtime.block_on(client.get("http://127.0.0.1:1/x?sig=hunter2").send()).unwrap_err();
         assert!(refused.to_string().contains("hunter2"), "the original error should contain the signature: {refused}");
-        let error = error("it can't be", &SdkError::with_error(SdkKind::Connection, refused, "failed"));
+        let error = error("can't test", &SdkError::with_error(SdkKind::Connection, refused, "failed"));
         assert!(!error.to_string().contains("hunter2") && error.has_no_effect(), "{error}");
     }
 }

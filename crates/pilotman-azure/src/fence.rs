@@ -15,9 +15,10 @@
 //! not changed since that entry was read (`If-Match`).
 //!
 //! **If the write depends on what you read**, pass the `ETag` from that read as `if_match` in the options. Otherwise an
-//! earlier holder could have written in between. If the blob has changed, the error is retryable: read it again. Such
-//! an upload stores a random id in `fenced_upload`, so that it can tell whether it succeeded if the response is lost.
-//! Another writer can replace that id, so check [`Error::has_no_effect`] before you repeat a change.
+//! earlier holder could have written in between. If the blob has changed, the error is retryable: read the blob again.
+//! A conditional upload stores a random id in the metadata entry `fenced_upload`. If the response is lost, that id
+//! shows whether the upload succeeded. Another writer can replace that id, so check [`Error::has_no_effect`] before you
+//! repeat a change.
 
 use azure_core::http::Etag;
 use azure_core::http::headers::ETAG;
@@ -123,7 +124,7 @@ struct Version {
 }
 
 /// The caller's conditions for an upload. Azure evaluates only one condition of a write, and the fence needs that one.
-/// So these are checked here, against the version that the upload replaces.
+/// So this module checks the caller's conditions itself, against the version that the upload replaces.
 #[derive(Default, PartialEq)]
 struct Conditions {
     if_match: Option<Etag>,

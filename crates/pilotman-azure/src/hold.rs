@@ -28,7 +28,7 @@ pub(crate) struct BlobLease {
     /// The properties of the blob, if known. Only the holder of the lease can change them.
     properties: Mutex<Option<Properties>>,
     /// When the service granted the lease, in seconds since 1970 by its clock.
-    pub(crate) granted: u64,
+    pub(crate) granted_at: u64,
 }
 
 impl BlobLease {
@@ -78,7 +78,7 @@ pub(crate) fn lease_id(id: AttemptId) -> String {
 pub(crate) struct LeaseRequest {
     pub(crate) lease: Option<Duration>,
     /// Whether to issue a fencing token.
-    pub(crate) token: bool,
+    pub(crate) wants_token: bool,
     /// Whether the blob is expected to be missing.
     pub(crate) expects_no_blob: bool,
 }
@@ -86,10 +86,10 @@ pub(crate) struct LeaseRequest {
 /// Acquires the lease. Returns `None` if another holder has it.
 pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: LeaseRequest) -> Result<Option<Acquired>> {
     let (mut created, mut creates) = (None, 0);
-    // When holders delete their blobs on release, a free lock has no blob, so create it up front. A permanent blob is
-    // missing only on first use.
+    // When holders delete their blobs on release, a free lock has no blob, so create it up front. Don't do that for a
+    // blob that outlives its holds, which is missing only on first use.
     if request.expects_no_blob
-        && !request.token
+        && !request.wants_token
         && !store.keeps_blobs()
         && store.cached_properties(&blob.name).is_none()
     {
@@ -98,12 +98,12 @@ pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: Lease
     loop {
         let RetryResult { answer, is_uncertain, .. } = retry(store, || blob.acquire(id, request.lease)).await;
         match answer {
-            Ok((etag, granted)) => {
+            Ok((etag, granted_at)) => {
                 let properties = created
                     .or_else(|| store.cached_properties(&blob.name))
                     .filter(|properties: &Properties| !etag.is_empty() && properties.etag == etag);
-                let lease = BlobLease { properties: Mutex::new(properties), granted };
-                if !request.token {
+                let lease = BlobLease { properties: Mutex::new(properties), granted_at };
+                if !request.wants_token {
                     match lease.record_owner(store, blob, id).await {
                         Ok(()) => {}
                         Err(error) if failure::is_lease_lost(&error) => return Ok(None),
@@ -131,7 +131,7 @@ pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: Lease
             // Others create and delete the blob faster than this attempt can lease it.
             Err(error) if failure::is_missing_blob(&error) && creates == MAX_CREATES => return Ok(None),
             Err(error) if failure::is_missing_blob(&error) => {
-                created = create(store, blob, request.token).await?;
+                created = create(store, blob, request.wants_token).await?;
                 creates += 1;
             }
             Err(error) => {
@@ -144,9 +144,9 @@ pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: Lease
 }
 
 /// Creates the blob. Returns `None` if it already exists.
-async fn create(store: &Store, blob: &Blob, token: bool) -> Result<Option<Properties>> {
+async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<Properties>> {
     let mut metadata = Metadata::from([(OWNER_KEY.to_owned(), store.owner())]);
-    match token {
+    match wants_token {
         // Omit `MARKER_KEY`, or a later holder would delete the blob and its token counter.
         true => drop(metadata.insert(TOKEN_KEY.to_owned(), "0".to_owned())),
         false if store.keeps_blobs() => {}
@@ -202,6 +202,7 @@ pub(crate) async fn undo(store: &Store, blob: &Blob, id: &str) -> Result<()> {
     }
 }
 
+/// Reads and caches the properties of a blob during a release. Returns `None` if the blob doesn't exist.
 async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     match retry(store, || blob.properties()).await.answer {
         Ok(properties) => {
@@ -213,9 +214,11 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     }
 }
 
+/// Ends the lease: deletes a disposable blob if possible, and otherwise releases the lease. Returns whether the lease
+/// still existed.
 async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<Properties>) -> Result<bool> {
-    // If a retry finds the lease gone, the first try may have removed it. Only a known retry counts: a guess would hide
-    // a real loss.
+    // If a retry finds the lease gone, the first try may have removed it. So that counts as success, but only after a
+    // response is known to be lost. Inferring an SDK retry from a slow response could hide a real loss.
     let (mut may_have_deleted, mut denied) = (false, None);
     if let Some(properties) = properties.filter(Properties::is_disposable).filter(|_| store.may_delete_blobs()) {
         let RetryResult { answer, has_lost_response, .. } =
@@ -250,7 +253,7 @@ async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<
 /// Returns whether the blob with these properties was deleted. A recreated blob has a later timestamp under
 /// `MARKER_KEY`.
 async fn is_deleted(store: &Store, blob: &Blob, before: &Properties) -> Result<bool> {
-    Ok(properties(store, blob).await?.is_none_or(|now| now.value(MARKER_KEY) != before.value(MARKER_KEY)))
+    Ok(properties(store, blob).await?.is_none_or(|current| current.value(MARKER_KEY) != before.value(MARKER_KEY)))
 }
 
 /// Renews the lease. Returns whether it still existed.
@@ -266,11 +269,11 @@ pub(crate) async fn renew(store: &Store, blob: &Blob, id: &str) -> Result<bool> 
 #[derive(Clone)]
 pub(crate) struct Lock {
     pub(crate) blob: Arc<Blob>,
-    pub(crate) token: bool,
+    pub(crate) wants_token: bool,
 }
 
 impl Lock {
     pub(crate) fn request(&self, lease: Option<Duration>, expects_no_blob: bool) -> LeaseRequest {
-        LeaseRequest { lease, token: self.token, expects_no_blob }
+        LeaseRequest { lease, wants_token: self.wants_token, expects_no_blob }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn client(
 }
 
 /// An HTTP client that replaces all its connections when the service falls silent. A firewall or a change of network
-/// can silence them all at once, and trying each in turn would take longer than a lease.
+/// can silently drop all connections at once, and trying each in turn would take longer than a lease.
 #[derive(Debug)]
 struct Client {
     endpoint: Url,
@@ -45,7 +45,8 @@ struct Client {
 #[derive(Debug)]
 struct Pool {
     client: reqwest::Client,
-    /// When the first request after the last response was sent. `None` if there is no such request.
+    /// When the service fell silent: the time of the first request since the last response. `None` if no request has
+    /// been sent since that response.
     waiting_since: Option<Instant>,
 }
 
@@ -92,13 +93,13 @@ fn reqwest_client(endpoint: &Url, tls: &ClientConfig, connect_timeout: Duration)
     })
 }
 
-/// Resolves the endpoint's host, and puts an address that accepts connections first. Without this, the HTTP client
+/// Resolves the endpoint's host, and moves a reachable address to the front of the list. Without this, the HTTP client
 /// waits for an unresponsive address for longer than a renewal may take.
 struct ReachableFirst(Url);
 
 impl Resolve for ReachableFirst {
     fn resolve(&self, name: Name) -> Resolving {
-        // Any other name is that of a proxy, whose port is unknown here.
+        // A name other than the endpoint's host belongs to a proxy. Its port is unknown here, so it isn't probed.
         let port = self.0.port_or_known_default().filter(|_| self.0.host_str() == Some(name.as_str()));
         Box::pin(async move {
             let mut addresses: Vec<_> = lookup_host((name.as_str(), port.unwrap_or(0))).await?.collect();
@@ -144,6 +145,6 @@ mod tests {
     fn invalid_certificate_is_an_error_at_creation() {
         let url = Url::parse("https://h").unwrap();
         let error = client(&url, Some(Arc::new(|| Ok(b"hunter2".to_vec()))), IDLE_TIMEOUT).unwrap_err().to_string();
-        assert!(error.contains("not PEM") && !error.contains("hunter2"), "{error}");
+        assert!(error.contains("not in PEM format") && !error.contains("hunter2"), "{error}");
     }
 }

@@ -31,7 +31,7 @@ pub(crate) struct InFlight {
 /// The state of an attempt.
 #[derive(Clone)]
 enum AttemptState {
-    /// Running, or with an unknown result. The channel shows whether it has ended.
+    /// Running, or with an unknown result. The channel's value becomes `true` when the attempt ends.
     Pending(watch::Receiver<bool>),
     /// The attempt acquired nothing.
     Refused,
@@ -49,13 +49,13 @@ impl InFlight {
     /// Makes an attempt. If the future is dropped, [`Self::undo`] must follow.
     pub(crate) async fn attempt(&self, store: &Arc<Store>, attempt: &Attempt) -> Result<Option<Acquired>> {
         let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
-        let (end, ended) = watch::channel(false);
+        let (end_sender, end_receiver) = watch::channel(false);
         // If this waiter's previous try was refused, expect the blob to exist.
-        let before = self.attempts().insert(id, AttemptState::Pending(ended));
+        let before = self.attempts().insert(id, AttemptState::Pending(end_receiver));
         let request = lock.request(attempt.spec.lease, !matches!(before, Some(AttemptState::Refused)));
         let (reply, answer) = oneshot::channel();
         let runtime = self.runtime.get_or_init(Handle::current);
-        runtime.spawn(run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end));
+        runtime.spawn(run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end_sender));
         let answer = answer.await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").may_have_taken_effect())
         });
@@ -93,9 +93,9 @@ impl InFlight {
     pub(crate) async fn undo(&self, store: &Store, attempt: &Attempt) -> Result<()> {
         let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
         let state = self.attempts().get(&id).cloned();
-        if let Some(AttemptState::Pending(mut end)) = state {
+        if let Some(AttemptState::Pending(mut end_receiver)) = state {
             // A closed channel also means that the task has ended.
-            let _ = end.wait_for(|end| *end).await;
+            let _ = end_receiver.wait_for(|has_ended| *has_ended).await;
             self.attempts().remove(&id);
         }
         hold::undo(store, &lock.blob, &lease_id(id)).await
@@ -110,7 +110,7 @@ async fn run_attempt(
     attempt: AttemptId,
     request: LeaseRequest,
     reply: oneshot::Sender<Result<Option<Acquired>>>,
-    end: watch::Sender<bool>,
+    end_sender: watch::Sender<bool>,
 ) {
     let (blob, id) = (&target.blob, lease_id(attempt));
     let acquire = hold::acquire(&store, blob, &id, request);
@@ -121,7 +121,8 @@ async fn run_attempt(
             .unwrap_or_else(|| Err(Error::unavailable("the service did not respond in time"))),
         None => acquire.await,
     };
-    // A concurrent release by `undo` is harmless.
+    // If the caller has given up, the send fails and this task releases the lease. `undo` may release it at the same
+    // time, which is harmless.
     let unwanted = reply.send(answer).err();
     if unwanted.is_some() {
         // A later `undo` doesn't need the entry, because it queries the service.
@@ -132,7 +133,7 @@ async fn run_attempt(
         Some(Err(error)) => !error.has_no_effect(),
         None => false,
     };
-    end.send_replace(true);
+    end_sender.send_replace(true);
     while may_hold_lease && let Err(error) = hold::undo(&store, blob, &id).await {
         tracing::debug!(%error, "can't release an unwanted lease yet");
         // A finite lease expires by itself, so don't retry.
@@ -210,7 +211,7 @@ mod tests {
 
     fn attempt(store: &Store, id: u128, waits: bool) -> Attempt {
         let target = Target { name: Name::new("a").unwrap(), primitive: Primitive::Mutex };
-        let lock = Lock { blob: Arc::new(store.blob("a").unwrap()), token: false };
+        let lock = Lock { blob: Arc::new(store.blob("a").unwrap()), wants_token: false };
         let spec = Spec { target, options: LockOptions::default(), lease: None, prepared: Arc::new(lock) };
         Attempt { id: AttemptId(id), spec: Arc::new(spec), waits }
     }

@@ -1,4 +1,4 @@
-//! Lists and breaks holds. Azure reports that a blob is leased, but not by whom or for how long.
+//! Inspects, lists and force-releases locks. Azure reports that a blob is leased, but not by whom or for how long.
 
 use std::time::Duration;
 
@@ -31,8 +31,9 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
     if !store.is_ready() {
         store.prepare().await?;
     }
-    // Query a nonexistent blob. Any credential that can lock may do that, but not all may read container properties.
-    let name = store.single_blob_name().map_or_else(|| store.check_blob_name(), str::to_owned);
+    // Query a nonexistent blob. Every credential that can lock has permission to do that, but some lack permission to
+    // read the container's properties.
+    let name = store.single_blob_name().map_or_else(|| store.probe_blob_name(), str::to_owned);
     let answer = match store.blob_by_raw_name(name.clone()) {
         Some(blob) => retry(store, || blob.properties()).await.answer,
         None => store.blob(&name)?.properties().await,
@@ -122,7 +123,7 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
     }
 }
 
-/// Returns the options that list the blobs with the prefix, and their metadata.
+/// Returns the options that list the blobs under the configured prefix, with their metadata.
 pub(crate) fn list_options(store: &Store) -> BlobContainerClientListBlobsOptions<'static> {
     BlobContainerClientListBlobsOptions {
         include: Some(vec![ListBlobsIncludeItem::Metadata]),
@@ -165,7 +166,7 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&
         return Ok(Vec::new());
     }
     let answer = break_lease(store, blob, &before.etag).await;
-    let is_breaking = |now: Properties| now.lease == Some(LeaseState::Breaking);
+    let is_breaking = |current: Properties| current.lease == Some(LeaseState::Breaking);
     while store.has_supplied_client()
         && let Some(environment) = store.environment()
         && properties(store, blob).await.map_err(Error::may_have_taken_effect)?.is_some_and(is_breaking)
@@ -176,7 +177,8 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&
     if failure::is_changed(&error) || failure::is_missing_blob(&error) || failure::is_lease_lost(&error) {
         return Ok(Vec::new());
     }
-    let has_ended = |now: Option<Properties>| now.is_none_or(|now| !now.is_leased() || holder(&now) != target);
+    let has_ended =
+        |current: Option<Properties>| current.is_none_or(|current| !current.is_leased() || holder(&current) != target);
     match failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
         true => Ok(vec![target]),
         false => Err(store.request_error("can't break the lease", &error)),

@@ -61,8 +61,8 @@ impl Naming {
     }
 }
 
-/// Returns the name of the blob that stores a lock's record of this kind. The lock's blob name is hashed if the result
-/// would be too long.
+/// Returns the name of the blob that stores a lock's record. `kind` is `election` or `job`. The lock's blob name is
+/// hashed if the result would be too long.
 pub(crate) fn record_blob(lock_blob: &str, kind: &str) -> String {
     let suffix = format!(".pm-{kind}");
     let room = MAX_UNITS - suffix.len();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_shorter_in_emulator() {
+    fn length_limit_is_lower_in_emulator() {
         let naming = Naming::new(NameRule::DotNet, "", "http://127.0.0.1:10000/devstoreaccount1/locks");
         let name = "x".repeat(257);
         assert_eq!(naming.blob(&name).unwrap(), "x".repeat(168) + &sha(&name));
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn same_names_collide_as_in_dotnet() {
+    fn names_collide_as_in_dotnet() {
         assert_eq!(mapped("a\\b"), mapped("a/b"));
         assert_eq!(mapped("//a"), mapped("a"));
         assert_ne!(mapped("a"), mapped("A"));
@@ -262,7 +262,7 @@ mod tests {
         }
 
         #[test]
-        fn strict_names_differ(one in "[a-z~./ ]{1,20}", other in "[a-z~./ ]{1,20}") {
+        fn strict_names_never_collide(one in "[a-z~./ ]{1,20}", other in "[a-z~./ ]{1,20}") {
             let naming = naming_with(NameRule::Strict);
             prop_assert_eq!(one == other, naming.blob(&one).unwrap() == naming.blob(&other).unwrap());
         }

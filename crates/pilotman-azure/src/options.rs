@@ -83,7 +83,7 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the name of the account or container is invalid.
     pub fn account(account: &str, container: &str) -> Result<Self> {
-        if !is_account(account) {
+        if !is_valid_account_name(account) {
             return Err(misconfigured("the name of the storage account is invalid")
                 .with_advice("use 3 to 24 lower-case letters and digits"));
         }
@@ -91,8 +91,8 @@ impl AzureBlob {
     }
 
     /// Uses a container at this endpoint, such as in another cloud, on a custom domain or in an emulator. The account
-    /// is the first part of the host name. If the host is an IP address or `localhost`, or has a port, the account is
-    /// the path.
+    /// is the first part of the host name. But the URL's path names the account if the host is an IP address or
+    /// `localhost`, or if the URL has both a port and a path.
     ///
     /// # Errors
     ///
@@ -119,16 +119,15 @@ impl AzureBlob {
             host == "localhost" || host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok();
         let account = match (is_ip_or_localhost, path.is_empty()) {
             (true, true) => {
-                return Err(
-                    invalid("has an address but no account").with_advice(format!("write it like {EMULATOR_ENDPOINT}"))
-                );
+                return Err(invalid("has no account name in its path")
+                    .with_advice(format!("write it like {EMULATOR_ENDPOINT}")));
             }
             (true, false) if !path.contains('/') => path,
             // An emulator with a host name, such as in a Docker network.
             (false, false) if url.port().is_some() && !path.contains('/') => path,
-            // A suffix selects the route (-secondary, -ipv6, -internetrouting). Account names contain no dash.
+            // Drop a routing suffix (-secondary, -ipv6, -internetrouting). Account names contain no dash.
             (false, true) => host.split(['.', '-']).next().unwrap_or_default().to_owned(),
-            _ => return Err(invalid("has too long a path")),
+            _ => return Err(invalid("has an unexpected path")),
         };
         check_container(container)?;
         let location = BlobLocation::Endpoint { endpoint: url, account, container: container.to_owned() };
@@ -137,7 +136,7 @@ impl AzureBlob {
 
     /// Uses a container with a connection string from the portal:
     /// `DefaultEndpointsProtocol=https;AccountName=…;AccountKey=…`, one with `SharedAccessSignature=…`, or
-    /// `UseDevelopmentStorage=true`. The last can have a `BlobEndpoint` for an emulator at another address.
+    /// `UseDevelopmentStorage=true`. The last form can include a `BlobEndpoint` for an emulator at another address.
     ///
     /// # Errors
     ///
@@ -244,8 +243,8 @@ impl AzureBlob {
         self
     }
 
-    /// Adds a shared access signature to each request. Locks need the permissions `rwdl` on the blobs of the container.
-    /// Without `l`, locks can't be listed.
+    /// Adds a shared access signature to each request. Locks need the permissions `rwdl` (read, write, delete and list)
+    /// on the blobs of the container. Without `l`, locks can't be listed.
     ///
     /// # Errors
     ///
@@ -389,7 +388,7 @@ fn check_container(name: &str) -> Result<()> {
     }
 }
 
-fn is_account(name: &str) -> bool {
+fn is_valid_account_name(name: &str) -> bool {
     (3..=24).contains(&name.len()) && name.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
 }
 

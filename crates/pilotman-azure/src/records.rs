@@ -1,4 +1,4 @@
-//! Stores election and job records. Each lives in the metadata of an empty blob next to the lock's blob.
+//! Stores election and job records. Each record is stored in the metadata of an empty blob next to the lock's blob.
 
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ impl RecordStore for AzureBackend {
             let Some(properties) = self.read_properties(&blob).await? else { return Ok(None) };
             let Content { version, since, value } = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
             // The service reports whole seconds. Subtract one, so that the age is never too high.
-            let age = Duration::from_secs(properties.now.saturating_sub(since).saturating_sub(1));
+            let age = Duration::from_secs(properties.reported_at.saturating_sub(since).saturating_sub(1));
             Ok(Some(Record { version, value, age }))
         })
     }

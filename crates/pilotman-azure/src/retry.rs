@@ -10,7 +10,8 @@ use crate::store::Store;
 
 /// The maximum number of tries.
 const MAX_TRIES: u32 = 3;
-/// The minimum pause after the first try. It triples with each try, and the jitter can triple it again.
+/// The minimum pause after the first try. The minimum triples with each try, and jitter makes the actual pause up to
+/// three times the minimum.
 const FIRST_PAUSE: Duration = Duration::from_millis(60);
 /// The shortest pause of the SDK's default retries. The SDK doesn't report a retry, so only the delay hints at it.
 const MIN_SDK_PAUSE: Duration = Duration::from_millis(400);
@@ -20,7 +21,8 @@ pub(crate) struct RetryResult<T> {
     pub(crate) answer: azure_core::Result<T>,
     /// Whether the service may have carried out an earlier try, including one that the SDK may have hidden.
     pub(crate) is_uncertain: bool,
-    /// Whether an earlier try is known to have been sent, with an unknown outcome. A slow response doesn't count.
+    /// Whether this crate itself sent an earlier try whose outcome is unknown. Unlike `is_uncertain`, this doesn't
+    /// infer a hidden SDK retry from a slow response.
     pub(crate) has_lost_response: bool,
 }
 

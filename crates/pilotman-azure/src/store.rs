@@ -63,6 +63,8 @@ enum Clients {
 }
 
 impl Store {
+    /// Creates the SDK clients, or wraps the one that the caller supplied. Sends no request.
+    ///
     /// # Errors
     ///
     /// Returns `Misconfigured` for contradictory options.
@@ -131,7 +133,7 @@ impl Store {
             }
             Clients::SingleBlob { blob, name: only } if name == only => Ok(Blob::new(blob.clone(), only.clone())),
             Clients::SingleBlob { name: only, .. } => {
-                Err(Error::invalid_name(format!("the only lock of this blob is called '{}'", failure::printable(only)))
+                Err(Error::invalid_name(format!("this client's only lock is called '{}'", failure::printable(only)))
                     .with_advice("use a container client to lock other names"))
             }
         }
@@ -145,9 +147,9 @@ impl Store {
         }
     }
 
-    /// Returns the name of a blob that is queried to check the container. The blob need not exist. Its name has the
-    /// prefix, because the credential may be limited to that.
-    pub(crate) fn check_blob_name(&self) -> String {
+    /// Returns the name of a blob that is queried to check the container. The blob need not exist. Its name starts with
+    /// the configured prefix, because the credential may cover only such blobs.
+    pub(crate) fn probe_blob_name(&self) -> String {
         format!("{}pilotman-check", self.naming.prefix())
     }
 
@@ -265,6 +267,7 @@ impl Store {
         self.is_ready.load(Ordering::Acquire) && !self.lacks_token()
     }
 
+    /// Returns whether Entra ID is used, but no valid token is cached.
     fn lacks_token(&self) -> bool {
         self.bearer.as_ref().is_some_and(|bearer| !bearer.has_token())
     }
@@ -302,7 +305,7 @@ impl Store {
             // Without the permission to create a container, an existing one may still be usable.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
                 // A SAS for the container can't read the container's properties, so query a blob.
-                match require_service(container.blob_client(&self.check_blob_name()).get_properties(None).await) {
+                match require_service(container.blob_client(&self.probe_blob_name()).get_properties(None).await) {
                     Ok(_) => Ok(()),
                     Err(missing) if failure::is_missing_blob(&missing) => Ok(()),
                     Err(_) => Err(self.request_error("can't create the container", &error)),
@@ -335,8 +338,8 @@ pub(crate) async fn within<T>(
     pilotman_core::backend::within(&environment.clock, limit, work).await
 }
 
-/// Adds a timeout to operations that get none from the engine, such as inspecting locks. They may have to
-/// connect first, so a longer `connect-timeout` replaces `limit`.
+/// Adds a timeout to operations that get none from the engine, such as inspecting locks. These may have to connect
+/// first, so the timeout is `limit` or `connect-timeout`, whichever is longer.
 pub(crate) async fn with_timeout<T>(
     store: &Store,
     limit: Duration,

@@ -44,10 +44,8 @@ pub(crate) fn config(endpoint: &Url, ca: Option<Source<Vec<u8>>>) -> Result<Clie
 fn roots(certificates: Vec<CertificateDer<'static>>) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     match roots.add_parsable_certificates(certificates) {
-        (0, _) => {
-            Err(Error::misconfigured("no usable certificate authority is known")
-                .with_advice("set one in PEM (ca-file)"))
-        }
+        (0, _) => Err(Error::misconfigured("no usable certificate authority is known")
+            .with_advice("name a PEM file that contains one (ca-file)")),
         _ => Ok(roots),
     }
 }
@@ -62,7 +60,7 @@ impl Authorities {
     fn read(source: &Source<Vec<u8>>) -> Result<Self> {
         match CertificateDer::pem_slice_iter(&source()?).collect::<Result<Vec<_>, _>>() {
             Ok(pins) if !pins.is_empty() => Ok(Self { roots: roots(pins.clone())?, pins }),
-            _ => Err(Error::misconfigured("the certificate authority is not PEM")),
+            _ => Err(Error::misconfigured("the CA certificates are not in PEM format")),
         }
     }
 }

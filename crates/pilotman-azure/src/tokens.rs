@@ -1,7 +1,7 @@
 //! Issues fencing tokens from a counter in the blob's metadata, which is written under the lease.
 //!
-//! A deletion, an upload or a failover can remove the counter or roll it back. So the counter is raised to the
-//! service's time, in microseconds since 1970.
+//! A deletion, an upload or a failover can remove the counter or roll it back. To keep tokens increasing even then, the
+//! counter is raised to the time at which the service granted the lease, in microseconds since 1970.
 
 use std::sync::atomic::Ordering;
 
@@ -36,13 +36,14 @@ pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &Blo
             token = seen.saturating_add(1);
         }
         let local_micros = u64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000).unwrap_or(0);
-        let token = raise_to_clock(token, lease.granted, local_micros);
+        let token = raise_to_clock(token, lease.granted_at, local_micros);
         properties.set(MARKER_KEY, None);
         properties.set(TOKEN_KEY, Some(token.to_string()));
         match lease.write(store, blob, id, properties).await {
             Ok(()) => return Ok(token),
             Err(error) if failure::is_lease_lost(&error) => return Err(Error::lost(LossReason::Gone)),
-            // An earlier try or the holder changed the blob. Retrying may leave a gap in the tokens.
+            // The blob was changed by the application, or by an earlier try whose response was lost. Retrying may leave
+            // a gap in the tokens.
             Err(error) if failure::is_changed(&error) => {
                 tracing::trace!("the blob was changed under the lease")
             }

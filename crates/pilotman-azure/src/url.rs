@@ -61,7 +61,7 @@ impl AzureBlob {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
+    /// Returns `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }
@@ -115,7 +115,7 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
     Ok(azure)
 }
 
-/// Takes the options that locate the container.
+/// Removes the options that locate the container from `query`, and returns settings for that container.
 fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
     let (account, endpoint) = (query.take(ACCOUNT), query.take(ENDPOINT));
     let connection_string = secret::find(query, CONNECTION_STRING, None)?;
@@ -133,7 +133,7 @@ fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
         (None, None, None, true) => AzureBlob::emulator(container),
         (None, None, None, false) => AzureBlob::from_env(container),
         _ => Err(Error::misconfigured("the container's location is given more than once").with_advice(
-            "give one of account, endpoint, connection-string and emulator (account and endpoint go together)",
+            "give one of account, endpoint, connection-string and emulator (only account and endpoint can be combined)",
         )),
     }
 }
@@ -155,7 +155,7 @@ fn from_connection_string(source: secret::Secret, container: &str) -> Result<Azu
     })
 }
 
-/// Takes the account key, the signature or `auth=entra`.
+/// Removes the account key, the signature or `auth=entra` from `query`, and sets it as the credential.
 fn with_credential(azure: AzureBlob, query: &mut Query) -> Result<AzureBlob> {
     let (key, sas, auth) =
         (secret::find(query, ACCOUNT_KEY, None)?, secret::find(query, SAS, None)?, query.take_word(AUTH));

@@ -246,8 +246,8 @@ async fn doctor_needs_no_delete_permission_for_kept_blobs() {
     assert_eq!(finding(&found, "rights").severity, Severity::Fine);
 }
 
-fn finding<'a>(findings: &'a [Finding], code: &str) -> &'a Finding {
-    findings.iter().find(|finding| finding.about == code).unwrap_or_else(|| panic!("{code}: {findings:?}"))
+fn finding<'a>(findings: &'a [Finding], about: &str) -> &'a Finding {
+    findings.iter().find(|finding| finding.about == about).unwrap_or_else(|| panic!("{about}: {findings:?}"))
 }
 
 #[tokio::test]
@@ -255,8 +255,8 @@ async fn doctor_reports_findings_and_changes_nothing() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "doctor").await;
     let found = locks_with(key_options(&endpoint, &name)).diagnose().await.unwrap();
-    for code in ["use", "clock", "immutability", "soft delete", "rights", "list", "lease"] {
-        assert_eq!(finding(&found, code).severity, Severity::Fine, "{}", finding(&found, code));
+    for about in ["use", "clock", "immutability", "soft delete", "rights", "list", "lease"] {
+        assert_eq!(finding(&found, about).severity, Severity::Fine, "{}", finding(&found, about));
     }
     assert_eq!(finding(&found, "transport").severity, Severity::Warning);
     let found = locks_with(sas_options(&endpoint, &name, "rw")).diagnose().await.unwrap();
@@ -347,19 +347,19 @@ async fn no_secret_is_logged() {
     }
 }
 
-/// Each actionable finding, what triggers it, and what clears it. They are tested here on Azurite, or in unit tests
-/// with documented Azure responses.
+/// Each actionable finding: its name, what triggers it, and what clears it. They are tested here on Azurite, or in unit
+/// tests with documented Azure responses.
 const FINDINGS: [(&str, &str, &str); 13] = [
     ("access", "the account's key", "a SAS"),
     ("client", "a client that the program supplies", "an endpoint"),
-    ("clock", "a response with another time", "one with the local time"),
+    ("clock", "a response whose date differs from the local time", "one whose date agrees"),
     ("container", "a client for one blob", "one for the container"),
     ("failover", "always a note", "never"),
     ("immutability", "a response with a policy or a legal hold", "one without"),
-    ("lease", "infinite leases", "leases that end"),
+    ("lease", "infinite leases", "finite leases"),
     ("list", "a SAS without the list permission (l)", "one with it"),
     ("rights", "a SAS without the delete (d) or write (w) permission", "one with rwdl"),
-    ("sas", "one that expires soon, has expired, is not valid yet, or is for one blob", "one for a year"),
+    ("sas", "a SAS that expires soon, has expired, is not valid yet, or is for one blob", "one valid for a year"),
     ("soft delete", "a retention policy of the account", "keep-blobs=true, or no such policy"),
     ("tokens", "a counter that was deleted while in use", "one that is intact"),
     ("transport", "http", "https"),

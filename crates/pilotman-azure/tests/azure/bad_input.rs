@@ -117,7 +117,7 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
         }
         drop(outcome);
         front.pass();
-        with_timeout("a close ends", locks.close()).await;
+        with_timeout("close returns", locks.close()).await;
     });
     futures_util::future::join_all(cases).await;
     let locks = locks_with(key_options(&endpoint, &name));
@@ -136,7 +136,7 @@ async fn unsupported_primitives_are_explained() {
 }
 
 #[tokio::test]
-async fn queries_of_silent_service_time_out() {
+async fn queries_time_out_if_service_is_silent() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);
@@ -181,7 +181,7 @@ async fn rejection_names_an_expired_sas_or_a_wrong_clock() {
     let expired = crate::shared::account_sas("rwdl", Duration::ZERO);
     for (azure, cause) in [
         (AzureBlob::endpoint(&endpoint, "locks").unwrap().sas(expired).unwrap(), "the SAS has expired"),
-        (key_options(&crate::faults::with_port(&endpoint, front.port), "locks"), "s ahead of that of the service"),
+        (key_options(&crate::faults::with_port(&endpoint, front.port), "locks"), "s ahead of the service's clock"),
     ] {
         for create_container in [false, true] {
             let locks = locks_with(azure.clone().create_container(create_container));
@@ -200,7 +200,8 @@ async fn sas_can_be_given_as_its_url() {
     locks_with(AzureBlob::endpoint(&endpoint, &name).unwrap().sas(container.url()).unwrap()).check().await.unwrap();
 }
 
-/// `docker --env-file` keeps quotes. Creating the credential sends no request.
+/// `docker --env-file` keeps the quotes around values. The test runs itself in a child process with quoted variables.
+/// The child only creates the credential, which sends no request.
 #[test]
 fn entra_variables_may_be_quoted() {
     const QUOTED: &str = "\"0000-000a\"";

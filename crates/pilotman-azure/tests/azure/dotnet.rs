@@ -1,4 +1,5 @@
-//! Ports of the .NET DistributedLock library's Azure tests, under similar names.
+//! Ports of the .NET DistributedLock library's Azure tests, under similar names. The tests that start with `behavior_`
+//! come from its `AzureBehaviorTest`, which checks assumptions about the service.
 
 use std::time::{Duration, Instant};
 
@@ -177,7 +178,7 @@ async fn triggers_handle_lost_if_lease_expires_naturally() {
     let lost = guard.lost();
     let callback = tokio::spawn(async move {
         lost.await;
-        panic!("thrown for a test");
+        panic!("a deliberate panic");
     });
     // No renewal gets through.
     proxy.requests(pilotman_testkit::proxy::Flow::Drop);

@@ -28,7 +28,8 @@ async fn run_in_child(test: &str, variables: &[(&str, &str)]) {
     assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
 }
 
-/// Returns options that use TLS with a plain endpoint. A request that has its token fails in the handshake.
+/// Returns options that use TLS with an endpoint that doesn't support it. A request gets its token before it connects,
+/// so a failed handshake proves that the token arrived.
 fn tls_options(endpoint: &str, ca: &str) -> AzureBlob {
     key_options(&endpoint.replace("http:", "https:"), "locks").ca(ca)
 }

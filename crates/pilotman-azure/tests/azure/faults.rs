@@ -103,6 +103,7 @@ async fn hold_is_lost_when_service_restarts_empty() {
     .await;
 }
 
+/// Asserts that the error is retryable. Returns `false`, so that `wait_until` tries again.
 fn panic_unless_retryable(error: &pilotman_core::Error) -> bool {
     assert!(error.is_retryable(), "{error}");
     false
@@ -347,7 +348,7 @@ async fn all_silent_connections_are_replaced_after_one_timeout() {
     let mut failures = 0;
     while let Err(error) = locks.mutex(format!("m{failures}")).try_acquire().await {
         failures += 1;
-        assert!(failures < 5, "each attempt takes another silent connection: {error}");
+        assert!(failures < 5, "the attempts keep using the old, silent connections: {error}");
     }
 }
 

@@ -11,7 +11,7 @@ use pilotman_core::{ErrorKind, Fence};
 use crate::common::{azurite, locks, new_container};
 
 #[tokio::test]
-async fn an_upload_keeps_metadata_and_the_conditions_of_its_caller() {
+async fn upload_keeps_metadata_and_honors_the_callers_conditions() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "fenced").await;
     let blob = container.blob_client("invoice-42.json");

@@ -16,7 +16,7 @@ pub(crate) struct StubProxy {
 
 /// Builds an Azure error response.
 pub(crate) fn error_response(status: &str, code: &str) -> Vec<u8> {
-    let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>said for a test</Message></Error>");
+    let body = format!("<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>a simulated error</Message></Error>");
     format!(
         "HTTP/1.1 {status}\r\nx-ms-error-code: {code}\r\ncontent-type: application/xml\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()

@@ -203,7 +203,7 @@ async fn number_of_requests_matches_the_documentation() {
     }
 }
 
-/// Both holders are in one process, so only the ETag of the blob differs.
+/// Both holders are in one process and have the same name, so only the blob's ETag tells them apart.
 #[tokio::test]
 async fn force_release_spares_holder_that_was_not_shown() {
     let endpoint = azurite();

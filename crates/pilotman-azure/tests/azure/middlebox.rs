@@ -18,7 +18,7 @@ use pilotman_core::{ErrorKind, Fence, Primitive};
 
 use crate::common::{azurite, locks_with, new_container};
 
-/// Answers each `PUT` whose path ends with `suffix`.
+/// Intercepts each `PUT` whose path ends with `suffix`, and responds with `status` and the error code `code`.
 #[derive(Debug)]
 struct Middlebox {
     suffix: &'static str,

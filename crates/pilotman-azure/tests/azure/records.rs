@@ -30,7 +30,7 @@ async fn record_belongs_to_the_blob_of_its_lock() {
     assert!(!job_runs(&locks().with_physical_names(), "app/a").await, "the blob `app/a` is the same lock");
 }
 
-/// Azurite accepts longer names, but Azure doesn't.
+/// Azure limits blob names to 1024 characters. Azurite accepts longer ones, so this test checks the lengths itself.
 #[tokio::test]
 async fn record_of_a_long_name_has_a_valid_blob_name() {
     let endpoint = azurite();

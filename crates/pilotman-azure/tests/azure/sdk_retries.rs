@@ -1,4 +1,4 @@
-//! Tests user-supplied clients that have the SDK's default retries, which repeat a request after a lost response.
+//! Tests caller-supplied clients. By default, the SDK repeats a request after a lost response, without reporting it.
 
 use std::time::Duration;
 
