@@ -34,7 +34,7 @@ pub enum Vote {
     Granted,
     /// Others hold the lock on this node.
     Conflicted,
-    /// The node granted the lock, but is quarantined because it may have lost earlier locks. Its vote doesn't count.
+    /// The node answered, but is quarantined because it may have lost earlier locks. Its vote doesn't count.
     SetAside,
     /// The node could not be reached, or refused the request.
     Failed(Error),
