@@ -32,6 +32,7 @@ use cross_node::{Facts, Server, cross_node};
 use identity::Identities;
 pub(crate) use identity::first_subscribed;
 pub(crate) use membership::Membership;
+use membership::Record;
 
 /// How the locks use a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,16 +104,20 @@ pub(crate) async fn diagnose_quorum(
         return Err(error.clone());
     }
     let reached = examined.iter().filter(|examined| examined.is_ok()).count();
-    let (mut findings, mut facts) = (Vec::new(), Vec::new());
+    let (mut findings, mut facts, mut records) = (Vec::new(), Vec::new(), Vec::new());
     let mut identities = Identities::default();
     for ((name, node), examined) in nodes.iter().zip(examined) {
         match examined {
             Ok(mut examined) => {
                 if let Some(primary) = examined.primaries.first() {
-                    let checked = with_admin_timeout(node, membership.check(node, &primary.connection)).await;
-                    examined.findings.extend(checked.unwrap_or_else(|error| {
-                        Some(Finding::note("membership", format!("can't read the membership record: {error}")))
-                    }));
+                    let run_id = examined.facts.servers.first().and_then(|server| server.run_id.clone());
+                    match with_admin_timeout(node, Record::read(node, &primary.connection, run_id)).await {
+                        Ok(record) => records.extend(record.map(|record| (name, record))),
+                        Err(error) => {
+                            let message = format!("can't read the membership record: {error}");
+                            examined.findings.push(Finding::note("membership", message));
+                        }
+                    }
                 }
                 if let (false, Some(primary), Some(server)) =
                     (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
@@ -132,6 +137,7 @@ pub(crate) async fn diagnose_quorum(
             }
         }
     }
+    findings.extend(membership.check(&records));
     findings.extend(cross_node(&facts));
     findings.extend(nodes.first().and_then(|(_, node)| crate::dotnet::limits(&node.spec, true)));
     findings.push(majority(nodes.len(), reached));

@@ -18,16 +18,61 @@ pub(crate) struct Membership<'a> {
     pub(crate) quarantine: bool,
 }
 
-impl Membership<'_> {
-    pub(super) async fn check(&self, node: &Node, connection: &ServerConnection) -> Result<Option<Finding>> {
+/// A node's membership record, and the state of its server.
+pub(super) struct Record {
+    /// Empty if the node has no record.
+    text: String,
+    /// The time on the server's clock, since the epoch.
+    now: Duration,
+    /// The server's current run id, if the user may read it.
+    run_id: Option<String>,
+}
+
+impl Record {
+    /// Returns `None` if the server refuses the commands.
+    pub(super) async fn read(
+        node: &Node,
+        connection: &ServerConnection,
+        run_id: Option<String>,
+    ) -> Result<Option<Self>> {
         let key = format!("{}quorum", node.spec.key_format.internal_prefix());
-        let record = unless_refused(connection.ask(redis::cmd("GET").arg(key)).await)?.as_ref().and_then(text);
+        let record = unless_refused(connection.ask(redis::cmd("GET").arg(key)).await)?;
         let micros = unless_refused(connection.ask(&redis::cmd("TIME")).await)?.as_ref().and_then(clock::parse_time);
-        Ok(record.zip(micros).and_then(|(record, now)| self.report(&record, Duration::from_micros(now.unsigned_abs()))))
+        Ok(record.zip(micros).map(|(record, micros)| Self {
+            text: text(&record).unwrap_or_default(),
+            now: Duration::from_micros(micros.unsigned_abs()),
+            run_id,
+        }))
     }
 
-    fn report(&self, record: &str, now: Duration) -> Option<Finding> {
-        let fields: Vec<_> = record.split('|').collect();
+    /// Returns whether the node may have voted. Until then, its record is missing or has a nonce.
+    fn was_used(&self) -> bool {
+        self.text.split('|').nth(5) == Some("0")
+    }
+}
+
+impl Membership<'_> {
+    /// Checks the records of all nodes, each given with the node's name.
+    pub(super) fn check(&self, records: &[(&String, Record)]) -> Vec<Finding> {
+        let is_first_use = !records.iter().any(|(_, record)| record.was_used());
+        let check = |record: &Record| match record.text.is_empty() {
+            true => self.pending_quarantine("is new or has lost its data").filter(|_| !is_first_use),
+            false => self.report(record),
+        };
+        records.iter().filter_map(|(name, record)| Some(check(record)?.at(*name))).collect()
+    }
+
+    /// Returns the warning for a loss of locks that no client has noticed yet.
+    fn pending_quarantine(&self, cause: &str) -> Option<Finding> {
+        self.quarantine.then(|| {
+            let message = format!("this node {cause}, so the next client will quarantine it for the longest lease");
+            Finding::warning("membership", message)
+                .advice("acquire any lock to start the quarantine now, and restart no other node until it has ended")
+        })
+    }
+
+    fn report(&self, record: &Record) -> Option<Finding> {
+        let (fields, now): (Vec<_>, _) = (record.text.split('|').collect(), record.now);
         let time = |at: usize| fields.get(at)?.parse().ok().map(Duration::from_millis);
         let (quarantine_left, longest, last_use) = (time(2)?.saturating_sub(now), time(3)?, time(4)?);
         let is_in_use = now.abs_diff(last_use) <= longest + Duration::from_secs(1);
@@ -39,6 +84,11 @@ impl Membership<'_> {
         if is_in_use && self.longest_lease.as_millis() > longest.as_millis() {
             let message = format!("this node is in use with a longest lease of {longest:?}, so it won't vote");
             return Some(Finding::problem("membership", message).advice("give all programs the same longest-lease"));
+        }
+        // A client that may not read the run id records `-`.
+        let has_other_run_id = fields[1] != "-" && record.run_id.as_ref().is_some_and(|run_id| run_id != fields[1]);
+        if fields[0] == self.set && has_other_run_id {
+            return self.pending_quarantine("was restarted or promoted");
         }
         (self.quarantine && !quarantine_left.is_zero()).then(|| {
             Finding::warning("membership", format!("this node is quarantined for another {quarantine_left:.0?}"))

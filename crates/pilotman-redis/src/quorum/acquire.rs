@@ -102,6 +102,7 @@ impl NodeState {
 
 #[derive(Clone, Copy)]
 struct NodeGrant {
+    /// The time from which the lease is measured.
     from: Time,
     token: u64,
 }
@@ -393,13 +394,13 @@ impl<'a> QuorumAcquire<'a> {
         self.take_ticket();
         let now = self.quorum.now();
         self.nodes.iter_mut().for_each(|node| node.next_request = now);
-        match self.wait_until(self.ends).await? {
-            Some(grant) => Ok(Some(Outcome::Granted(grant))),
-            None => match self.tally() {
-                votes if votes.verdict() == Verdict::NoQuorum => Err(no_quorum(votes)),
-                _ => Ok(None),
-            },
+        if let Some(grant) = self.wait_until(self.ends).await? {
+            return Ok(Some(Outcome::Granted(grant)));
         }
+        let votes = self.tally();
+        // A reply that is still pending only counts as missing at the deadline.
+        let may_have_quorum = votes.failed() + votes.needed <= votes.nodes.len() && self.quorum.now() < self.ends;
+        if votes.verdict() == Verdict::NoQuorum && !may_have_quorum { Err(no_quorum(votes)) } else { Ok(None) }
     }
 
     /// Releases the grants of a contended attempt. After an error, the engine abandons the attempt instead.

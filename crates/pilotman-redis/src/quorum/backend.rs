@@ -226,6 +226,8 @@ impl Backend for RedlockBackend {
     }
 
     fn votes(&self, hold: &Holding) -> Option<Votes> {
+        // Counting late votes polls their requests, and the caller's thread may have no runtime.
+        let _entered = self.quorum.background.enter_runtime();
         Some(hold_of(hold)?.votes(self.quorum.members.iter().map(|member| member.label.clone())))
     }
 

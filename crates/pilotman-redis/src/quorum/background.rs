@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, ErrorKind, Result};
-use tokio::runtime::Handle;
+use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::{Notify, oneshot};
 
 /// The number of running jobs beyond which deferred work is dropped.
@@ -58,6 +58,11 @@ impl Background {
         // requests only after the I/O thread has checked the nodes.
         let Some(runtime) = self.runtime.get().cloned().or_else(|| Handle::try_current().ok()) else { return };
         self.runtime.get_or_init(|| runtime).spawn(self.state.counted(work));
+    }
+
+    /// Lets a caller's thread poll requests that need the runtime's timers, until the guard is dropped.
+    pub(super) fn enter_runtime(&self) -> Option<EnterGuard<'_>> {
+        self.runtime.get().map(Handle::enter)
     }
 
     /// Spawns a job and waits for its result. The job continues if this future is dropped.

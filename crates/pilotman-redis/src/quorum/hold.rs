@@ -18,6 +18,7 @@ use super::lock::{NodeReply, NodeSet, PendingReplies, Reply, bit};
 pub(super) struct NewHold {
     pub(super) hold: Weak<QuorumHold>,
     pub(super) since: Time,
+    /// The number of follow-up renewals so far.
     pub(super) rounds: u8,
 }
 
@@ -44,7 +45,7 @@ struct State {
     /// A counted node has lost the hold, and no renewal has succeeded since.
     is_in_doubt: bool,
     /// The nodes that reported a forced release.
-    lost: NodeSet,
+    force_released: NodeSet,
     /// The nodes with a fill request in flight.
     filling: NodeSet,
     /// The nodes that may have a queue entry.
@@ -116,7 +117,16 @@ impl QuorumHold {
         registry: &HoldRegistry,
     ) -> Arc<Self> {
         let HoldStart { counted, queued, reached, votes, may_yield_until, number, late } = start;
-        let state = State { counted, is_in_doubt: false, lost: 0, filling: 0, queued, is_ended: false, votes, number };
+        let state = State {
+            counted,
+            is_in_doubt: false,
+            force_released: 0,
+            filling: 0,
+            queued,
+            is_ended: false,
+            votes,
+            number,
+        };
         let (id, state, late) = (attempt.id, Mutex::new(state), Mutex::new(late));
         let hold = Arc::new(Self {
             attempt,
@@ -332,8 +342,8 @@ impl HoldRegistry {
         let Some(hold) = self.holds().get(&id).and_then(Weak::upgrade) else { return };
         let is_lost = {
             let mut state = hold.state();
-            state.lost |= bit(index);
-            (state.counted & !state.lost).count_ones() < hold.needed as u32
+            state.force_released |= bit(index);
+            (state.counted & !state.force_released).count_ones() < hold.needed as u32
         };
         if is_lost {
             self.report_loss(id);
@@ -449,9 +459,9 @@ mod tests {
         let hold = hold(&[0, 1, 2], 3);
         let registry = hold.registry.clone();
         registry.on_broken(0, AttemptId(1));
-        assert_eq!(hold.state().lost, 1);
+        assert_eq!(hold.state().force_released, 1);
         registry.on_broken(1, AttemptId(1));
-        assert_eq!(hold.state().lost, 3);
+        assert_eq!(hold.state().force_released, 3);
         drop(hold);
         assert!(registry.holds().is_empty());
     }

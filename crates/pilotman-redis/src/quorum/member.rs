@@ -42,6 +42,8 @@ struct State {
     error: Option<Error>,
     /// When this process last updated the membership record's last-use time.
     last_use: Time,
+    /// When the last connection ended, unless there is a new one.
+    disconnected_at: Option<Time>,
     /// The last connect error, the time of the next retry, and the next back-off delay.
     down: Option<(Error, Time, Duration)>,
     /// The generation of the last connection that passed the membership check; 0 if none has.
@@ -88,6 +90,14 @@ impl Member {
     pub(super) fn is_quarantined(&self, now: Time) -> bool {
         let state = self.state();
         now < state.quarantine_end.max(state.initial_quarantine_end)
+    }
+
+    pub(super) fn disconnected_at(&self) -> Option<Time> {
+        self.state().disconnected_at
+    }
+
+    pub(super) fn set_disconnected_at(&self, time: Option<Time>) {
+        self.state().disconnected_at = time;
     }
 
     /// Returns the error of the last connection attempt, unless it is time to try again.

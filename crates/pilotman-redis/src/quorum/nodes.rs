@@ -49,6 +49,7 @@ pub(super) struct Quorum {
     /// The bitmask of the nodes known to be out of quarantine, and the time at which they became a majority.
     voting: AtomicU64,
     voting_since: AtomicU64,
+    /// Lets one task at a time add nodes to the set.
     joining: tokio::sync::Mutex<()>,
     /// The longest lease in any membership record, in ms.
     recorded_lease: AtomicU64,
@@ -168,26 +169,32 @@ impl Quorum {
 
     /// Handles a new connection or an incident.
     fn on_notice(self: &Arc<Self>, index: usize, notice: Notice) {
-        use IncidentKind::{ClockStepped, Disconnected, Promoted};
+        use IncidentKind::{ClockStepped, Disconnected, Promoted, Restarted};
         let member = &self.members[index];
         match notice {
             Notice::Connected => {
                 member.set_connect_error(self.now(), None);
                 member.set_error(None);
+                member.set_disconnected_at(None);
             }
-            Notice::Incident(Disconnected) => {}
+            Notice::Incident(Disconnected) => member.set_disconnected_at(Some(self.now())),
             Notice::Incident(incident) => {
                 if matches!(incident, ClockStepped { .. }) {
                     member.forget_clock();
                 }
-                if self.options.quarantine {
-                    member.quarantine_until(self.now().after(self.options.longest_lease));
+                // An idle client notices a restart late, perhaps after the quarantine has ended. So it counts from the
+                // end of its connection. If the restart came later, the membership record extends the quarantine.
+                let now = self.now();
+                let since = member.disconnected_at().filter(|_| matches!(incident, Restarted)).unwrap_or(now);
+                let end = since.after(self.options.longest_lease);
+                if self.options.quarantine && end > now {
+                    member.quarantine_until(end);
                     tracing::warn!(
                         lock.backend = "redlock",
                         server = member.label,
                         incident = incident.as_str(),
-                        "the node is quarantined for {:?}",
-                        self.options.longest_lease
+                        "the node is quarantined for {:.0?}",
+                        end.since(now)
                     );
                     // Other clients detect restarts and flushes themselves, but learn of these two incidents from the
                     // membership record.
@@ -396,20 +403,18 @@ impl Quorum {
 pub(super) fn no_quorum(votes: Votes) -> Error {
     use pilotman_core::Vote::{Failed, SetAside};
     let is_quarantined = votes.nodes.iter().any(|node| matches!(node.vote, SetAside));
-    let mut failed = votes.nodes.iter().filter_map(|node| match &node.vote {
-        Failed(error) => Some(error),
-        _ => None,
-    });
-    let kind = match failed.clone().count() > 0
-        && failed.all(|error| error.kind() == ErrorKind::Misconfigured)
-        && !is_quarantined
-    {
-        true => ErrorKind::Misconfigured,
-        false => ErrorKind::NoQuorum,
+    let rules_out_quorum = |condition: fn(&Error) -> bool| {
+        let failed = votes.nodes.iter().filter(|node| matches!(&node.vote, Failed(error) if condition(error))).count();
+        votes.nodes.len() - failed < votes.needed
     };
+    let is_misconfigured = rules_out_quorum(|error| error.kind() == ErrorKind::Misconfigured);
+    let kind = if is_misconfigured { ErrorKind::Misconfigured } else { ErrorKind::NoQuorum };
+    // A rejected password is retryable if it may be in the middle of a rotation.
+    let is_retryable = !is_misconfigured || !rules_out_quorum(|error| !error.is_retryable());
     let advice = match is_quarantined {
         true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",
         false => "check the nodes that failed",
     };
-    Error::new(kind, "too few nodes can vote").with_advice(advice).with_votes(votes).may_have_taken_effect()
+    let error = Error::new(kind, "too few nodes can vote").with_advice(advice).retryable(is_retryable);
+    error.with_votes(votes).may_have_taken_effect()
 }

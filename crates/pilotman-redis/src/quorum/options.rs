@@ -95,7 +95,8 @@ impl Redlock {
         self
     }
 
-    /// Shares reader-writer locks with the .NET library DistributedLock, by using its keys on all nodes. Default: `false`.
+    /// Shares reader-writer locks with the .NET library DistributedLock, by using its keys on all nodes. Default:
+    /// `false`.
     ///
     /// All programs that share a lock must use the same setting, because the two layouts don't exclude each other.
     pub fn dotnet_rw(mut self, shared: bool) -> Self {

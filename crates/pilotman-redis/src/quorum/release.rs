@@ -126,9 +126,11 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         async move { (index, release.send(index).await) }
     };
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
-    let (mut held, mut replied, mut missing) = (0, 0, 0);
+    let (mut held, mut replied) = (0, 0);
+    let mut missing: NodeSet = 0;
     let mut votes = vec![Vote::Open; quorum.members.len()];
-    let mut unfinished = touched & (NodeSet::MAX >> (NodeSet::BITS as usize - votes.len()));
+    let all_nodes = NodeSet::MAX >> (NodeSet::BITS as usize - votes.len());
+    let mut unfinished = touched & all_nodes;
     let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
     loop {
         let next = match held < needed {

@@ -85,8 +85,8 @@ impl Request {
                 }
                 None => self.run(index, number, entry).await,
             };
-            // A cancelled request says nothing about the node.
-            if !is_stopped.load(Ordering::Acquire) {
+            // The error of a cancelled request says nothing about the node.
+            if reply.is_ok() || !is_stopped.load(Ordering::Acquire) {
                 quorum.set_error(index, reply.as_ref().err());
             }
             NodeReply { index, number, sent: self.started, reply }

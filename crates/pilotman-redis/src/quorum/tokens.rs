@@ -107,6 +107,7 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
     let mut gone = 0;
     while let Some((index, token)) = pending.next().await {
         votes[index] = match token {
+            // The node doesn't have the hold.
             Ok(0) => {
                 gone += 1;
                 Vote::Conflicted

@@ -411,9 +411,9 @@ async fn missing_replicas_are_a_problem_without_the_right_to_config() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts a server"]
+#[ignore = "long: it starts two servers"]
 async fn node_that_would_refuse_its_vote_is_reported() {
-    let quorum = TestNodes::start_initialized(1).await;
+    let quorum = TestNodes::start_initialized(2).await;
     let membership = async |redlock| {
         let findings = quorum_locks(redlock).diagnose().await.unwrap();
         findings.iter().find(|finding| finding.about == "membership").map(|finding| finding.severity)
@@ -425,9 +425,15 @@ async fn node_that_would_refuse_its_vote_is_reported() {
     let node = &quorum.0[0];
     let record = node.cli(&["GET", "pilotman:quorum"]).unwrap().to_string();
     node.cli(&["SET", "pilotman:quorum", &record.replace(&node.info("run_id").unwrap(), "0")]).unwrap();
+    assert_eq!(membership(quorum.redlock()).await, Some(Warning), "no client has noticed the restart yet");
     quorum.ready().await;
     assert_eq!(membership(quorum.redlock()).await, Some(Warning));
     assert_eq!(membership(quorum.redlock().quarantine(false)).await, None);
+    node.cli(&["FLUSHALL"]).unwrap();
+    assert_eq!(membership(quorum.redlock()).await, Some(Warning), "no client has noticed the flush yet");
+    assert_eq!(membership(quorum.redlock().quarantine(false)).await, None);
+    quorum.0.iter().for_each(|node| drop(node.cli(&["FLUSHALL"]).unwrap()));
+    assert_eq!(membership(quorum.redlock()).await, None, "unused nodes vote at once");
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested here, the rest in unit tests with recorded

@@ -61,18 +61,20 @@ impl QuorumAcquire<'_> {
         };
         let is_quarantined =
             |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
-        let (mut pending, mut unusable) = (0, 0);
+        let (mut pending, mut pending_quarantined, mut unusable) = (0, 0, 0);
         for (index, node) in self.nodes.iter().enumerate() {
             if has_failed(index, node) || !is_waiter && node.in_flight.is_none() && is_quarantined(index) {
                 unusable += 1;
             } else if node.in_flight.is_some() {
                 pending += 1;
+                pending_quarantined += usize::from(!is_waiter && is_quarantined(index));
             }
         }
         if self.nodes.len() - unusable < needed {
             return Progress::NoQuorum;
         }
-        if granted + pending >= needed {
+        // If quarantines are about to rule out a quorum, wait for those replies instead of reporting contention.
+        if granted + pending >= needed || self.nodes.len() - unusable - pending_quarantined < needed {
             return Progress::Pending;
         }
         let holders = || self.nodes.iter().filter_map(|node| node.refusal.as_ref()).map(|refusal| &refusal.holder);
@@ -101,10 +103,15 @@ impl QuorumAcquire<'_> {
 
     /// Returns the vote of each node, given the nodes whose grants count.
     pub(super) fn node_votes(&self, counted: NodeSet) -> impl Iterator<Item = Vote> {
+        let is_majority_voting = self.quorum.votes_count_from() != Time::NEVER;
         self.nodes.iter().enumerate().map(move |(index, node)| match node {
             NodeState { error: Some(error), .. } => Vote::Failed(error.clone()),
             NodeState { vote: Some(_), .. } if counted & bit(index) != 0 => Vote::Granted,
+            // No grant counts until a majority is out of quarantine, but that doesn't make this node quarantined.
+            NodeState { vote: Some(_), is_quarantined: false, .. } if !is_majority_voting => Vote::Granted,
             NodeState { vote: Some(_), .. } => Vote::SetAside,
+            // This is no proof of contention: the node's "holder" may be a client that waits for the quarantine to end.
+            NodeState { refusal: Some(_), is_quarantined: true, .. } => Vote::SetAside,
             NodeState { refusal: Some(_), .. } => Vote::Conflicted,
             _ => Vote::Open,
         })

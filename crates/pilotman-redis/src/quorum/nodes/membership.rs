@@ -2,7 +2,7 @@
 //!
 //! A node without a record may have lost locks, so its new record starts a quarantine and carries the client's random
 //! nonce. If every node still has a nonce, none was ever used. A client then *claims* each node by replacing that nonce
-//! with its own, and *lifts* the quarantines.
+//! with its own, and *lifts* (ends) the quarantines.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,6 +65,7 @@ impl Quorum {
         self.background.finish(async move { quorum.join_if_needed(index).await }).await
     }
 
+    /// Returns whether the node has a membership record, with no first-use quarantine left to lift.
     async fn has_joined(&self, index: usize) -> Result<bool> {
         let record = self.update_record(index, Action::Check).await?;
         Ok(record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine))

@@ -11,5 +11,6 @@ mod defects;
 mod dotnet;
 mod duplicates;
 mod faults;
+mod outages;
 mod parity;
 mod regressions;

@@ -1,0 +1,125 @@
+//! Tests what callers are told while nodes are quarantined, failing or slow, and after the nodes have recovered.
+
+use std::time::{Duration, Instant};
+
+use pilotman_core::{ErrorKind, Locks, Vote, blocking};
+use pilotman_redis::RedlockBackend;
+use pilotman_testkit::servers::redis::Cluster;
+
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter};
+use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock};
+
+/// The nodes grant the lock to the first waiter, but that waiter doesn't hold it.
+#[tokio::test(flavor = "multi_thread")]
+async fn quarantine_is_not_contention_for_a_second_client() {
+    let mut quorum = TestNodes::start_initialized(3).await;
+    quorum.0[..2].iter_mut().for_each(|node| node.restart().unwrap());
+    let proxies = quorum.proxies();
+    let (first, second) = (quorum.ready().await, proxies.ready().await);
+    // The other nodes refuse first.
+    proxies.0[0].delay(Duration::ZERO, ms(50));
+    let waiting = waiter(&first.mutex("m"));
+    quorum.held_on("m", 3).await;
+    let error = second.mutex("m").acquire_timeout(ms(2000)).await.unwrap_err();
+    assert_error(&error, ErrorKind::NoQuorum, &["quarantined"]);
+    assert_error(&second.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::NoQuorum, &["quarantined"]);
+    waiting.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn votes_name_only_the_restarted_nodes_as_quarantined() {
+    let mut quorum = TestNodes::start_initialized(3).await;
+    quorum.0[..2].iter_mut().for_each(|node| node.restart().unwrap());
+    let proxies = quorum.proxies();
+    let locks = proxies.ready().await;
+    // The third node replies first.
+    proxies.0[..2].iter().for_each(|proxy| proxy.delay(Duration::ZERO, ms(100)));
+    let error = locks.mutex("m").try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::NoQuorum, &["quarantined"]);
+    assert!(!matches!(error.votes().unwrap().nodes[2].vote, Vote::SetAside), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_client_does_not_repeat_a_quarantine_that_has_ended() {
+    const LONGEST_LEASE: Duration = Duration::from_secs(3);
+    let mut quorum = TestNodes::start(3);
+    let options = quorum.redlock().longest_lease(LONGEST_LEASE);
+    quorum.initialize_with(options.clone()).await;
+    let backend = RedlockBackend::new(options.clone()).unwrap();
+    let watch = backend.watch();
+    let idle = checked(Locks::new(backend)).await;
+    quorum.0[..2].iter_mut().for_each(|node| node.restart().unwrap());
+    eventually("the client notices that its connections ended", LONG, || watch.status().voting() <= 1).await;
+
+    let backend = RedlockBackend::new(options).unwrap();
+    let busy_watch = backend.watch();
+    let _busy = checked(Locks::new(backend)).await;
+    eventually("the quarantine ends", LONG, || busy_watch.status().voting() == 3).await;
+    // The nodes start a quarantine a little later than the client's estimate.
+    tokio::time::sleep(ms(500)).await;
+    checked(idle).await;
+    assert!(watch.status().has_quorum(), "{}", watch.status());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slowest_node_is_reported_as_working_after_it_recovers() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let proxies = quorum.proxies();
+    let backend = RedlockBackend::new(proxies.redlock()).unwrap();
+    let watch = backend.watch();
+    let locks = checked(Locks::new(backend)).await;
+    // The outcome depends on the last node, so the attempt waits for its error.
+    quorum.0[0].cli(&["SET", "taken", "theirs", "PX", "60000"]).unwrap();
+    quorum.0[2].cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]).unwrap();
+    assert!(!matches!(locks.mutex("taken").try_acquire().await, Ok(Some(_))));
+    assert!(watch.status().nodes[2].error.is_some(), "{}", watch.status());
+
+    quorum.0[2].cli(&["CONFIG", "SET", "min-replicas-to-write", "0"]).unwrap();
+    proxies.0[2].delay(Duration::ZERO, ms(50));
+    let guard = locks.mutex("m").acquire().await.unwrap();
+    eventually("all nodes have voted", LONG, || guard.votes().unwrap().granted() == 3).await;
+    assert_eq!(watch.status().voting(), 3, "{}", watch.status());
+}
+
+/// The release can succeed once the hung node is back, so its error must be retryable.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_misconfigured_node_and_one_hung_node_are_an_outage() {
+    let mut quorum = TestNodes::start_initialized(3).await;
+    quorum.0[0].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
+    let guard = quorum.locks().mutex("m").acquire().await.unwrap();
+    quorum.0[1].freeze().unwrap();
+    let error = guard.release().await.unwrap_err();
+    assert!(error.is_retryable(), "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_password_is_retryable_only_if_it_can_rotate() {
+    let quorum = TestNodes::start(1);
+    quorum.0[0].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
+    let node = || at(quorum.0[0].port());
+    for (node, can_rotate) in [(node().password("old"), false), (node().password_from(|| Ok("old".into())), true)] {
+        let error = quorum_locks(redlock([node])).mutex("m").try_acquire().await.unwrap_err();
+        assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Misconfigured, can_rotate), "{error}");
+    }
+}
+
+/// Reading the votes resumes the request to the cluster, which needs timers.
+#[test]
+#[ignore = "long: it starts a cluster"]
+fn late_vote_of_a_cluster_can_be_read_without_a_runtime() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let (mut cluster, quorum) = (Cluster::start(&[]).unwrap(), TestNodes::start(2));
+    let options = redlock(quorum.ports().into_iter().map(at).chain([cluster_at(cluster.nodes[0].port())]));
+    runtime.block_on(quorum.initialize_with(options.clone()));
+    cluster.nodes.iter_mut().for_each(|node| node.freeze().unwrap());
+    let guard = blocking::Locks::from(quorum_locks(options)).mutex("m").acquire().unwrap();
+    // Let the follow-up renewal pass, so that only this thread polls the request.
+    std::thread::sleep(ms(100));
+    cluster.nodes.iter_mut().for_each(|node| node.thaw().unwrap());
+    let start = Instant::now();
+    while matches!(guard.votes().unwrap().nodes[2].vote, Vote::Open) {
+        assert!(start.elapsed() < LONG, "the cluster never voted");
+        std::thread::yield_now();
+    }
+    guard.ensure_held().unwrap();
+}
