@@ -15,8 +15,8 @@ use super::doctor;
 use super::entries::AttemptResult;
 use super::inspect;
 use super::latch::{ATTEMPT_TIMEOUT, RELEASE_TIMEOUT, RETRY_TIMEOUT};
+use super::lock_id::{LockId, domain, physical_name};
 use super::shared::Shared;
-use super::slot::{Slot, domain, physical_name};
 use super::watch::{BUSY_RETRY_INTERVAL, OsWatch};
 use crate::OsOptions;
 use crate::sync::lock;
@@ -46,7 +46,7 @@ impl OsBackend {
     fn attempt(&self, attempt: &Attempt, respects_queue: bool) -> Result<Outcome> {
         Ok(
             match self.shared.join_table()?.attempt(
-                attempt.spec.prepared::<Slot>(),
+                attempt.spec.prepared::<LockId>(),
                 attempt.id,
                 attempt.waits,
                 respects_queue,
@@ -96,12 +96,12 @@ impl Backend for OsBackend {
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
-        Ok(Arc::new(Slot::new(self.shared.options.names, &self.shared.location, target)?))
+        Ok(Arc::new(LockId::new(self.shared.options.names, &self.shared.location, target)?))
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
-        let slot = Slot::new(self.shared.options.names, &self.shared.location, target)?;
-        Ok(physical_name(&self.shared.location, domain(slot.kind), slot.key))
+        let lock_id = LockId::new(self.shared.options.names, &self.shared.location, target)?;
+        Ok(physical_name(&self.shared.location, domain(lock_id.kind), lock_id.key))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -118,8 +118,8 @@ impl Backend for OsBackend {
 
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
         Box::pin(async move {
-            let slot = attempt.spec.prepared.clone().downcast::<Slot>().map_err(|_| not_prepared())?;
-            let watch = OsWatch::new(&self.shared, slot, attempt.id, attempt.spec.options.retry)?;
+            let lock_id = attempt.spec.prepared.clone().downcast::<LockId>().map_err(|_| not_prepared())?;
+            let watch = OsWatch::new(&self.shared, lock_id, attempt.id, attempt.spec.options.retry)?;
             Ok(Box::new(watch) as Box<dyn Watch>)
         })
     }
@@ -127,8 +127,10 @@ impl Backend for OsBackend {
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         Box::pin(async move {
             let abandon = |attempt: &Attempt| {
-                let slot = attempt.spec.prepared::<Slot>();
-                self.shared.find_in_tables(|process| process.release(slot, attempt.id, true, RETRY_TIMEOUT)).map(drop)
+                let lock_id = attempt.spec.prepared::<LockId>();
+                self.shared
+                    .find_in_tables(|process| process.release(lock_id, attempt.id, true, RETRY_TIMEOUT))
+                    .map(drop)
             };
             attempts.iter().map(abandon).collect()
         })
@@ -143,9 +145,9 @@ impl Backend for OsBackend {
     }
 
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
-        let slot = hold.attempt.spec.prepared::<Slot>();
+        let lock_id = hold.attempt.spec.prepared::<LockId>();
         let is_replaced = self.shared.find_in_tables(|process| {
-            let held = process.find_hold(slot, hold.attempt.id, ATTEMPT_TIMEOUT)?.is_some();
+            let held = process.find_hold(lock_id, hold.attempt.id, ATTEMPT_TIMEOUT)?.is_some();
             Ok(held.then(|| process.table.is_replaced()))
         });
         match is_replaced {
@@ -161,9 +163,9 @@ impl Backend for OsBackend {
 
     fn observe(&self, hold: &Arc<Holding>) {
         let Some(environment) = self.shared.environment() else { return };
-        let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
+        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
         let observed = self.shared.find_in_tables(|process| {
-            let Some(entry) = process.find_hold(slot, id, RELEASE_TIMEOUT)? else { return Ok(None) };
+            let Some(entry) = process.find_hold(lock_id, id, RELEASE_TIMEOUT)? else { return Ok(None) };
             if lock(&process.observed).insert(id, (entry, environment.events.clone())).is_none() {
                 process.observed_count.fetch_add(1, Ordering::SeqCst);
             }
@@ -210,12 +212,12 @@ impl LocalBackend for OsBackend {
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
-        let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
+        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
         let released = self.shared.find_in_tables(|process| {
             if process.observed_count.load(Ordering::SeqCst) > 0 && lock(&process.observed).remove(&id).is_some() {
                 process.observed_count.fetch_sub(1, Ordering::SeqCst);
             }
-            let others_wait = process.release(slot, id, true, RELEASE_TIMEOUT)?;
+            let others_wait = process.release(lock_id, id, true, RELEASE_TIMEOUT)?;
             Ok(others_wait.map(|others_wait| (others_wait, process.is_stale())))
         })?;
         Ok(match released {
@@ -226,8 +228,8 @@ impl LocalBackend for OsBackend {
     }
 
     fn mint(&self, hold: &Holding) -> Result<u64> {
-        let (slot, id) = (hold.attempt.spec.prepared::<Slot>(), hold.attempt.id);
-        let minted = self.shared.find_in_tables(|process| process.next_token(slot, id))?;
+        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
+        let minted = self.shared.find_in_tables(|process| process.next_token(lock_id, id))?;
         minted.ok_or_else(|| Error::lost(LossReason::Gone))
     }
 }

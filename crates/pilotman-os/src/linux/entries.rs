@@ -11,8 +11,8 @@ use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
 use super::layout::{ENTRIES, Entry, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, SINCE_IS_LAST_ATTEMPT, WAITING, WRITE};
+use super::lock_id::LockId;
 use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
-use super::slot::Slot;
 use super::wait::Wait;
 use crate::sync::lock;
 
@@ -58,30 +58,36 @@ impl Process {
     /// `respects_queue`, leaves a free lock to earlier waiters.
     pub(crate) fn attempt(
         &self,
-        slot: &Slot,
+        lock_id: &LockId,
         id: AttemptId,
         waits: bool,
         respects_queue: bool,
     ) -> Result<AttemptResult> {
-        match self.try_attempt(slot, id, respects_queue, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
+        match self.try_attempt(lock_id, id, respects_queue, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
             Ok(token) => {
-                self.stalled_owners.clear(slot.bucket());
+                self.stalled_owners.clear(lock_id.bucket());
                 Ok(token.map_or(AttemptResult::Contended, AttemptResult::Granted))
             }
-            Err(error) if self.stalled_owners.tolerates(slot.bucket(), &error) => Ok(AttemptResult::Busy),
+            Err(error) if self.stalled_owners.tolerates(lock_id.bucket(), &error) => Ok(AttemptResult::Busy),
             Err(error) => Err(error),
         }
     }
 
-    fn try_attempt(&self, slot: &Slot, id: AttemptId, respects_queue: bool, timeout: Duration) -> Result<Option<u64>> {
+    fn try_attempt(
+        &self,
+        lock_id: &LockId,
+        id: AttemptId,
+        respects_queue: bool,
+        timeout: Duration,
+    ) -> Result<Option<u64>> {
         for _ in 0..2 {
-            let mut latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
-            let mut survey = latched.survey(slot, id)?;
+            let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], timeout)?;
+            let mut survey = latched.survey(lock_id, id)?;
             if !survey.dead.is_empty() {
                 for index in std::mem::take(&mut survey.dead) {
                     latched.reap(index)?;
                 }
-                survey = latched.survey(slot, id)?;
+                survey = latched.survey(lock_id, id)?;
             }
             if let Some((index, true)) = survey.own_entry {
                 return Ok(self.entry(index).map(|entry| entry.token.load(Ordering::Relaxed)));
@@ -89,31 +95,31 @@ impl Process {
             let own = survey.own_entry.and_then(|(index, _)| self.entry(index));
             let queue_position = own.map_or(u64::MAX, |entry| entry.token.load(Ordering::Relaxed));
             let reserved = survey.notified.iter().filter(|other| respects_queue && **other < queue_position).count();
-            if !survey.admits(slot, reserved as u32) {
-                self.note_blockers(&latched, slot, id, &survey)?;
+            if !survey.admits(lock_id, reserved as u32) {
+                self.note_blockers(&latched, lock_id, id, &survey)?;
                 return Ok(None);
             }
             let token = self.table.header.token.0.fetch_add(1, Ordering::SeqCst) + 1;
             match survey.own_entry {
                 Some((index, _)) => {
                     if let Some(entry) = self.entry(index) {
-                        entry.limit.store(slot.limit, Ordering::Relaxed);
+                        entry.limit.store(lock_id.limit, Ordering::Relaxed);
                         entry.token.store(token, Ordering::Relaxed);
                         entry.since.store(now(), Ordering::Relaxed);
                         entry.state.store(HELD, Ordering::SeqCst);
                     }
                 }
                 None => {
-                    if !latched.add(slot, id, HELD, token) {
+                    if !latched.add(lock_id, id, HELD, token) {
                         drop(latched);
                         self.sweep(ATTEMPT_TIMEOUT)?;
                         continue;
                     }
                 }
             }
-            if slot.kind == READ || slot.kind == PERMIT {
+            if lock_id.kind == READ || lock_id.kind == PERMIT {
                 // There may be room for another reader or permit.
-                latched.notify_next(slot.key, slot.kind == READ)?;
+                latched.notify_next(lock_id.key, lock_id.kind == READ)?;
             }
             return Ok(Some(token));
         }
@@ -128,11 +134,11 @@ impl Process {
     }
 
     /// Adds a waiter to the table.
-    pub(crate) fn add_waiter(&self, slot: &Slot, id: AttemptId) -> Result<Arc<Wait>> {
+    pub(crate) fn add_waiter(&self, lock_id: &LockId, id: AttemptId) -> Result<Arc<Wait>> {
         for _ in 0..2 {
             let queue_position = self.table.header.last_queue_position.0.fetch_add(1, Ordering::SeqCst) + 1;
-            let mut latched = self.latch(&self.table.buckets[slot.bucket()], RETRY_TIMEOUT)?;
-            if latched.add(slot, id, WAITING, queue_position) {
+            let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], RETRY_TIMEOUT)?;
+            if latched.add(lock_id, id, WAITING, queue_position) {
                 let index = latched.added;
                 drop(latched);
                 let wait = Arc::new(Wait::new(index));
@@ -148,12 +154,18 @@ impl Process {
     /// Removes an attempt's hold entry if `holds` is true, and otherwise its wait entry. If a hold was removed, returns
     /// whether others wait for the lock. Returns `None` in all other cases. After an error, the lock thread tries again
     /// in the background.
-    pub(crate) fn release(&self, slot: &Slot, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
-        self.try_release(slot, id, holds, timeout).map_err(|error| {
+    pub(crate) fn release(
+        &self,
+        lock_id: &LockId,
+        id: AttemptId,
+        holds: bool,
+        timeout: Duration,
+    ) -> Result<Option<bool>> {
+        self.try_release(lock_id, id, holds, timeout).map_err(|error| {
             // Queue the release for a retry, because the caller might not try again.
             let mut pending = lock(&self.pending);
             if !pending.iter().any(|(_, known, held)| (*known, *held) == (id, holds)) {
-                pending.push((slot.clone(), id, holds));
+                pending.push((lock_id.clone(), id, holds));
             }
             drop(pending);
             self.wake(self.member());
@@ -165,13 +177,13 @@ impl Process {
     pub(super) fn retry_releases(&self) -> bool {
         let pending = std::mem::take(&mut *lock(&self.pending));
         let mut failed_buckets = Vec::new();
-        let still_fails = |(slot, id, holds): &(Slot, AttemptId, bool)| {
+        let still_fails = |(lock_id, id, holds): &(LockId, AttemptId, bool)| {
             // Other releases in this chain would fail in the same way.
-            let bucket = slot.bucket();
+            let bucket = lock_id.bucket();
             if failed_buckets.contains(&bucket) {
                 return true;
             }
-            let still_fails = self.try_release(slot, *id, *holds, RETRY_TIMEOUT).is_err();
+            let still_fails = self.try_release(lock_id, *id, *holds, RETRY_TIMEOUT).is_err();
             if still_fails {
                 failed_buckets.push(bucket);
             }
@@ -183,32 +195,32 @@ impl Process {
         pending.is_empty()
     }
 
-    fn try_release(&self, slot: &Slot, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
-        let mut latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
-        let Some((index, state)) = latched.find(slot.key, id)? else { return Ok(None) };
+    fn try_release(&self, lock_id: &LockId, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
+        let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], timeout)?;
+        let Some((index, state)) = latched.find(lock_id.key, id)? else { return Ok(None) };
         let was_hold = state == HELD;
         if was_hold != holds {
             return Ok(None);
         }
         latched.remove(index)?;
-        if was_hold || state == NOTIFIED || slot.kind == WRITE {
+        if was_hold || state == NOTIFIED || lock_id.kind == WRITE {
             // A notified waiter that leaves must notify the next one. So must a waiting writer, which may have been all
             // that kept readers out.
-            latched.notify_next(slot.key, false)?;
+            latched.notify_next(lock_id.key, false)?;
         }
-        Ok(was_hold.then_some(latched.has_waiters(slot.key)?))
+        Ok(was_hold.then_some(latched.has_waiters(lock_id.key)?))
     }
 
     /// Returns the index of an attempt's hold entry, if it still exists.
-    pub(crate) fn find_hold(&self, slot: &Slot, id: AttemptId, timeout: Duration) -> Result<Option<u32>> {
-        let latched = self.latch(&self.table.buckets[slot.bucket()], timeout)?;
-        Ok(latched.find(slot.key, id)?.filter(|(_, state)| *state == HELD).map(|(index, _)| index))
+    pub(crate) fn find_hold(&self, lock_id: &LockId, id: AttemptId, timeout: Duration) -> Result<Option<u32>> {
+        let latched = self.latch(&self.table.buckets[lock_id.bucket()], timeout)?;
+        Ok(latched.find(lock_id.key, id)?.filter(|(_, state)| *state == HELD).map(|(index, _)| index))
     }
 
     /// Gives a hold a new token, for a hand-off within this process.
-    pub(crate) fn next_token(&self, slot: &Slot, id: AttemptId) -> Result<Option<u64>> {
-        let latched = self.latch(&self.table.buckets[slot.bucket()], RELEASE_TIMEOUT)?;
-        let held = latched.find(slot.key, id)?.filter(|(_, state)| *state == HELD);
+    pub(crate) fn next_token(&self, lock_id: &LockId, id: AttemptId) -> Result<Option<u64>> {
+        let latched = self.latch(&self.table.buckets[lock_id.bucket()], RELEASE_TIMEOUT)?;
+        let held = latched.find(lock_id.key, id)?.filter(|(_, state)| *state == HELD);
         let Some(entry) = held.and_then(|(index, _)| self.entry(index)) else { return Ok(None) };
         let token = self.table.header.token.0.fetch_add(1, Ordering::SeqCst) + 1;
         entry.token.store(token, Ordering::Relaxed);
@@ -265,14 +277,14 @@ impl Process {
     }
 
     /// Records the processes that block this waiter, so that the lock thread can watch for their death.
-    fn note_blockers(&self, latched: &Latched<'_>, slot: &Slot, id: AttemptId, survey: &Survey) -> Result<()> {
+    fn note_blockers(&self, latched: &Latched<'_>, lock_id: &LockId, id: AttemptId, survey: &Survey) -> Result<()> {
         let Some((own_entry, false)) = survey.own_entry else { return Ok(()) };
         let Some(wait) = lock(&self.waits).get(&id).cloned() else { return Ok(()) };
         let mut blockers = Vec::new();
         latched.each(|index, entry| {
             let owner = entry.owner.load(Ordering::Relaxed);
             // Include waiters: a notified waiter that dies before its attempt can't notify the next one.
-            if index != own_entry && has_key(entry, slot.key) && owner != self.owner && !blockers.contains(&owner) {
+            if index != own_entry && has_key(entry, lock_id.key) && owner != self.owner && !blockers.contains(&owner) {
                 blockers.push(owner);
             }
             blockers.len() < MAX_BLOCKERS
@@ -311,17 +323,17 @@ pub(super) fn key_of(entry: &Entry) -> [u64; 2] {
 
 impl Survey {
     /// Returns whether the lock can be granted. `reserved` is the number of earlier waiters that it is reserved for.
-    fn admits(&self, slot: &Slot, reserved: u32) -> bool {
-        match slot.kind {
+    fn admits(&self, lock_id: &LockId, reserved: u32) -> bool {
+        match lock_id.kind {
             READ => !self.writes && !self.writer_waits,
-            PERMIT => self.holds + reserved < slot.limit,
+            PERMIT => self.holds + reserved < lock_id.limit,
             _ => self.holds + reserved == 0,
         }
     }
 }
 
 impl Latched<'_> {
-    fn survey(&self, slot: &Slot, id: AttemptId) -> Result<Survey> {
+    fn survey(&self, lock_id: &LockId, id: AttemptId) -> Result<Survey> {
         let mut survey = Survey {
             holds: 0,
             writes: false,
@@ -331,7 +343,7 @@ impl Latched<'_> {
             dead: Vec::new(),
         };
         self.each(|index, entry| {
-            if !has_key(entry, slot.key) {
+            if !has_key(entry, lock_id.key) {
                 return true;
             }
             let owner = entry.owner.load(Ordering::Relaxed);
@@ -347,7 +359,7 @@ impl Latched<'_> {
             } else {
                 survey.writer_waits |= writes && !is_stalled(entry);
                 if entry.state.load(Ordering::Relaxed) == NOTIFIED
-                    && entry.kind.load(Ordering::Relaxed) == slot.kind
+                    && entry.kind.load(Ordering::Relaxed) == lock_id.kind
                     && now().abs_diff(entry.since.load(Ordering::Relaxed)) <= RESERVATION_TIMEOUT_MS
                 {
                     survey.notified.push(entry.token.load(Ordering::Relaxed));
@@ -359,19 +371,19 @@ impl Latched<'_> {
     }
 
     /// Adds an entry of this process. Returns `false` if the table is full.
-    fn add(&mut self, slot: &Slot, id: AttemptId, state: u32, token: u64) -> bool {
+    fn add(&mut self, lock_id: &LockId, id: AttemptId, state: u32, token: u64) -> bool {
         let Some(index) = self.claim() else { return false };
         let Some(entry) = self.process.entry(index) else { return false };
-        entry.key[0].store(slot.key[0], Ordering::Relaxed);
-        entry.key[1].store(slot.key[1], Ordering::Relaxed);
-        entry.kind.store(slot.kind, Ordering::Relaxed);
-        entry.limit.store(slot.limit, Ordering::Relaxed);
+        entry.key[0].store(lock_id.key[0], Ordering::Relaxed);
+        entry.key[1].store(lock_id.key[1], Ordering::Relaxed);
+        entry.kind.store(lock_id.kind, Ordering::Relaxed);
+        entry.limit.store(lock_id.limit, Ordering::Relaxed);
         entry.state.store(state, Ordering::Relaxed);
         entry.token.store(token, Ordering::Relaxed);
         entry.since.store(now(), Ordering::Relaxed);
         entry.attempt[0].store((id.0 >> 64) as u64, Ordering::Relaxed);
         entry.attempt[1].store(id.0 as u64, Ordering::Relaxed);
-        let name = slot.name.as_bytes();
+        let name = lock_id.name.as_bytes();
         // Omit a name that doesn't fit: half of it would mislead.
         let kept = if name.len() <= NAME_BYTES { name } else { &[] };
         entry.length.store(kept.len() as u32, Ordering::Relaxed);

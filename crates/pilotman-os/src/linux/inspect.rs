@@ -11,24 +11,24 @@ use pilotman_core::{Result, Target};
 use super::entries::{is_stalled, key_of};
 use super::latch::RETRY_TIMEOUT;
 use super::layout::{Entry, HELD, NAME_BYTES, WRITE};
+use super::lock_id::{DOMAINS, LockId, bucket, domain, key, physical_name, primitive_name};
 use super::process::{Liveness, Process};
 use super::shared::Shared;
-use super::slot::{DOMAINS, Slot, bucket, domain, key, physical_name, primitive_name};
 use super::stalled_owner::{STALL_TIMEOUT, stalled_thread};
 use super::watch::BUSY_RETRY_INTERVAL;
 
 /// Returns the holders of a name, whatever their primitive.
 pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
-    let slot = Slot::new(shared.options.names, &shared.location, target)?;
+    let lock_id = LockId::new(shared.options.names, &shared.location, target)?;
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
-    inspection.physical = physical_name(&shared.location, domain(slot.kind), slot.key);
+    inspection.physical = physical_name(&shared.location, domain(lock_id.kind), lock_id.key);
     inspection.waiters = Some(0);
     let Some(process) = shared.join_existing_table()? else { return Ok(inspection) };
-    let own_domain = [domain(slot.kind)];
+    let own_domain = [domain(lock_id.kind)];
     for domain_name in if target.name.is_physical() { &own_domain[..] } else { &DOMAINS } {
         let key = match target.name.is_physical() {
-            true => slot.key,
+            true => lock_id.key,
             false => key(shared.options.names, domain_name, target.name.as_str())?,
         };
         let all = retry_while_stalled(shared, || Snapshot::all(&process, bucket(key))).await?;
@@ -75,12 +75,12 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
 
 /// Force-releases the holds of a target, and returns them. If `shown` is given, releases only the holds listed in it.
 pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
-    let slot = Slot::new(shared.options.names, &shared.location, target)?;
+    let lock_id = LockId::new(shared.options.names, &shared.location, target)?;
     let Some(process) = shared.join_existing_table()? else { return Ok(Vec::new()) };
     let mut broken = Vec::new();
     retry_while_stalled(shared, || {
-        let mut latched = process.latch(&process.table.buckets[slot.bucket()], RETRY_TIMEOUT)?;
-        latched.break_holds(slot.key, |entry| {
+        let mut latched = process.latch(&process.table.buckets[lock_id.bucket()], RETRY_TIMEOUT)?;
+        latched.break_holds(lock_id.key, |entry| {
             let snapshot = Snapshot::from_entry(entry);
             // Tokens are unique, so a token identifies a hold.
             let should_break =

@@ -9,8 +9,8 @@ use pilotman_core::backend::{AttemptId, Events};
 use super::dying;
 use super::fork;
 use super::layout::{DIED, ENTRIES, Entry, Member, TID};
+use super::lock_id::LockId;
 use super::robust::Robust;
-use super::slot::Slot;
 use super::stalled_owner::StalledOwners;
 use super::table::Table;
 use super::wait::Wait;
@@ -43,7 +43,7 @@ pub(crate) struct Process {
     last_check: AtomicU64,
     pub(super) stalled_owners: StalledOwners,
     /// Failed releases: the lock, the attempt, and whether it was a hold rather than a wait.
-    pub(super) pending: Mutex<Vec<(Slot, AttemptId, bool)>>,
+    pub(super) pending: Mutex<Vec<(LockId, AttemptId, bool)>>,
 }
 
 /// The state of the process that owns an entry.

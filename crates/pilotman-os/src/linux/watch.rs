@@ -10,9 +10,9 @@ use pilotman_core::backend::{AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
 
 use super::latch::RETRY_TIMEOUT;
+use super::lock_id::LockId;
 use super::process::Process;
 use super::shared::Shared;
-use super::slot::Slot;
 use super::stalled_owner::stalled_thread;
 use super::wait::Wait;
 use crate::sync::lock;
@@ -27,15 +27,20 @@ pub(super) const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Wakes one waiting attempt when it should retry.
 pub(crate) struct OsWatch {
     shared: Arc<Shared>,
-    slot: Arc<Slot>,
+    lock_id: Arc<LockId>,
     id: AttemptId,
     retry: Option<Duration>,
     entry: Option<(Arc<Process>, Arc<Wait>)>,
 }
 
 impl OsWatch {
-    pub(crate) fn new(shared: &Arc<Shared>, slot: Arc<Slot>, id: AttemptId, retry: Option<Duration>) -> Result<Self> {
-        let mut watch = Self { shared: shared.clone(), slot, id, retry, entry: None };
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        lock_id: Arc<LockId>,
+        id: AttemptId,
+        retry: Option<Duration>,
+    ) -> Result<Self> {
+        let mut watch = Self { shared: shared.clone(), lock_id, id, retry, entry: None };
         match watch.join_queue() {
             // `wait` tries to join the queue again.
             Err(error) if stalled_thread(&error).is_some() => {}
@@ -51,7 +56,7 @@ impl OsWatch {
             return Ok(false);
         }
         self.leave();
-        let wait = current.add_waiter(&self.slot, self.id)?;
+        let wait = current.add_waiter(&self.lock_id, self.id)?;
         self.entry = Some((current, wait));
         Ok(true)
     }
@@ -63,7 +68,7 @@ impl OsWatch {
             return std::mem::forget(process);
         }
         lock(&process.waits).remove(&self.id);
-        if let Err(error) = process.release(&self.slot, self.id, false, RETRY_TIMEOUT) {
+        if let Err(error) = process.release(&self.lock_id, self.id, false, RETRY_TIMEOUT) {
             tracing::debug!(%error, "can't remove a waiter from the lock table yet");
         }
     }

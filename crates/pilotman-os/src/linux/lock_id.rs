@@ -7,10 +7,9 @@ use super::layout::{BUCKETS, MUTEX, PERMIT, READ, WRITE};
 use super::table::TablePath;
 use crate::names;
 
-/// Identifies a lock in the table by a key hashed from its name and primitive. Despite its name, it is not a position
-/// in the table.
+/// Identifies a lock in the table by a key hashed from its name and primitive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Slot {
+pub(crate) struct LockId {
     pub(crate) key: [u64; 2],
     /// The primitive, as stored in an entry: [`MUTEX`], [`READ`], [`WRITE`] or [`PERMIT`].
     pub(crate) kind: u32,
@@ -42,7 +41,7 @@ pub(crate) fn primitive_name(kind: u32) -> &'static str {
     }
 }
 
-impl Slot {
+impl LockId {
     pub(crate) fn new(rule: NameRule, location: &TablePath, target: &Target) -> Result<Self> {
         let (kind, limit) = match target.primitive {
             Primitive::Mutex => (MUTEX, 1),
