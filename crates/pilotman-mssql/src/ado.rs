@@ -37,7 +37,7 @@ const KEYWORDS: &[(&str, Key)] = &[
     ("applicationname", Key::Application),
     ("app", Key::Application),
     ("encrypt", Key::Encrypt),
-    ("trustservercertificate", Key::Trust),
+    ("trustservercertificate", Key::TrustCertificate),
     ("hostnameincertificate", Key::CertificateName),
     ("connecttimeout", Key::ConnectTimeout),
     ("connectiontimeout", Key::ConnectTimeout),
@@ -91,13 +91,13 @@ enum Key {
     Password,
     Application,
     Encrypt,
-    Trust,
+    TrustCertificate,
     CertificateName,
     ConnectTimeout,
     Intent,
     Authentication,
     Certificate,
-    /// A feature that must be off, because this backend doesn't support it.
+    /// A feature that must be off, because this backend doesn't support it. The text names the feature in errors.
     Unsupported(&'static str),
     /// A keyword that has no effect here, such as an option of the .NET connection pool or driver.
     Ignored,
@@ -113,7 +113,7 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
             Key::Server => host = Some(parse_server(&value)?),
             Key::User => user = Some(value),
             Key::Password => password = Some(value),
-            // The last value wins.
+            // The settings are applied in order below, so the last value of a repeated keyword wins.
             _ => settings.push((key, value)),
         }
     }
@@ -134,12 +134,12 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
             Key::ConnectTimeout => {
                 let seconds: u32 =
                     value.trim().parse().map_err(|_| invalid("Connect Timeout", "a number of seconds"))?;
-                // In ADO.NET, zero means no limit.
+                // In ADO.NET, zero means no limit. One day is close enough.
                 let limit =
                     if seconds == 0 { Duration::from_secs(86_400) } else { Duration::from_secs(seconds.into()) };
                 mssql = mssql.connect_timeout(limit);
             }
-            Key::Trust => trusts_certificate = parse_bool("TrustServerCertificate", &value)?,
+            Key::TrustCertificate => trusts_certificate = parse_bool("TrustServerCertificate", &value)?,
             Key::Encrypt => {
                 encrypt = match value.trim().to_ascii_lowercase().as_str() {
                     "strict" => TlsMode::Strict,

@@ -19,7 +19,7 @@ use crate::socket::Socket;
 use crate::statements::IDENTITY;
 use crate::wire::{self, Tiberius};
 
-/// The maximum number of characters that the server keeps of a session's `program_name`.
+/// The server truncates a session's `program_name` to this many characters.
 const MAX_PROGRAM_NAME: usize = 128;
 /// How many times a server may redirect the login.
 const MAX_REDIRECTS: usize = 3;
@@ -72,7 +72,7 @@ impl Connector {
         config.application_name(self.environment.get()?.labelled(&mssql.application_name, MAX_PROGRAM_NAME));
         // The server's views truncate lock names, possibly inside a surrogate pair.
         config.lossy_utf16_decoding(true);
-        // This crate enforces its own timeouts, because a wait for a lock must have no limit.
+        // The driver's timeouts would cut a wait for a lock short, so this crate enforces its own instead.
         config.command_timeout(None);
         config.handshake_timeout(None);
         config.authentication(match &mssql.login {
@@ -95,7 +95,7 @@ impl Connector {
 
     /// Connects to one of the host's addresses. The listener of an availability group has several, of which only one
     /// answers.
-    async fn stream(&self, config: &Config, redirect: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
+    async fn connect_tcp(&self, config: &Config, redirect: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
         let host = &self.mssql.host;
         let (name, port) = match (redirect, host.known_port()) {
             (Some((name, port)), _) => (without_instance(name), *port),
@@ -122,7 +122,7 @@ impl Connector {
         let mut redirect = None;
         for _ in 0..=MAX_REDIRECTS {
             let config = self.config(redirect.as_ref()).await?;
-            let stream = self.stream(&config, redirect.as_ref()).await.map_err(unreachable)?;
+            let stream = self.connect_tcp(&config, redirect.as_ref()).await.map_err(unreachable)?;
             stream.set_nodelay(true).map_err(unreachable)?;
             let heartbeat = self.mssql.sessions.heartbeat;
             keep_alive(&stream, heartbeat).map_err(unreachable)?;

@@ -155,7 +155,7 @@ mod tests {
     use crate::testing::{connection, locks};
 
     #[tokio::test]
-    async fn sequence_with_a_cycle_is_a_warning() {
+    async fn cycling_sequence_causes_a_warning() {
         let server = StandIn::start().unwrap();
         let sequence = crate::MsSql::host("127.0.0.1").unwrap().quoted_sequence();
         let sql = crate::statements::create_sequence(&sequence, 1).replace("NO CYCLE", "CYCLE");

@@ -7,7 +7,7 @@ use pilotman_session::Stop;
 
 use crate::failure::Failure;
 
-/// A value that is sent or received.
+/// A parameter of a statement, or a cell of a result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     Null,
@@ -58,7 +58,7 @@ pub(crate) trait Client: Send + 'static {
     ) -> impl Future<Output = Result<i32, Failure>> + Send;
 
     /// Runs a batch that may block for a long time. Returns `None` if `stop` is requested before the reply begins, or
-    /// if the server sends a part of the reply early; call [`Self::cancel`] next.
+    /// if the server sends a part of the reply while the batch still runs. After `None`, call [`Self::cancel`].
     fn rows_until(
         &mut self,
         sql: &str,

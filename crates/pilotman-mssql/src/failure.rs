@@ -85,14 +85,14 @@ impl Failure {
     }
 
     /// Returns whether the statement failed because an object doesn't exist.
-    pub(crate) fn is_missing(&self) -> bool {
+    pub(crate) fn is_missing_object(&self) -> bool {
         self.number() == Some(NO_OBJECT)
     }
 
     /// Returns whether the login lacks a permission.
     pub(crate) fn is_denied(&self) -> bool {
-        // Permission denied for: EXECUTE or SELECT, CREATE, viewing server or database state, the schema, KILL, or an
-        // invisible object.
+        // These errors deny EXECUTE, SELECT, CREATE, KILL, the use of a schema, or viewing server or database state.
+        // One of them (15151) reports an object that the login can't see.
         matches!(self.number(), Some(229 | 262 | 297 | 300 | 371 | 2760 | 6102 | 15151 | 15247))
     }
 }
@@ -112,7 +112,7 @@ pub(crate) fn statement_error(failure: Failure) -> Error {
             .with_advice("connect to the primary, or use another database"),
         Some(11728 | 11732) => Error::misconfigured(text("the fencing token sequence is exhausted"))
             .with_advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
-        // Cancelled by a TDS attention signal, or by a lock timeout that somebody set.
+        // A TDS attention signal or a lock timeout cancelled the statement.
         Some(0 | 1222 | 3617) => Error::unavailable(text("the statement was cancelled")),
         _ => Error::unavailable(text("the server rejected the statement")),
     }
@@ -170,7 +170,7 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
         }
         // The same error is used for a missing database and for one that can't be opened yet.
         4060 if had_session => Error::unavailable(text("can't open the database at the moment")),
-        // The database has another version, doesn't exist, or is not open to this login.
+        // The database has an incompatible version or doesn't exist, or this login has no access to it.
         911 | 916 | 943 | 948 | 4060 | 4064 | 40531 | 40532 | 40852 => {
             Error::misconfigured(text("does not let the login use the database"))
                 .with_advice("use an existing database in which the login has a user")
@@ -230,11 +230,11 @@ mod tests {
     use super::*;
 
     fn server_error(number: u32) -> Failure {
-        Failure::Server { number, class: 16, message: "so".into() }
+        Failure::Server { number, class: 16, message: "a message".into() }
     }
 
     #[test]
-    fn errors_of_statements_have_a_kind() {
+    fn statement_errors_map_to_the_right_kind() {
         for (number, kind) in [
             (1205, ErrorKind::Deadlock),
             (229, ErrorKind::Misconfigured),

@@ -64,8 +64,8 @@ use crate::wire;
 const MAX_LOCK_NAME: usize = 350;
 const NO_TRANSACTION_ERROR: u32 = 50_042;
 
-/// Creates the table `pilotman_fence`, unless it exists. It has a row for each lock and [`source`](Fence::source) under
-/// which a holder has written.
+/// Creates the table `pilotman_fence`, unless it exists. The table has one row for each pair of lock name and
+/// [`source`](Fence::source) that a fenced write has used.
 pub const CREATE_TABLE: &str = "\
 IF OBJECT_ID(N'pilotman_fence', N'U') IS NULL
 CREATE TABLE pilotman_fence (
@@ -126,8 +126,8 @@ where
     }
 }
 
-/// Lets the transaction of this connection write, unless a newer holder of the lock has written in this database. Call
-/// it first in the transaction, before the reads that the write depends on.
+/// Checks that no newer holder of the lock has written in this database, and records the fence. Call it first in the
+/// transaction, before the reads that the write depends on.
 ///
 /// The call waits for open transactions that are fenced by the same lock, up to `SET LOCK_TIMEOUT`.
 ///
@@ -177,7 +177,7 @@ fn convert_error(failure: Failure) -> Error {
     match failure.number() {
         Some(NO_TRANSACTION_ERROR) => Error::misconfigured("this connection has no transaction")
             .with_advice("begin one, admit the fence first, write, and commit"),
-        _ if failure.is_missing() => missing_table("mssql"),
+        _ if failure.is_missing_object() => missing_table("mssql"),
         _ => failure::statement_error(failure),
     }
 }

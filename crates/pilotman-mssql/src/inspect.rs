@@ -18,7 +18,7 @@ use crate::tokens;
 const NO_SUCH_SESSION: u32 = 6106;
 const KILL_ADVICE: &str =
     "to end other clients' sessions, grant the login ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)";
-/// The permission to see who holds a lock.
+/// The permissions that a login needs to see who holds a lock, worded for advice.
 pub(crate) const VIEW_PERMISSIONS: &str = "VIEW SERVER STATE (SQL Server 2022 and later: VIEW SERVER PERFORMANCE STATE; Azure SQL: \
      VIEW DATABASE STATE, or the role ##MS_ServerStateReader## in small databases and elastic pools)";
 /// Descriptions of this backend's locks begin with their principal, `public`. The same resource with another principal
@@ -98,9 +98,11 @@ struct LockRow {
     granted: bool,
     /// Whether the lock is held while the session waits for a stronger mode.
     is_converting: bool,
-    /// The resource as the server shows it, with a hash that makes it unique.
+    /// The server's `resource_description`: the principal, the truncated resource, and a hash of the whole resource.
     description: String,
+    /// The truncated resource, taken from the description.
     resource: String,
+    /// The text that identifies the session to the user.
     owner: String,
     login_time: String,
 }
@@ -123,7 +125,7 @@ fn parse_row(row: &Row) -> Option<LockRow> {
     Some(LockRow {
         session,
         mode: text(1)?.to_owned(),
-        // A lock that waits for a conversion is still held.
+        // A lock that waits for a conversion to a stronger mode is still held.
         granted: text(2)? != "WAIT",
         is_converting: text(2)? == "CONVERT",
         description: description.to_owned(),
@@ -162,7 +164,7 @@ async fn is_grantable(session: &mut MsSqlSession, resource: &str, mode: &str) ->
     if session.held.contains(resource) {
         return Ok(false);
     }
-    Ok(session.number(TEST, &[resource.into(), mode.into()]).await? == 1)
+    Ok(session.query_number(TEST, &[resource.into(), mode.into()]).await? == 1)
 }
 
 /// Returns whether the login may see who holds a lock. Reading the view is the only reliable check.
@@ -175,7 +177,7 @@ pub(crate) async fn can_view_locks(session: &mut MsSqlSession) -> Result<bool> {
 
 async fn lock_rows(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> {
     let mut all: Vec<LockRow> = session.rows(LOCKS, &[]).await?.iter().filter_map(parse_row).collect();
-    // A session that converts its lock may have two rows, but is one holder.
+    // A session that is upgrading its lock may have two rows, but is one holder.
     let held: BTreeSet<_> = all.iter().filter(|row| row.granted && !row.is_converting).map(LockRow::key).collect();
     all.retain(|row| !(row.is_converting && held.contains(&row.key())));
     Ok(all)
@@ -188,7 +190,7 @@ async fn rows_of<'a>(
     resource: &Resource,
 ) -> Result<(Vec<&'a LockRow>, bool)> {
     let (prefix, is_semaphore) = (visible_prefix(&resource.name), resource.gate.is_some());
-    // The view may have truncated the permit's number.
+    // Only a permit has a suffix: its number, which the view may have cut off in part or entirely.
     let is_valid_suffix = |rest: &str| rest.bytes().all(|byte| is_semaphore && byte.is_ascii_digit());
     let rows: Vec<_> =
         all.iter().filter(|row| row.resource.strip_prefix(&prefix).is_some_and(is_valid_suffix)).collect();
@@ -207,7 +209,7 @@ async fn rows_of<'a>(
 /// one holder.
 async fn anonymous_holders(session: &mut MsSqlSession, kind: Kind, resource: &str) -> Result<Vec<Holder>> {
     let count = match kind {
-        Kind::Semaphore => session.number(&count_permits(), &[resource.into()]).await?,
+        Kind::Semaphore => session.query_number(&count_permits(), &[resource.into()]).await?,
         _ => (!is_grantable(session, resource, "Exclusive").await?).into(),
     };
     let is_shared = kind == Kind::ReadWrite && count > 0 && is_grantable(session, resource, "Shared").await?;
@@ -229,7 +231,7 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
             for (kind, resource) in resources {
                 let (rows, is_ambiguous) = rows_of(session, &all, resource).await?;
                 waiters += match resource.gate.as_deref().map(visible_prefix) {
-                    // A semaphore's waiters queue at a separate lock, the gate. Its holder is a waiter too.
+                    // A semaphore's waiters queue at a separate lock, the gate. The gate's holder is a waiter too.
                     Some(gate) => all.iter().filter(|row| row.resource == gate).count(),
                     None => rows.iter().filter(|row| !row.granted).count(),
                 };
@@ -262,7 +264,7 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
         failure::statement_error(failure).with_advice(format!("to list locks, grant {VIEW_PERMISSIONS}"))
     })?;
     let Naming { rule, prefix, .. } = &session.mssql().naming;
-    // Only the description distinguishes long resources that begin alike.
+    // Group by description too, because only its hash distinguishes long resources with the same first characters.
     let mut locks: BTreeMap<(String, String), Vec<LockRow>> = BTreeMap::new();
     for row in all {
         locks.entry((row.resource.clone(), row.description.clone())).or_default().push(row);
@@ -284,8 +286,8 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
 }
 
 /// Ends the sessions that hold the target, and returns their holds. If `only` is set, ends just those holders, and
-/// returns them as [`inspect`] showed them. Otherwise each `owner` text also says how many other locks the session
-/// lost.
+/// returns them as [`inspect`] showed them. Without `only`, each `owner` text also says how many other locks the
+/// session lost.
 pub(crate) async fn end_holders(
     session: &mut MsSqlSession,
     resources: &Resources,

@@ -44,10 +44,10 @@ impl Driver for MsSqlDriver {
 }
 
 impl MsSqlSession {
-    /// Adds the requested fencing token. If that fails, releases the hold.
-    async fn with_token(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
+    /// Records a grant, and fetches its fencing token if the request needs one. If that fails, releases the lock.
+    async fn complete_grant(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         let resource = request.held_resource(cookie);
-        let token = match request.token {
+        let token = match request.needs_token {
             false => None,
             true => match tokens::next(self).await {
                 Ok(token) => Some(token),
@@ -76,7 +76,7 @@ impl Session for MsSqlSession {
             mode => self.request_lock(name, mode.name(), Millis::ZERO).await?.then_some(0),
         };
         match permit {
-            Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
+            Some(cookie) => self.complete_grant(request, cookie).await.map(Attempted::Granted),
             None => Ok(Attempted::Contended),
         }
     }
@@ -89,7 +89,7 @@ impl Session for MsSqlSession {
         match permit {
             Some(cookie) => {
                 let (clock, limit) = self.statement_timeout()?;
-                let granted = within(&clock, limit, Box::pin(self.with_token(request, cookie))).await;
+                let granted = within(&clock, limit, Box::pin(self.complete_grant(request, cookie))).await;
                 self.fail_if_timed_out(granted).map(Some)
             }
             None => Ok(None),
@@ -100,7 +100,7 @@ impl Session for MsSqlSession {
         let name = &request.resource.name;
         let is_upgraded = match stop {
             None => self.request_lock(name, Mode::Exclusive.name(), Millis::ZERO).await?,
-            Some(stop) => self.upgrade_in_slices(name, &stop).await?,
+            Some(stop) => self.upgrade_in_rounds(name, &stop).await?,
         };
         self.upgrades += usize::from(is_upgraded);
         Ok(is_upgraded)

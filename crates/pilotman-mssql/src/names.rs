@@ -28,7 +28,7 @@ const MAX_PERMIT_DIGITS: usize = 10;
 pub(crate) struct Resource {
     /// The resource. For a semaphore, the common prefix of its permits' resources.
     pub(crate) name: Arc<str>,
-    /// The resource at which waiters for a permit queue.
+    /// For a semaphore, the *gate*: the resource at which its waiters queue.
     pub(crate) gate: Option<Arc<str>>,
 }
 
@@ -95,7 +95,7 @@ fn physical(target: &Target) -> Result<Resource> {
     Ok(Resource { name: exact(name)?.into(), gate: gate.map(Into::into) })
 }
 
-/// Returns the resource at which the .NET library's waiters for a permit queue.
+/// Returns the gate of a .NET semaphore: the resource at which its waiters queue.
 fn dotnet_gate(base: &str) -> String {
     format!("busyWait_{base}")
 }
@@ -110,7 +110,7 @@ pub(crate) fn mark_if_truncated(resource: &str) -> String {
     }
 }
 
-/// Returns the resource of `sp_getapplock` for a mutex of this name. Use it to acquire the lock in your own connection.
+/// Returns the `sp_getapplock` resource name of a mutex. Use it to acquire the lock on your own connection.
 ///
 /// # Errors
 ///
@@ -275,7 +275,7 @@ mod tests {
         }
 
         #[test]
-        fn strict_names_differ(one in "\\PC{1,80}", other in "\\PC{1,80}") {
+        fn different_strict_names_have_different_resources(one in "\\PC{1,80}", other in "\\PC{1,80}") {
             let resource_of = |name: &str| resource_name(name, NameRule::Strict).unwrap();
             prop_assert_eq!(one == other, resource_of(&one) == resource_of(&other));
         }

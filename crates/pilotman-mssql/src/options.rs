@@ -101,7 +101,7 @@ pub(crate) struct Host {
 }
 
 fn bad_host(why: &str) -> Error {
-    // Don't quote the text, which may be a misplaced password.
+    // Don't quote the host, because it may contain a misplaced password.
     Error::misconfigured(format!("the SQL Server host {why}"))
         .with_advice(r"write it as in db.example, db.example:1433, [::1]:1433 or db.example\INSTANCE")
 }
@@ -257,7 +257,7 @@ impl MsSql {
         /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
         /// must not block for long.
         ca_from,
-        /// Sets the time limit for a connect, including TLS and login. Default: 5 s.
+        /// Sets the time limit for connecting, including TLS and login. Default: 5 s.
         connect_timeout,
         /// Sets the session limits and timeouts.
         sessions,

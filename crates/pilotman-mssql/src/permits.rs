@@ -1,8 +1,8 @@
 //! Semaphores: one lock for each permit, and one more lock, the *gate*, at which waiters queue.
 //!
-//! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
-//! overtakes it. Meanwhile it waits on the server for one permit, and regularly tries the others, because the server
-//! can't wait for several locks at once.
+//! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so no
+//! other caller can overtake that waiter. A session can't wait for several locks at once, so the first waiter waits on
+//! the server for one permit, and regularly tries the others.
 //!
 //! Clients may configure different limits for the same semaphore. A caller gets a permit only while the number of
 //! holders is below its own limit.
@@ -36,8 +36,10 @@ pub(crate) async fn attempt(session: &mut MsSqlSession, resource: &Resource, per
     Ok((permit >= 0).then_some(permit))
 }
 
-/// Runs [`any_permit`]. `granted` is the permit that a wait has just acquired, or [`NO_PERMIT`]. After an invalid
-/// response, it is unknown which permit was granted, so the session must end.
+/// Runs [`any_permit`]. `granted` is the permit that a wait has just acquired, or [`NO_PERMIT`]. Returns the
+/// statement's result: a permit number, [`NO_PERMIT`] or [`TOO_MANY_HOLDERS`].
+///
+/// After an error or an invalid response, it is unknown which permit was granted, so the session must end.
 async fn acquire(
     session: &mut MsSqlSession,
     sql: &str,
@@ -47,7 +49,7 @@ async fn acquire(
 ) -> Result<i64> {
     let permits = i64::from(permits);
     let parameters = [(&*resource.name).into(), Value::BigInt(permits), Value::BigInt(granted), gate(resource).into()];
-    match session.value(sql, &parameters).await {
+    match session.query_value(sql, &parameters).await {
         Ok(Some(Value::BigInt(number))) if (TOO_MANY_HOLDERS..permits).contains(&number) => Ok(number),
         Ok(_) => {
             session.mark_lost();

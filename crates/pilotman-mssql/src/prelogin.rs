@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::options::{MsSql, TlsMode};
 use crate::socket::Socket;
-use crate::transport::{END_OF_MESSAGE, Encrypted, HEADER_LENGTH, Stream, TlsSocket, Transport, length, packet};
+use crate::transport::{END_OF_MESSAGE, Encrypted, HEADER_LENGTH, Stream, TlsSocket, Transport, packet, packet_length};
 
 const PRELOGIN: u8 = 0x12;
 const REPLY: u8 = 0x04;
@@ -82,8 +82,8 @@ pub(crate) async fn negotiate(
 
 /// Encrypts the connection. `name` is the host name to expect in the certificate.
 async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Result<Encrypted, DriverError> {
-    // Replace an invalid host name with a placeholder, which is rejected only if the name in the certificate is
-    // checked.
+    // rustls needs a valid host name, so replace an invalid one with a placeholder. The handshake then fails only if
+    // the certificate's name is checked.
     let name = ServerName::try_from(name.to_owned())
         .or_else(|_| ServerName::try_from("invalid.invalid"))
         .map_err(|error| DriverError::Tls(error.to_string()))?;
@@ -110,7 +110,7 @@ async fn exchange_prelogin(
     stream.flush().await?;
     let mut header = [0; HEADER_LENGTH];
     stream.read_exact(&mut header).await?;
-    let length = length(&header).filter(|_| header[0] == REPLY && header[1] & END_OF_MESSAGE != 0);
+    let length = packet_length(&header).filter(|_| header[0] == REPLY && header[1] & END_OF_MESSAGE != 0);
     let mut body =
         vec![0; length.ok_or_else(|| protocol_error("the response is not from SQL Server"))? - HEADER_LENGTH];
     stream.read_exact(&mut body).await?;
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encryption_option_is_found_or_missing() {
+    fn encryption_option_is_found_only_in_a_valid_message() {
         let message = prelogin(REQUIRED, Some("I"), true);
         assert_eq!(message[encryption_offset(&message).unwrap()], REQUIRED);
         for bad in [

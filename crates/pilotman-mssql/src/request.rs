@@ -14,7 +14,7 @@ pub(crate) enum Mode {
     Shared,
     /// Compatible with shared holds, but not with other update holds.
     Update,
-    /// One of this many permits.
+    /// A permit of a semaphore. The number is the caller's limit on holders.
     Permit(u32),
 }
 
@@ -35,18 +35,18 @@ pub(crate) struct MsSqlRequest {
     pub(crate) resource: Arc<Resource>,
     pub(crate) mode: Mode,
     /// Whether the caller needs a fencing token.
-    pub(crate) token: bool,
+    pub(crate) needs_token: bool,
 }
 
 impl MsSqlRequest {
-    pub(crate) fn new(target: &Target, resource: Resource, token: bool) -> Self {
+    pub(crate) fn new(target: &Target, resource: Resource, needs_token: bool) -> Self {
         let mode = match target.primitive {
             Primitive::Mutex | Primitive::Write => Mode::Exclusive,
             Primitive::UpgradeableRead => Mode::Update,
             Primitive::Read => Mode::Shared,
             Primitive::Permit(permits) => Mode::Permit(permits.get()),
         };
-        Self { resource: Arc::new(resource), mode, token }
+        Self { resource: Arc::new(resource), mode, needs_token }
     }
 
     /// Returns the resource that this request locks when it is granted.

@@ -17,8 +17,8 @@ use crate::request::Mode;
 use crate::statements::{GET, MODE, RELEASE, release_all};
 use crate::wire::Tiberius;
 
-/// The maximum wait per call during an upgrade.
-const UPGRADE_SLICE: Duration = Duration::from_millis(250);
+/// The longest round of an upgrade. Each round is one call that waits on the server.
+const UPGRADE_ROUND: Duration = Duration::from_millis(250);
 
 /// A session that acquires and releases locks.
 pub(crate) struct MsSqlSession {
@@ -32,7 +32,7 @@ pub(crate) struct MsSqlSession {
     pub(crate) upgrades: usize,
     /// The lowest valid fencing token, by the server's clock. `None` until this session has checked the sequence.
     pub(crate) min_token: Option<u64>,
-    /// Whether the session's holds or its protocol state are unknown.
+    /// Whether the session must be closed, because it has ended or its holds or protocol state are unknown.
     pub(crate) is_lost: bool,
 }
 
@@ -93,14 +93,14 @@ impl MsSqlSession {
     }
 
     /// Runs a statement that must return a non-negative number.
-    pub(crate) async fn number(&mut self, sql: &str, parameters: &[Value]) -> Result<u64> {
-        let value = self.value(sql, parameters).await.map_err(failure::statement_error)?;
+    pub(crate) async fn query_number(&mut self, sql: &str, parameters: &[Value]) -> Result<u64> {
+        let value = self.query_value(sql, parameters).await.map_err(failure::statement_error)?;
         let number = value.and_then(|value| u64::try_from(value.number()?).ok());
         number.ok_or_else(|| Error::unavailable("the server didn't return the requested number").no_effect(true))
     }
 
     /// Runs a statement, and returns its only value.
-    pub(crate) async fn value(&mut self, sql: &str, parameters: &[Value]) -> Result<Option<Value>, Failure> {
+    pub(crate) async fn query_value(&mut self, sql: &str, parameters: &[Value]) -> Result<Option<Value>, Failure> {
         Ok(self.rows(sql, parameters).await?.into_iter().next().and_then(|row| row.into_iter().next()))
     }
 
@@ -136,13 +136,13 @@ impl MsSqlSession {
         }
     }
 
-    /// Returns the mode in which this session holds a resource. Returns `None` if it doesn't, or if the state is
-    /// unknown.
+    /// Returns the mode in which this session holds a resource. Returns `None` if it doesn't hold the resource, or if
+    /// the session is lost.
     pub(crate) async fn mode_of(&mut self, resource: &str) -> Option<String> {
         if self.is_lost {
             return None;
         }
-        match self.value(MODE, &[resource.into()]).await {
+        match self.query_value(MODE, &[resource.into()]).await {
             Ok(Some(Value::Text(mode))) => (mode != "NoLock").then_some(mode),
             answer => {
                 tracing::debug!(?answer, "can't read the state of a session; closing it");
@@ -183,7 +183,7 @@ impl MsSqlSession {
     /// Releases one grant of each lock, in one round trip. Returns for each whether it was held.
     pub(crate) async fn release_each(&mut self, resources: &[String]) -> Result<Vec<bool>> {
         let parameters: Vec<Value> = resources.iter().map(|resource| resource.as_str().into()).collect();
-        let answer = self.value(&release_all(resources.len()), &parameters).await;
+        let answer = self.query_value(&release_all(resources.len()), &parameters).await;
         let released_flags = match &answer {
             Ok(Some(Value::Text(released_flags))) if released_flags.len() == resources.len() => released_flags.as_str(),
             _ => "",
@@ -201,16 +201,16 @@ impl MsSqlSession {
         }
     }
 
-    /// Waits for an upgrade in a series of short calls. This detects a hung server, and avoids cancellation, which
+    /// Waits for an upgrade in a series of short rounds. This detects a hung server, and avoids cancellation, which
     /// could lose the hold. An upgrade that is granted just as the wait is stopped is kept, because the server can't
     /// downgrade a lock.
-    pub(crate) async fn upgrade_in_slices(&mut self, name: &str, stop: &Stop) -> Result<bool> {
+    pub(crate) async fn upgrade_in_rounds(&mut self, name: &str, stop: &Stop) -> Result<bool> {
         let (clock, heartbeat) = self.statement_timeout()?;
-        let slice = UPGRADE_SLICE.min(heartbeat / 4);
-        let limit = Millis(i32::try_from(slice.as_millis()).unwrap_or(i32::MAX).max(1));
+        let round = UPGRADE_ROUND.min(heartbeat / 4);
+        let limit = Millis(i32::try_from(round.as_millis()).unwrap_or(i32::MAX).max(1));
         while !stop.is_requested() {
             let request_lock = self.request_lock(name, Mode::Exclusive.name(), limit);
-            let Some(outcome) = within(&clock, heartbeat.saturating_add(slice), request_lock).await else {
+            let Some(outcome) = within(&clock, heartbeat.saturating_add(round), request_lock).await else {
                 self.mark_lost();
                 return Err(failure::lost(Failure::unexpected_reply("the server didn't answer an upgrade in time")));
             };

@@ -13,7 +13,9 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-/// The request may not have been fully sent yet.
+// The values of `Traffic::state`.
+
+/// The request is possibly still being sent.
 const SENDING: u8 = 0;
 /// The request was sent, and no reply has begun.
 const SENT: u8 = 1;
@@ -45,7 +47,7 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     /// Records the start of a wait.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin_wait(&self) {
         self.state.store(SENDING, Ordering::Release);
         self.is_waiting.store(true, Ordering::Release);
     }
@@ -217,7 +219,7 @@ mod tests {
     async fn wait_can_be_stopped_only_before_its_reply_begins() {
         let (mut socket, mut server) = pair().await;
         let traffic = socket.traffic();
-        traffic.begin();
+        traffic.begin_wait();
         assert!(!is_done(traffic.awaiting_reply()).await, "the request was not sent yet");
         socket.write_all(b"?").await.unwrap();
         assert!(!is_done(traffic.awaiting_reply()).await, "the driver hasn't started reading");
@@ -229,7 +231,7 @@ mod tests {
         assert!(is_done(traffic.reply_begun()).await && !is_done(traffic.awaiting_reply()).await);
         assert!(!is_done(async { drop(socket.read_exact(&mut reply).await) }).await);
         assert!(!is_done(traffic.awaiting_reply()).await, "the reply has begun");
-        traffic.begin();
+        traffic.begin_wait();
         assert!(!is_done(traffic.reply_begun()).await);
     }
 

@@ -22,8 +22,8 @@ pub(crate) const MODE: &str = "SELECT APPLOCK_MODE('public', @P1, 'Session')";
 /// Returns whether the server would grant a resource in a mode.
 pub(crate) const TEST: &str = "SELECT APPLOCK_TEST('public', @P1, @P2, 'Session')";
 
-/// Returns whether the connection is in a transaction, and the modes in which it holds a resource. Outside of a
-/// transaction, the mode of `Transaction` can't be queried.
+/// Returns whether the connection is in a transaction, and the modes in which it holds a resource. Outside a
+/// transaction, the mode for the lock owner `Transaction` can't be queried, so that column is left out.
 pub(crate) const TRANSACTION_STATE: &str = "IF XACT_STATE() = 0 SELECT 0, APPLOCK_MODE('public', @P1, 'Session') ELSE SELECT \
      CAST(XACT_STATE() AS int), APPLOCK_MODE('public', @P1, 'Session'), APPLOCK_MODE('public', @P1, 'Transaction')";
 
@@ -36,7 +36,9 @@ pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
 /// search ends after this many free permits in a row.
 const LOOKAHEAD: u32 = 32;
 
+/// Sets `@n` to the resource of permit number `@i`.
 const SET_PERMIT_NAME: &str = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
+/// The mode in which this session holds the resource `@n`.
 const OWN_MODE: &str = "APPLOCK_MODE('public', @n, 'Session')";
 
 /// Returns a SQL condition that is true if any session holds the permit `@n`. Neither of its SQL functions needs a
@@ -55,7 +57,8 @@ pub(crate) fn count_permits() -> String {
     )
 }
 
-/// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns its number.
+/// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns the permit's number,
+/// [`NO_PERMIT`] or [`TOO_MANY_HOLDERS`].
 ///
 /// Parameters: the permits' resource prefix, the number of permits, the permit that a wait has just acquired (or
 /// [`NO_PERMIT`]), and the gate. Unless `has_gate` is set, the statement holds the gate in shared mode while it runs.
@@ -113,12 +116,14 @@ pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getappl
      int), CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(@@MAX_CONNECTIONS AS int), \
      SUSER_SNAME()";
 
-/// Returns whether the login may create a sequence in a schema (by default its own), and whether it may use a sequence.
+/// Returns whether the login may create a sequence in the schema `@P1` (its default schema if that is NULL), and
+/// whether it may use the sequence `@P2`.
 pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(ISNULL(@P1, SCHEMA_NAME()), 'SCHEMA', 'CREATE SEQUENCE') AS \
      int), CAST(HAS_PERMS_BY_NAME(@P2, 'OBJECT', 'UPDATE') AS int)";
 
 /// Advances a sequence so that its next number exceeds a target. This needs only `UPDATE`, and never repeats a
-/// number. A lock serializes the sessions: if two skipped the same distance, the sequence would run ahead of the clock.
+/// number. A lock lets only one session do this at a time: if two sessions each added the same difference, the sequence
+/// would run ahead of the clock.
 ///
 /// Parameters: the resource of that lock, the sequence's quoted name, the target, and the increment.
 pub(crate) fn raise(sequence: &str) -> String {
@@ -155,8 +160,8 @@ pub(crate) fn create_sequence(sequence: &str, first: i64) -> String {
     format!("CREATE SEQUENCE {sequence} AS bigint START WITH {first} INCREMENT BY 1 MINVALUE 1 NO CYCLE")
 }
 
-/// Ends another session, and returns a row if it did. The server reuses session ids, so the session must still hold the
-/// lock and have the same login time.
+/// Ends another session, and returns a row if it did. The server reuses session ids, so the statement ends the session
+/// only if it still holds the lock and has the same login time.
 ///
 /// Parameters: the hash at the end of the lock's `resource_description`, and the login time. `KILL` itself accepts no
 /// parameters.

@@ -23,7 +23,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
             increment = Some(check_sequence(session, &sequence).await?);
         }
         let floor = session.tokens().floor(session.min_token.unwrap_or(0));
-        match session.value(&statements::next(&sequence), &[]).await {
+        match session.query_value(&statements::next(&sequence), &[]).await {
             Ok(value) => {
                 let number = value.as_ref().and_then(Value::number).and_then(|number| u64::try_from(number).ok());
                 let number = number.ok_or_else(|| {
@@ -39,7 +39,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                     None => session.min_token = None,
                 }
             }
-            Err(failure) if failure.is_missing() => session.min_token = None,
+            Err(failure) if failure.is_missing_object() => session.min_token = None,
             Err(failure) => return Err(failure::statement_error(failure)),
         }
     }
@@ -49,7 +49,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
 /// Creates the sequence if it is missing, checks it, and sets the lowest token that the session accepts. Returns the
 /// increment.
 async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i64> {
-    let now = session.number(TIME, &[]).await?.saturating_mul(1000);
+    let now = session.query_number(TIME, &[]).await?.saturating_mul(1000);
     let least = session.tokens().floor(0).least();
     let mut settings = settings(session, sequence).await?;
     if settings.is_none() {
@@ -81,6 +81,7 @@ async fn raise(session: &mut MsSqlSession, sequence: &str, least: u64, increment
     Ok(())
 }
 
+/// The settings and current value of a sequence.
 pub(crate) struct Settings {
     increment: i64,
     minimum: i64,

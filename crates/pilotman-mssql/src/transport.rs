@@ -32,7 +32,7 @@ pub(crate) fn packet(kind: u8, body: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the length of a packet, including its header, or `None` if it is invalid.
-pub(crate) fn length(header: &[u8]) -> Option<usize> {
+pub(crate) fn packet_length(header: &[u8]) -> Option<usize> {
     let length = usize::from(u16::from_be_bytes([*header.get(2)?, *header.get(3)?]));
     (length >= HEADER_LENGTH).then_some(length)
 }
@@ -47,9 +47,9 @@ pub(crate) struct TlsSocket {
     socket: Socket,
     wraps_in_packets: bool,
     header: Vec<u8>,
-    /// The number of bytes left in the current packet.
+    /// The number of bytes left to read in the incoming packet.
     left: usize,
-    /// The content of the next packet.
+    /// The body of the next packet to send, which is collected until a flush.
     next_body: Vec<u8>,
     /// The packet that is being written, and how much of it was sent.
     outgoing: (Vec<u8>, usize),
@@ -77,7 +77,7 @@ impl AsyncRead for TlsSocket {
             }
             if this.header.len() == HEADER_LENGTH {
                 let header = std::mem::take(&mut this.header);
-                let length = length(&header).filter(|_| header[0] == PRELOGIN);
+                let length = packet_length(&header).filter(|_| header[0] == PRELOGIN);
                 this.left = length.ok_or_else(|| malformed("this is not a packet of a TLS handshake"))? - HEADER_LENGTH;
             }
         }
@@ -194,7 +194,7 @@ impl MessageTracker {
                 self.left = if self.header.len() < HEADER_LENGTH {
                     0
                 } else {
-                    length(&self.header).unwrap_or(HEADER_LENGTH) - HEADER_LENGTH
+                    packet_length(&self.header).unwrap_or(HEADER_LENGTH) - HEADER_LENGTH
                 };
             }
             if self.left == 0 && self.header.len() == HEADER_LENGTH {
@@ -212,13 +212,13 @@ pub(crate) struct Transport {
     socket: Socket,
     traffic: Arc<Traffic>,
     /// Buffered bytes to pass to the driver before reading from the server, and the read position.
-    ready: (Vec<u8>, usize),
+    buffered: (Vec<u8>, usize),
     /// Whether the driver is still in its pre-login exchange, which this crate has already completed with the server.
     /// The driver's writes are discarded meanwhile.
     is_in_prelogin: bool,
     /// Tracks the end of the login message, if only the login is encrypted.
     login: Option<MessageTracker>,
-    /// A packet of the response to a lock wait or a cancellation.
+    /// The packet that is being read, if it belongs to the response to a lock wait or a cancellation.
     packet: Vec<u8>,
 }
 
@@ -228,16 +228,16 @@ impl Transport {
     pub(crate) fn new(stream: Stream, socket: Socket, response: Vec<u8>, is_login_only: bool) -> Self {
         let login = is_login_only.then(MessageTracker::default);
         let traffic = socket.traffic();
-        Self { stream, socket, traffic, ready: (response, 0), is_in_prelogin: true, login, packet: Vec::new() }
+        Self { stream, socket, traffic, buffered: (response, 0), is_in_prelogin: true, login, packet: Vec::new() }
     }
 
-    /// Reads the next packet of the response to a lock wait or a cancellation. During a cancellation, clears its
-    /// end-of-message flag unless it is the acknowledgement.
+    /// Reads the next packet of the response to a lock wait or a cancellation. During a cancellation, clears the
+    /// end-of-message flag of every packet but the acknowledgement, so that the driver sees one message.
     fn poll_packet(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let expected_length = match self.packet.len() {
                 0..HEADER_LENGTH => HEADER_LENGTH,
-                _ => length(&self.packet).ok_or_else(|| malformed("a packet is shorter than its header"))?,
+                _ => packet_length(&self.packet).ok_or_else(|| malformed("a packet is shorter than its header"))?,
             };
             if self.packet.len() == expected_length && expected_length > HEADER_LENGTH {
                 break;
@@ -261,7 +261,7 @@ impl Transport {
                 false => packet[1] &= !END_OF_MESSAGE,
             }
         }
-        self.ready = (packet, 0);
+        self.buffered = (packet, 0);
         Poll::Ready(Ok(()))
     }
 }
@@ -275,13 +275,13 @@ fn acknowledges(packet: &[u8]) -> bool {
 impl AsyncRead for Transport {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.ready.0.is_empty() && (this.traffic.is_waiting() || this.traffic.is_cancelling()) {
+        if this.buffered.0.is_empty() && (this.traffic.is_waiting() || this.traffic.is_cancelling()) {
             ready!(this.poll_packet(cx))?;
-            if this.ready.0.is_empty() {
+            if this.buffered.0.is_empty() {
                 return Poll::Ready(Ok(()));
             }
         }
-        let (bytes, offset) = &mut this.ready;
+        let (bytes, offset) = &mut this.buffered;
         if bytes.is_empty() {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
         }
@@ -289,7 +289,7 @@ impl AsyncRead for Transport {
         buf.put_slice(&bytes[*offset..*offset + part]);
         *offset += part;
         if *offset == bytes.len() {
-            this.ready = (Vec::new(), 0);
+            this.buffered = (Vec::new(), 0);
             this.is_in_prelogin = false;
         }
         Poll::Ready(Ok(()))

@@ -17,7 +17,7 @@ use crate::wire;
 pub enum Wait {
     /// Don't wait.
     No,
-    /// Wait at most this long, rounded down to milliseconds; up to 24 days.
+    /// Wait at most this long, rounded down to milliseconds. The longest possible wait is about 24 days.
     For(Duration),
     /// Wait without a limit.
     Forever,

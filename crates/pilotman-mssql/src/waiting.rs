@@ -2,8 +2,8 @@
 //!
 //! The server grants locks even to suspended processes, and has no idle timeout that would end their sessions. So after
 //! the waiting SQL batch gets the lock, it announces the grant in an early part of its reply, sleeps, and releases the
-//! lock again. The waiter *claims* the lock by cancelling the batch during that sleep. It then checks whether it holds
-//! the lock, so a late claim can't cause a false grant.
+//! lock again. The waiter *claims* the lock by cancelling the batch during that sleep. The waiter then checks whether
+//! it holds the lock, so a late claim can't cause a false grant.
 
 use pilotman_core::backend::within;
 use pilotman_core::{Error, Result};
@@ -15,18 +15,21 @@ use crate::request::Mode;
 use crate::session::MsSqlSession;
 use crate::statements::{GET, RELEASE};
 
-/// The result of [`batch`] if nobody claimed the lock. `sp_getapplock` doesn't use this status.
+/// The result of [`wait_batch`] if nobody claimed the lock. `sp_getapplock` doesn't use this status.
 const UNCLAIMED: i32 = -100;
 
 /// After the waiter has failed to claim this many grants, the batch no longer releases the lock. Otherwise a wait would
 /// always fail behind a proxy that forwards only complete replies.
 const MAX_MISSED_CLAIMS: u32 = 3;
 
-/// Returns the batch that waits for a lock. It passes the name as a binary literal, because the server treats a
-/// backslash before a line break in a string literal as a line continuation.
-fn batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String {
+/// Returns the batch that waits for a lock. The waiter has `claim_seconds` to claim a grant; with `None`, the batch
+/// never releases the lock.
+///
+/// The batch passes the name as a binary literal, because the server treats a backslash before a line break in a string
+/// literal as a line continuation.
+fn wait_batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String {
     let name: Vec<_> = resource.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let expire = claim_seconds.map_or_else(String::new, |seconds| {
+    let release_unclaimed = claim_seconds.map_or_else(String::new, |seconds| {
         format!(
             "IF @r = 1 BEGIN RAISERROR('granted', 0, 1) WITH NOWAIT; WAITFOR DELAY '00:00:{seconds:02}'; \
              EXEC {RELEASE} @Resource = @n, @LockOwner = 'Session'; SET @r = {UNCLAIMED}; END; "
@@ -34,7 +37,8 @@ fn batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String {
     });
     format!(
         "DECLARE @r int, @n nvarchar(255) = CAST(0x{} AS nvarchar(255)); \
-         EXEC @r = {GET} @Resource = @n, @LockMode = '{}', @LockOwner = 'Session', @LockTimeout = -1; {expire}SELECT @r",
+         EXEC @r = {GET} @Resource = @n, @LockMode = '{}', @LockOwner = 'Session', @LockTimeout = -1; \
+         {release_unclaimed}SELECT @r",
         hex(&name),
         mode.name()
     )
@@ -47,7 +51,7 @@ impl MsSqlSession {
         let mut missed_claims = 0;
         while !stop.is_requested() {
             let claim_seconds = (missed_claims < MAX_MISSED_CLAIMS).then(|| self.mssql().sessions.claim_seconds());
-            let reply = self.client.rows_until(&batch(resource, mode, claim_seconds), stop).await;
+            let reply = self.client.rows_until(&wait_batch(resource, mode, claim_seconds), stop).await;
             let granted = within(&clock, limit, Box::pin(self.finish_wait(resource, reply, stop))).await;
             if self.fail_if_timed_out(granted)? {
                 return Ok(true);
@@ -84,7 +88,7 @@ impl MsSqlSession {
     }
 }
 
-/// Reads the result of a [`batch`] that ran to its end.
+/// Reads the result of a [`wait_batch`] that ran to its end.
 fn parse_status(rows: &[Row]) -> Result<bool> {
     match rows.first().and_then(|row| i32::try_from(row.first()?.number()?).ok()) {
         Some(0 | 1) => Ok(true),

@@ -90,7 +90,7 @@ where
             query.query(client).await?.into_results().await?
         }
     };
-    Ok(rows.iter().flatten().map(|row| row.cells().map(|(_, cell)| value(cell)).collect()).collect())
+    Ok(rows.iter().flatten().map(|row| row.cells().map(|(_, cell)| cell_value(cell)).collect()).collect())
 }
 
 struct Parameter<'a>(&'a Value);
@@ -106,7 +106,7 @@ impl<'a> tiberius::IntoSql<'a> for Parameter<'a> {
     }
 }
 
-fn value(cell: &ColumnData<'_>) -> Value {
+fn cell_value(cell: &ColumnData<'_>) -> Value {
     let number = |number: Option<i64>| number.map_or(Value::Null, Value::BigInt);
     match cell {
         ColumnData::U8(value) => number(value.map(Into::into)),
@@ -125,7 +125,7 @@ impl Client for Tiberius {
     }
 
     async fn rows_until(&mut self, sql: &str, stop: &mut Stop) -> Result<Option<Vec<Row>>, Failure> {
-        self.traffic.begin();
+        self.traffic.begin_wait();
         let mut work = pin!(catch_panic(rows(&mut self.inner, sql, &[])));
         let stopped = async {
             stop.requested().await;

@@ -63,7 +63,7 @@ fn lose(hold: &LoseHold<'_>) -> bool {
     };
     let sessions: Vec<_> =
         rows.filter(|row| row.granted && matches_hold(&row.resource)).map(|row| row.session).collect();
-    // With several holders, the guard's session is unknown.
+    // With several holders, it is unknown which session belongs to the guard, so kill none.
     match sessions[..] {
         [session] => server.kill(session),
         _ => false,

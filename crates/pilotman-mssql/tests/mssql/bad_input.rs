@@ -34,7 +34,7 @@ async fn temporary_login_errors_are_retryable() {
     let server = server();
     let (connected_before, never_connected) = (locks(&server), locks(&server));
     server.fail_logins(Some(SqlError::new(921, "Database 'locks' has not been recovered yet.")));
-    let error = with_timeout("an error", connected_before.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("the call fails", connected_before.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["accepts no sessions at the moment", "921"]);
     assert!(error.has_no_effect());
     server.fail_logins(None);
@@ -43,9 +43,9 @@ async fn temporary_login_errors_are_retryable() {
     server.fail_logins(Some(SqlError::new(4060, "Cannot open database \"locks\" requested by the login.")));
     assert_eq!(server.kill_all(), 1);
     with_timeout("the loss is reported", guard.lost()).await;
-    let error = with_timeout("an error", connected_before.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("the call fails", connected_before.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["can't open the database at the moment", "4060"]);
-    let error = with_timeout("an error", never_connected.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("the call fails", never_connected.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["use the database", "4060"]);
     server.fail_logins(None);
     connected_before.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -54,7 +54,7 @@ async fn temporary_login_errors_are_retryable() {
 }
 
 #[tokio::test]
-async fn entra_tokens_log_in() {
+async fn login_works_with_an_entra_token() {
     let server = StandIn::builder().token("a-token", "app@example").start().unwrap();
     let mssql = options(&server);
     let locks = locks_with(mssql.clone().entra_token("a-token"));
@@ -90,9 +90,8 @@ async fn secondary_replica_is_refused() {
     assert!(error.has_no_effect());
 }
 
-/// Responses that don't come from SQL Server.
 #[tokio::test]
-async fn other_services_cause_an_error() {
+async fn server_that_is_not_sql_server_causes_an_error() {
     let answers: [&[u8]; 5] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
@@ -112,7 +111,7 @@ async fn other_services_cause_an_error() {
         });
         let mssql = MsSql::host(address.to_string()).unwrap().login("u", "p").tls(TlsMode::Disable);
         let locks = locks_with(mssql.connect_timeout(Duration::from_secs(10)));
-        let error = with_timeout("an error", locks.mutex("m").acquire()).await.unwrap_err();
+        let error = with_timeout("the call fails", locks.mutex("m").acquire()).await.unwrap_err();
         assert_error(&error, ErrorKind::Unavailable, &["can't open a session on"]);
         assert!(error.has_no_effect());
         peer.join().unwrap();

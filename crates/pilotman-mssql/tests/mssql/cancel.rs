@@ -55,14 +55,14 @@ async fn cancelled_waits_reuse_connections() {
         for _ in 0..20 {
             let mutex = waiter.mutex("m");
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
+            until("the waiter queues", || has_holders_and_waiters(&server, "m", 1, 1)).await;
             waiting.abort();
             until("the wait is cancelled", || has_holders_and_waiters(&server, "m", 1, 0)).await;
         }
         let logins = server.statements().iter().filter(|statement| statement.text.starts_with("LOGIN")).count();
         assert!(logins <= 4, "{logins} connections with {mode:?}");
         guard.release().await.unwrap();
-        with_timeout("it is free", waiter.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("the lock is free", waiter.mutex("m").acquire()).await.unwrap().release().await.unwrap();
         assert_no_locks(&server).await;
     }
 }
@@ -81,10 +81,10 @@ async fn drop_wait_during_grant(fault: impl Fn(usize) -> Fault) {
             server.fault(&wait_statement(&name), fault);
             let mutex = waiter.mutex(&name);
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has_holders_and_waiters(&server, &name, 1, 1)).await;
+            until("the waiter queues", || has_holders_and_waiters(&server, &name, 1, 1)).await;
             guard.release().await.unwrap();
-            // The server has granted the lock. The fault decides what the waiter knows.
-            until("it is granted, or lost", || {
+            // The server has granted the lock. Whether the waiter knows that depends on the fault.
+            until("the lock is granted or freed", || {
                 has_holders_and_waiters(&server, &name, 1, 0) || has_holders_and_waiters(&server, &name, 0, 0)
             })
             .await;
@@ -137,7 +137,7 @@ async fn drop_wait_with_faulty_acknowledgement(fault: impl Fn(usize) -> Fault) {
             let guard = holder.mutex(&name).acquire().await.unwrap();
             let mutex = waiter.mutex(&name);
             let waiting = tokio::spawn(async move { mutex.acquire().await });
-            until("it waits", || has_holders_and_waiters(&server, &name, 1, 1)).await;
+            until("the waiter queues", || has_holders_and_waiters(&server, &name, 1, 1)).await;
             waiting.abort();
             let _ = waiting.await;
             until("the wait is cancelled", || has_holders_and_waiters(&server, &name, 1, 0)).await;
@@ -177,7 +177,7 @@ async fn wait_continues_after_an_incomplete_reply() {
         server.fault(&wait_statement("m"), Fault::StallAfter(byte));
         let mutex = waiter.mutex("m");
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
+        until("the waiter queues", || has_holders_and_waiters(&server, "m", 1, 1)).await;
         guard.release().await.unwrap();
         let guard = with_timeout("the lock is acquired", waiting).await.unwrap().unwrap();
         guard.release().await.unwrap();
@@ -198,7 +198,7 @@ async fn cut_attempts_and_releases_leave_no_lock() {
                 let _ = guard.release().await;
             }
             server.clear_faults();
-            until("it is free", || server.locks().is_empty()).await;
+            until("the lock is free", || server.locks().is_empty()).await;
             assert_still_works(&server, &client, &other_client, "m").await;
         }
     }
@@ -214,7 +214,7 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
     for _ in 0..10 {
         let mutex = waiter.mutex("m");
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
+        until("the waiter queues", || has_holders_and_waiters(&server, "m", 1, 1)).await;
         waiting.abort();
         let _ = waiting.await;
         until("the wait is cancelled", || has_holders_and_waiters(&server, "m", 1, 0)).await;

@@ -52,7 +52,7 @@ pub(crate) async fn connection(server: &StandIn) -> Connection {
     Client::connect(config, stream.compat_write()).await.unwrap()
 }
 
-/// Returns the future's output, or panics after the time limit.
+/// Returns the future's output, or panics after [`TIMEOUT`]. `what` describes the expected event.
 pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
 }
@@ -87,7 +87,7 @@ pub(crate) fn holder(server: &StandIn, resource: &str) -> i32 {
 
 /// Checks that there are no holders or waiters, and that the stand-in understood all statements.
 pub(crate) async fn assert_no_locks(server: &StandIn) {
-    until("nothing is left", || server.locks().is_empty()).await;
+    until("no locks are left", || server.locks().is_empty()).await;
     assert_eq!(server.unknown_statements(), Vec::<String>::new());
 }
 

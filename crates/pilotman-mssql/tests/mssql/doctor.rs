@@ -12,8 +12,8 @@ const ALL_PERMISSIONS: Permissions =
 
 type Change = fn(&StandIn);
 
-/// Each row has a finding's code, its text on a healthy server, a configuration change, and the resulting severity and
-/// text.
+/// Each row has a finding's subject (`about`), its text on a healthy server, a configuration change, and the
+/// resulting severity and text.
 const FINDINGS: [(&str, &str, Change, (Severity, &str)); 6] = [
     (
         "locks",
@@ -122,7 +122,7 @@ async fn doctor_notes_azure_and_availability_groups() {
 }
 
 #[tokio::test]
-async fn small_sequence_is_a_warning_and_works_up_to_its_maximum() {
+async fn small_sequence_causes_a_warning_and_works_up_to_its_maximum() {
     let server = server();
     let locks = locks(&server);
     execute(&server, "CREATE SEQUENCE pilotman_fencing_token MINVALUE 1 MAXVALUE 2").await;

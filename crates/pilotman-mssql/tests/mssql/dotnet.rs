@@ -25,7 +25,7 @@ async fn connection_does_not_leak() {
         assert_eq!(server.sessions().len(), 1);
     }
     locks.close().await;
-    until("its session has ended", || server.sessions().is_empty()).await;
+    until("the session has ended", || server.sessions().is_empty()).await;
 }
 
 /// `TestKeepaliveProtectsFromIdleSessionKiller`: the server ends sessions that are idle for four seconds, and the
@@ -198,7 +198,7 @@ async fn same_name_different_counts() {
 }
 
 #[tokio::test]
-async fn caller_gets_no_permit_while_its_own_number_is_held() {
+async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     let server = server();
     let (holders, other) = (locks(&server), locks(&server));
     let mut held = Vec::new();
@@ -209,10 +209,10 @@ async fn caller_gets_no_permit_while_its_own_number_is_held() {
     }
     held.sort_by(|one, other| one.0.cmp(&other.0));
     let mut held = held.into_iter().map(|(_, guard)| guard);
-    // This waiter is granted permit 0 in the server's queue, and must release it again.
+    // The server grants permit 0 to this waiter, which must release it again because its limit is 1.
     let one = other.semaphore("s", 1);
     let waiter = tokio::spawn(async move { one.try_acquire_for(Duration::from_secs(1)).await });
-    until("it waits", || waiter.is_finished() || server.locks().iter().any(|row| !row.granted)).await;
+    until("the waiter queues", || waiter.is_finished() || server.locks().iter().any(|row| !row.granted)).await;
     for guard in held.by_ref().take(3) {
         guard.release().await.unwrap();
     }
@@ -224,7 +224,7 @@ async fn caller_gets_no_permit_while_its_own_number_is_held() {
     }
     let two = other.semaphore("s", 2);
     let waiter = tokio::spawn(async move { two.acquire().await });
-    until("it has the gate", || server.locks().len() > 2).await;
+    until("the waiter has the gate", || server.locks().len() > 2).await;
     held.next().unwrap().release().await.unwrap();
     drop((with_timeout("one holder is left", waiter).await.unwrap().unwrap(), held));
     assert_no_locks(&server).await;

@@ -100,14 +100,17 @@ async fn wait_continues_after_its_session_is_killed() {
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m");
     let waiting = tokio::spawn(async move { mutex.acquire().await });
-    until("it waits", || has_holders_and_waiters(&server, "m", 1, 1)).await;
+    until("the waiter queues", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     let waiter = server.locks().into_iter().find(|row| !row.granted).unwrap().session;
     server.clear_statements();
     assert!(server.kill(waiter));
     // The next wait may reuse the killed session's id, so look for its statement instead.
     let is_wait = |text: &str| text.contains(&wait_statement("m")) && text.contains("@LockTimeout = -1");
-    until("it asks again", || server.statements().iter().any(|statement| is_wait(&statement.text))).await;
-    until("it waits again", || has_holders_and_waiters(&server, "m", 1, 1)).await;
+    until("the waiter sends its statement again", || {
+        server.statements().iter().any(|statement| is_wait(&statement.text))
+    })
+    .await;
+    until("the waiter queues again", || has_holders_and_waiters(&server, "m", 1, 1)).await;
     guard.release().await.unwrap();
     let guard = with_timeout("the lock is acquired", waiting).await.unwrap().unwrap();
     guard.release().await.unwrap();
@@ -116,7 +119,7 @@ async fn wait_continues_after_its_session_is_killed() {
 
 /// Server error numbers map to the matching `ErrorKind`.
 #[tokio::test]
-async fn server_errors_have_a_kind() {
+async fn server_errors_map_to_the_right_kind() {
     use pilotman_testkit_mssql::SqlError;
     let server = server();
     let (locks, other) = (locks(&server), locks(&server));

@@ -39,7 +39,7 @@ async fn physical_name_selects_the_lock_of_another_program() {
             false => assert_eq!(listed, resource),
         }
         let waiting = tokio::spawn(async move { mutex.acquire().await });
-        until("it waits", || has_holders_and_waiters(&server, resource, 1, 1)).await;
+        until("the waiter queues", || has_holders_and_waiters(&server, resource, 1, 1)).await;
         let release = format!("DECLARE @r int; EXEC @r = sp_releaseapplock N'{resource}', 'Session'; SELECT @r");
         other.simple_query(release).await.unwrap().into_results().await.unwrap();
         with_timeout("the waiter gets the lock", waiting).await.unwrap().unwrap().release().await.unwrap();

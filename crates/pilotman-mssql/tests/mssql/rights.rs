@@ -37,12 +37,12 @@ async fn names_with_the_same_start_are_not_confused() {
     let first = locks.mutex(&names[0]).acquire().await.unwrap();
     let inspect = async |name: &str| locks.inspect(name, Primitive::Mutex).await.unwrap().holders;
     assert_eq!(inspect(&names[0]).await.len(), 1);
-    assert!(inspect(&names[1]).await.is_empty(), "it is free");
+    assert!(inspect(&names[1]).await.is_empty(), "a free lock has no holders");
     assert!(locks.force_release(&names[1], Primitive::Mutex).await.unwrap().is_empty());
     first.ensure_held().unwrap();
     let second = locks.mutex(&names[1]).acquire().await.unwrap();
     assert!(inspect(&names[1]).await.iter().all(|holder| holder.owner.contains("same 32 characters")));
-    assert!(inspect(&names[2]).await.is_empty(), "it is free");
+    assert!(inspect(&names[2]).await.is_empty(), "a free lock has no holders");
     let error = locks.force_release(&names[0], Primitive::Mutex).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["same 32 characters", "names=strict"]);
     second.release().await.unwrap();
@@ -71,7 +71,7 @@ async fn name_truncated_inside_a_surrogate_pair_is_found() {
     assert_no_locks(&server).await;
 }
 
-/// If one of two sessions can't be ended, the error still names the other one.
+/// If only one of two sessions can be ended, the error also names the one that was ended.
 #[tokio::test]
 async fn partly_failed_force_release_names_ended_sessions() {
     for keeps_first in [true, false] {
@@ -174,7 +174,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
 
 /// The same resource under another database principal (`@DbPrincipal`) is a different lock.
 #[tokio::test]
-async fn lock_of_another_principal_is_not_broken() {
+async fn force_release_spares_the_lock_of_another_principal() {
     let server = server();
     let (locks, mut other) = (locks(&server), connection(&server).await);
     let get = "DECLARE @r int; EXEC @r = sp_getapplock N'm', 'Exclusive', 'Session', 0, 'dbo'; SELECT @r";
@@ -303,7 +303,7 @@ async fn readers_and_permits_are_shown_as_such() {
     }
 }
 
-/// The login has only the documented `UPDATE` permission, and no client remembers a token.
+/// The login has only the documented `UPDATE` permission, and each client is new, so it has seen no earlier token.
 #[tokio::test]
 async fn tokens_of_new_clients_increase_after_a_restore() {
     let server = server();

@@ -36,16 +36,16 @@ async fn dropped_upgrade_keeps_the_upgradeable_read() {
             let mut upgrade = std::pin::pin!(upgradeable.upgrade());
             tokio::select! {
                 _ = &mut upgrade => panic!("upgraded while a reader holds the lock"),
-                () = until("it waits", || server.locks().iter().any(|row| !row.granted)) => {}
+                () = until("the upgrade waits", || server.locks().iter().any(|row| !row.granted)) => {}
             }
         }
-        until("its wait is ended", || server.locks().iter().all(|row| row.granted)).await;
+        until("the upgrade stops waiting", || server.locks().iter().all(|row| row.granted)).await;
         assert!(server.locks().iter().any(|row| row.mode == Mode::Update), "{:?}", server.locks());
         upgradeable.ensure_held().unwrap();
         other.rw_lock("r").read().await.unwrap().release().await.unwrap();
     }
     reader.release().await.unwrap();
-    with_timeout("it is upgraded", upgradeable.upgrade()).await.unwrap();
+    with_timeout("the lock is upgraded", upgradeable.upgrade()).await.unwrap();
     assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
     upgradeable.release().await.unwrap();
     assert_no_locks(&server).await;
@@ -79,11 +79,11 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         assert!(rows.iter().any(is_held), "{is_upgraded}: {rows:?}");
         if !is_upgraded {
             // The hold can still be upgraded, even if the server has already granted the upgrade.
-            with_timeout("it is upgraded", upgradeable.upgrade()).await.unwrap();
+            with_timeout("the lock is upgraded", upgradeable.upgrade()).await.unwrap();
             assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
         }
         assert_eq!(upgradeable.release().await.unwrap(), Release::Released);
-        until("all of it is released", || server.locks().is_empty()).await;
+        until("both the read and the upgrade are released", || server.locks().is_empty()).await;
     }
     println!("not upgraded and upgraded: {upgraded:?}");
     assert_eq!(server.pending_faults(), 1, "no cancel request should have been sent");
@@ -93,7 +93,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
 
 /// If the server hangs while an upgrade waits, the loss of the hold is reported.
 #[tokio::test]
-async fn hanging_server_ends_an_upgrade() {
+async fn upgrade_fails_if_the_server_hangs() {
     let server = server();
     let beat = Duration::from_secs(2);
     let (one, other) = (locks_with(options(&server).sessions(heartbeat(beat))), locks(&server));
@@ -101,7 +101,7 @@ async fn hanging_server_ends_an_upgrade() {
     let mut upgradeable = one.rw_lock("r").upgradeable_read().await.unwrap();
     let upgraded = async {
         let (upgraded, frozen_at) = tokio::join!(upgradeable.upgrade(), async {
-            until("it waits", || server.locks().iter().any(|row| !row.granted)).await;
+            until("the upgrade waits", || server.locks().iter().any(|row| !row.granted)).await;
             server.freeze();
             Instant::now()
         });
@@ -134,7 +134,7 @@ async fn hold_is_released_during_a_cancelled_upgrade() {
 }
 
 #[tokio::test]
-async fn killed_session_ends_an_upgrade() {
+async fn upgrade_fails_if_its_session_is_killed() {
     let server = server();
     let (one, other) = (locks(&server), locks(&server));
     let reader = other.rw_lock("r").read().await.unwrap();
@@ -142,12 +142,12 @@ async fn killed_session_ends_an_upgrade() {
     let session = server.locks().into_iter().find(|row| row.mode == Mode::Update).unwrap().session;
     let upgraded = async {
         let (upgraded, ()) = tokio::join!(upgradeable.upgrade(), async {
-            until("it waits", || server.locks().iter().any(|row| !row.granted)).await;
+            until("the upgrade waits", || server.locks().iter().any(|row| !row.granted)).await;
             server.kill(session);
         });
         upgraded
     };
-    let error = with_timeout("it ends", upgraded).await.unwrap_err();
+    let error = with_timeout("the upgrade fails", upgraded).await.unwrap_err();
     assert_eq!(error.loss(), Some(&LossReason::SessionEnded), "{error}");
     drop(upgradeable);
     reader.release().await.unwrap();

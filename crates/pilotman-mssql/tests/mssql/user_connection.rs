@@ -113,7 +113,7 @@ async fn lock_ends_with_its_connection() {
     client.rollback_transaction().await.unwrap();
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
     client.close().await.unwrap();
-    until("it is free", || has_holders_and_waiters(&server, "m", 0, 0)).await;
+    until("the lock is free", || has_holders_and_waiters(&server, "m", 0, 0)).await;
     let mut client = connection(&server).await;
     server.kill_all();
     let error = lock_on(&mut client, "m", Wait::No).await.unwrap_err();
