@@ -64,6 +64,7 @@ impl OracleBackend {
             .await
     }
 
+    /// Builds the lock request for `target`. Sends nothing.
     fn request(&self, target: &Target, wants_token: bool) -> Result<OracleRequest> {
         let unsupported = || {
             self.unsupported(target.primitive).unwrap_or_else(|| Error::unsupported("this primitive is not supported"))
@@ -73,7 +74,7 @@ impl OracleBackend {
             true => LockName::physical(target.name.as_str())?,
             false => LockName::new(target.name.as_str(), target.primitive, &self.connector.oracle)?,
         };
-        Ok(OracleRequest { name, mode, token: wants_token })
+        Ok(OracleRequest { name, mode, wants_token })
     }
 }
 
@@ -142,7 +143,7 @@ impl Backend for OracleBackend {
     }
 
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        inspect::unsupported(primitive).map(|why| {
+        inspect::unsupported_reason(primitive).map(|why| {
             Error::unsupported(format!("Oracle Database has no {primitive} locks: {why}"))
                 .with_advice("use a mutex or a reader-writer lock, or a backend that supports them (postgres, redis)")
         })

@@ -20,7 +20,7 @@ const MAX_MODULE_BYTES: usize = 48;
 const MAX_LOGINS: usize = 8;
 /// The number of threads that may hang in connects or abandoned calls, in addition to those of sessions in use.
 const MAX_HUNG_THREADS: usize = 64;
-/// Separate limits for the control connections that kill sessions, so that hung logins can't block them.
+/// Separate limits for the control connections that kill sessions, so that hung session logins can't block a kill.
 const MAX_CONTROL_LOGINS: usize = 4;
 const MAX_CONTROL_THREADS: usize = 16;
 
@@ -50,7 +50,7 @@ impl Connector {
     }
 
     /// Awaits `work`, and fails with [`Failure::timed_out`] if it takes longer than `limit`.
-    pub(crate) async fn answer_within<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         limit: Duration,
         work: impl Future<Output = Result<T, Failure>>,
@@ -59,7 +59,7 @@ impl Connector {
         answer.unwrap_or_else(|_| Err(Failure::timed_out()))
     }
 
-    /// Opens a session, and checks that the database is a primary.
+    /// Opens a session, and checks that the database is a primary. The id is `None` if any part of it is unknown.
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<(Worker, Option<SessionId>)> {
         let limit = self.oracle.connect_timeout;
         let timeout_error = || {

@@ -9,7 +9,8 @@ use crate::connect::Connector;
 use crate::failure;
 use crate::statements::{self, SessionId};
 
-/// The maximum number of tries. If all fail, the session ends when the database notices the lost connection.
+/// The maximum number of tries to kill a session. If all fail, the session ends when the database notices the lost
+/// connection.
 const MAX_TRIES: u32 = 8;
 /// The maximum pause between two tries.
 const MAX_PAUSE: Duration = Duration::from_secs(30);

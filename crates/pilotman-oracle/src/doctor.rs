@@ -8,18 +8,18 @@ use crate::statements::{self, number, text};
 use crate::{failure, inspect, tokens};
 
 /// The largest increment that keeps the token sequence behind the clock: tokens start at the time in microseconds, and
-/// issuing one takes about this many microseconds. A larger increment may be left over from `statements::raise`, which
-/// sets one temporarily and can be interrupted.
+/// issuing one takes about 100 µs, so the clock advances by about 100 per token. A larger increment may be left over
+/// from `statements::raise`, which sets one temporarily and can be interrupted.
 const MAX_INCREMENT: i128 = 100;
 
 /// Checks the database's configuration and returns the findings.
 pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -> Result<Vec<Finding>> {
-    let mut findings = vec![driver(session), version(session).await];
+    let mut findings = vec![check_driver(session), check_version(session).await];
     findings.push(check_dbms_lock_access(session).await?);
     findings.push(Finding::fine("primary", "the database is a primary"));
     findings.extend(check_server(session).await);
-    findings.extend(limits(session, max_sessions).await);
-    findings.push(character_set(session).await);
+    findings.extend(check_limits(session, max_sessions).await);
+    findings.push(check_character_set(session).await);
     let privileges = session.query(statements::privileges()).await.unwrap_or_default();
     let has_privilege = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
     let can_create = has_privilege("CREATE ANY SEQUENCE") || has_privilege("CREATE SEQUENCE") && owns_sequence(session);
@@ -35,14 +35,14 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     Ok(findings)
 }
 
-fn driver(session: &OracleSession) -> Finding {
+fn check_driver(session: &OracleSession) -> Finding {
     match session.driver_name() {
-        "thin" => Finding::note("driver", "the thin driver has only beta versions"),
+        "thin" => Finding::note("driver", "the thin driver is still in beta"),
         other => Finding::fine("driver", format!("{other}: Oracle's client library")),
     }
 }
 
-async fn version(session: &mut OracleSession) -> Finding {
+async fn check_version(session: &mut OracleSession) -> Finding {
     let rows = session.query(statements::version()).await.unwrap_or_default();
     match rows.first().and_then(|row| text(row, 0)) {
         Some(version) => Finding::fine("version", format!("Oracle Database {version}")),
@@ -97,7 +97,7 @@ async fn check_server(session: &mut OracleSession) -> Vec<Finding> {
     vec![failover, server]
 }
 
-async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding> {
+async fn check_limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding> {
     let Ok(rows) = session.query(statements::limits()).await else {
         return vec![Finding::note("profile", "can't read the limits of the user's profile")];
     };
@@ -146,7 +146,7 @@ async fn limits(session: &mut OracleSession, max_sessions: usize) -> Vec<Finding
     vec![connect_time, idle_time, sessions, work]
 }
 
-async fn character_set(session: &mut OracleSession) -> Finding {
+async fn check_character_set(session: &mut OracleSession) -> Finding {
     let rows = session.query(statements::character_set()).await.unwrap_or_default();
     match rows.first().and_then(|row| text(row, 0)) {
         Some(set) if set.contains("UTF8") => {
@@ -154,7 +154,7 @@ async fn character_set(session: &mut OracleSession) -> Finding {
         }
         Some(set) => Finding::warning(
             "names",
-            format!("the character set of the database ({set}) lacks characters, so different names may become equal"),
+            format!("the database's character set ({set}) lacks some characters, so different names may become equal"),
         )
         .advice("use names in ASCII, or set names=strict"),
         None => Finding::note("names", "can't read the character set of the database"),
@@ -164,7 +164,7 @@ async fn character_set(session: &mut OracleSession) -> Finding {
 /// Returns whether the token sequence is in the user's own schema.
 fn owns_sequence(session: &OracleSession) -> bool {
     let owner = session.oracle().token_sequence.split_once('.').map(|(owner, _)| owner);
-    // Only a quoted user name keeps its case.
+    // `owner` is in quotes. Oracle converts a user name to upper case, unless that name is quoted too.
     owner.is_none_or(|owner| owner == session.user() || owner.trim_matches('"') == session.user().to_uppercase())
 }
 

@@ -13,9 +13,9 @@ pub(crate) const RDS_GRANT: &str = "(Amazon RDS: use rdsadmin.rdsadmin_util.gran
 /// A `DBMS_LOCK` return code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// Acquired or released.
+    /// The request, conversion or release succeeded.
     Done,
-    /// Another session has the lock.
+    /// The timeout expired while another session held the lock or was ahead in its queue.
     TimedOut,
     /// For a request, the session already holds the lock. For a release or conversion, it doesn't hold it.
     OwnershipMismatch,
@@ -118,7 +118,7 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
     let user = oracle.user.as_deref().unwrap_or_default();
     let error = match failure.code {
         Some(1017 | 28_000 | 28_001 | 28_009 | 1005) => {
-            Error::misconfigured(format!("the database rejects the user {user:?}"))
+            Error::misconfigured(format!("the database rejected the user {user:?}"))
                 .with_advice("check the user name and password, and that the account is not locked")
         }
         Some(1045) => Error::misconfigured(format!("the user {user:?} has no permission to log in"))
@@ -137,7 +137,7 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
         _ if failure.is_permanent => Error::misconfigured("can't open a session")
             .with_advice(failure.advice.unwrap_or("check the connect string, user, password and wallet")),
         // The cause may be temporary, such as a host resource limit, a logon trigger or a switchover.
-        Some(_) if failure.is_session_usable() => Error::unavailable("the database rejects the session")
+        Some(_) if failure.is_session_usable() => Error::unavailable("the database rejected the session")
             .with_advice("see the database's error; the cause may be temporary"),
         _ => Error::unavailable("can't open a session")
             .with_advice("check that the host is reachable, and that the listener knows the service"),
@@ -205,7 +205,7 @@ mod tests {
             (25_409, ErrorKind::Unavailable, false),
             (20_001, ErrorKind::Unavailable, true),
         ] {
-            let error = map_statement_error(&oracle(), Failure::server(code, "so"));
+            let error = map_statement_error(&oracle(), Failure::server(code, "any message"));
             assert_eq!((error.kind(), error.has_no_effect()), (kind, has_no_effect), "{code}: {error}");
         }
     }
@@ -227,7 +227,7 @@ mod tests {
             (603, ErrorKind::Unavailable),
             (25_404, ErrorKind::Unavailable),
         ] {
-            let error = map_connect_error(&oracle(), Failure::server(code, "so"));
+            let error = map_connect_error(&oracle(), Failure::server(code, "any message"));
             assert_eq!(error.kind(), kind, "{code}: {error}");
             assert!(error.has_no_effect() && !error.to_string().contains("hunter2"));
         }

@@ -71,7 +71,8 @@ CREATE TABLE pilotman_fence (
 /// Input binds: `epoch` and `token` are numbers, `lock_name` and `source` are strings. Output binds: the numbers
 /// `newest_epoch` and `newest_token`. If they differ from the transaction's own fence, a newer holder has written, and
 /// the transaction must be rolled back: [`Fence::ensure_current`] compares them.
-// Of two concurrent inserts, the second waits for the first, and then finds its row.
+// The loop handles two concurrent inserts: the second waits for the first, fails with a duplicate key, and then retries
+// the `UPDATE`.
 pub const ADMIT: &str = "\
 BEGIN
   FOR attempt IN 1 .. 2 LOOP
@@ -221,7 +222,7 @@ mod tests {
             (60, ErrorKind::Deadlock, "in the same order"),
             (3113, ErrorKind::Unavailable, "the connection"),
         ] {
-            let error = admit_with_reply(&fence, Err(Failure::server(code, "so"))).unwrap_err();
+            let error = admit_with_reply(&fence, Err(Failure::server(code, "any message"))).unwrap_err();
             assert!(error.kind() == kind && error.to_string().contains(expected_text), "{error}");
             assert_eq!(error.lock(), Some("invoice:42"));
         }
@@ -231,8 +232,8 @@ mod tests {
         let large = Fence::new("invoice:42", "redis/mutex", 1 << 63).unwrap();
         assert_eq!(admit(&unused_connection, &large).unwrap_err().kind(), ErrorKind::Misconfigured);
 
-        create_table(&Scripted(RefCell::new(vec![Err(Failure::server(955, "so")), Ok(vec![])]))).unwrap();
-        let refused = Scripted(RefCell::new(vec![Err(Failure::server(1031, "so"))]));
+        create_table(&Scripted(RefCell::new(vec![Err(Failure::server(955, "any message")), Ok(vec![])]))).unwrap();
+        let refused = Scripted(RefCell::new(vec![Err(Failure::server(1031, "any message"))]));
         assert_eq!(create_table(&refused).unwrap_err().kind(), ErrorKind::Misconfigured);
     }
 }

@@ -1,4 +1,4 @@
-//! Lists and breaks holds, if the user has the necessary permissions.
+//! Lists and force-releases holds, if the user has the necessary permissions.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -39,7 +39,7 @@ fn parse_row(row: &[Value]) -> Row {
     let id_text = session.map_or_else(String::new, |id| format!(" {},{},@{}", id.sid, id.serial, id.instance));
     Row {
         name: text(row, 0).unwrap_or_default(),
-        // A session with the null mode holds nothing.
+        // Mode 0 means no hold, and mode 1 (`NL`, the null mode) excludes nobody.
         held_mode: number(row, 1).filter(|mode| *mode > 1),
         is_waiting: number(row, 2).is_some_and(|mode| mode > 0),
         age: unsigned(row, 3).map(Duration::from_secs),
@@ -55,7 +55,7 @@ impl Row {
         holder.primitive = match self.held_mode {
             Some(2) => Some("read"),
             Some(5) => Some("upgradeable_read"),
-            // A mutex, a write or an upgraded read.
+            // The mode doesn't identify the primitive. For example, a mutex, a write and an upgraded read all use `X`.
             _ => None,
         };
         holder.since = self.age.and_then(|age| SystemTime::now().checked_sub(age));
@@ -123,9 +123,9 @@ pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>>
     Ok(names.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
 }
 
-/// Ends the sessions that hold a lock, and returns them. If `only` is set, ends just the holders that it lists, and
-/// leaves their `owner` text unchanged. That text includes the session's serial number, so it never matches a later
-/// session.
+/// Ends the sessions that hold a lock, and returns their holders. If `only` is set, ends just the holders that it
+/// lists, and returns them with their `owner` text unchanged. Holders are matched by that text. It includes the
+/// session's serial number, so it never matches a later session.
 pub(crate) async fn end_holders(
     session: &mut OracleSession,
     name: &LockName,
@@ -157,7 +157,7 @@ pub(crate) async fn end_holders(
     Ok(ended)
 }
 
-/// Checks that locks can be acquired.
+/// Checks that the user can call `DBMS_LOCK`. Acquires no lock.
 pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
     let outputs = session.run(statements::check()).await;
     let outputs = outputs.map_err(|failure| session.error(failure))?;
@@ -168,7 +168,7 @@ pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
 }
 
 /// Explains why a primitive is unsupported, and returns `None` if it is supported.
-pub(crate) fn unsupported(primitive: Primitive) -> Option<&'static str> {
+pub(crate) fn unsupported_reason(primitive: Primitive) -> Option<&'static str> {
     match primitive {
         Primitive::Permit(_) => Some(
             "a session can wait for only one lock at a time, so a waiter sleeps on one permit while \

@@ -13,10 +13,11 @@ use crate::connect::Connector;
 use crate::failure::{self, Answer};
 use crate::request::{Mode, OracleRequest};
 use crate::session::{Handle, OracleSession, SLICE_SECONDS};
-use crate::statements::{self, MAX_RELEASES};
+use crate::statements::{self, MAX_RELEASES_PER_BLOCK};
 use crate::{control, tokens};
 
-/// How often a session with holds is checked. That reports a killed session within a second, even on a busy machine.
+/// How often a session with holds is checked. At this rate, a killed session is reported within a second, even on a
+/// busy machine.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A waiter misses its turn if another client takes the lock before the waiter claims it (see `lock` below). After this
@@ -46,7 +47,7 @@ impl OracleSession {
     /// Adds the fencing token if the request needs one. If that fails, releases the lock.
     async fn complete_grant(&mut self, request: &OracleRequest, handle: Handle) -> Result<Granted<Arc<str>>> {
         let cookie = handle.text.clone();
-        let token = match request.token {
+        let token = match request.wants_token {
             true => match tokens::next(self).await {
                 Ok(token) => Some(token),
                 Err(error) => {
@@ -70,14 +71,15 @@ impl Session for OracleSession {
         match self.request(request, 0).await? {
             (handle, Answer::Done) => self.complete_grant(request, handle).await.map(Attempted::Granted),
             (_, Answer::TimedOut) => Ok(Attempted::Contended),
-            // This session unexpectedly holds the lock already, so try another one.
+            // This session unexpectedly holds the lock already, so try another session.
             (_, Answer::OwnershipMismatch) => Ok(Attempted::Elsewhere),
             (_, Answer::IllegalHandle) => Err(self.illegal_handle_error()),
         }
     }
 
-    /// The database also grants locks to stopped processes, and a session can't set an idle timeout. So a waiter first
-    /// waits for its turn without keeping the lock, and then claims the lock with another request.
+    /// The database grants a lock to a waiting session even if its process is stopped. That process would block all
+    /// others, because a session can't set its own idle timeout. So a waiter first waits for its turn without keeping
+    /// the lock, and then claims the lock with another request.
     async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Arc<str>>>> {
         let mut turns = 0;
         while !stop.is_requested() {
@@ -102,7 +104,7 @@ impl Session for OracleSession {
 
     async fn unlock(&mut self, holds: &[(OracleRequest, Arc<str>)]) -> Result<Vec<bool>> {
         let mut was_held = Vec::with_capacity(holds.len());
-        for batch in holds.chunks(MAX_RELEASES) {
+        for batch in holds.chunks(MAX_RELEASES_PER_BLOCK) {
             let call = statements::release(batch.iter().map(|(_, handle)| &**handle));
             let outputs = self.run(call).await.map_err(|failure| self.error(failure))?;
             for (index, (request, _)) in batch.iter().enumerate() {
@@ -116,7 +118,7 @@ impl Session for OracleSession {
     }
 
     fn releases_at_once(&self) -> usize {
-        4 * MAX_RELEASES
+        4 * MAX_RELEASES_PER_BLOCK
     }
 
     async fn upgrade(&mut self, _: &OracleRequest, handle: &Arc<str>, stop: Option<Stop>) -> Result<bool> {

@@ -82,7 +82,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(5);
 
-    /// Returns the result if it is ready at once.
+    /// Returns the result of `work` if it is ready at once, and `None` otherwise.
     async fn poll_once<T>(work: impl Future<Output = Option<T>>) -> Option<T> {
         tokio::select! {
             biased;
@@ -121,12 +121,12 @@ mod tests {
         );
         // A waiting login gets the freed permit.
         let logins = &logins;
-        let waits = logins.acquire(&dyn_clock, LIMIT);
-        let advances = async {
+        let waiting_login = logins.acquire(&dyn_clock, LIMIT);
+        let advance_clock = async {
             tokio::task::yield_now().await;
             clock.advance(LIMIT);
         };
-        let (third, ()) = tokio::join!(waits, advances);
+        let (third, ()) = tokio::join!(waiting_login, advance_clock);
         hanging.push(third.unwrap());
         assert!(poll_once(logins.acquire(&dyn_clock, LIMIT)).await.is_none(), "no thread is left");
         hanging.clear();

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256, Sha512};
 
 use crate::options::Oracle;
 
-/// The maximum length of a name: in UTF-16 units in the .NET library, in bytes at the server.
+/// The maximum length of a name. The .NET library counts UTF-16 units, but the server counts bytes.
 const MAX_LENGTH: usize = 128;
 /// The length of the .NET library's hash, a base64-encoded SHA-512.
 const DOTNET_HASH_LENGTH: usize = 88;
@@ -19,7 +19,7 @@ const READABLE_CHARS: usize = 40;
 /// The prefix of names that Oracle reserves.
 const RESERVED_PREFIX: &str = "ORA$";
 
-/// The name of a lock as the database knows it.
+/// The physical name of a lock, as passed to `DBMS_LOCK`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct LockName(Arc<str>);
 
@@ -30,7 +30,7 @@ impl fmt::Debug for LockName {
 }
 
 impl LockName {
-    /// Maps a name with these options.
+    /// Maps a lock's name to its physical name, according to the options in `oracle`.
     pub(crate) fn new(name: &str, primitive: Primitive, oracle: &Oracle) -> Result<Self> {
         let prefixed = format!("{}{name}", oracle.prefix);
         let is_mutex = primitive == Primitive::Mutex;
@@ -71,14 +71,15 @@ fn dotnet(name: &str) -> String {
     }
 }
 
-/// Returns a readable prefix plus a hash of the name. The result is ASCII, so no database character set can alter it.
+/// Returns a readable prefix, the marker `kind` (`.rw` or empty) and a hash of the name. The result is ASCII, so no
+/// database character set can alter it.
 fn strict(name: &str, kind: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let readable: String = name.chars().take(READABLE_CHARS).map(sanitize).collect();
     format!("{readable}{kind}.{}", hex(&Sha256::digest(name.as_bytes())))
 }
 
-/// Returns the name unchanged if the server supports it.
+/// Returns the name unchanged, or an error if the server doesn't support it.
 fn exact(name: &str) -> Result<String> {
     let invalid = |why: &str| {
         Error::invalid_name(format!("an exact name {why}"))

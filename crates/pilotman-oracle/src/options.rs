@@ -117,8 +117,8 @@ impl Oracle {
     }
 
     option_setters! {
-        /// Sets the user. Default: none, which requires the client library (authentication by the operating system or a
-        /// wallet).
+        /// Sets the user. Default: none. Without a user, the operating system or a wallet must authenticate the
+        /// session, which only the client library supports.
         user,
         /// Sets the name of the sessions in the database (`MODULE` in `V$SESSION`, at most 48 bytes). Default: `pilotman`.
         application_name,
@@ -129,8 +129,8 @@ impl Oracle {
         /// Sets a prefix for all names. It is added before they are mapped. Lock names are shared by all users of a
         /// database. Default: none.
         prefix,
-        /// Gives reader-writer locks the same names as the .NET library, so that pilotman and .NET clients exclude each
-        /// other. In .NET, a mutex and a reader-writer lock with the same name are one lock. Default: `false`.
+        /// Gives reader-writer locks the same names as the .NET library does, so that pilotman and .NET clients exclude
+        /// each other. In .NET, a mutex and a reader-writer lock with the same name are one lock. Default: `false`.
         dotnet_rw,
         /// Sets the session options. The heartbeat must be at least 2 s. Regardless of the heartbeat, a session with
         /// holds is checked four times a second. Each session has a thread.
@@ -249,7 +249,7 @@ mod tests {
     fn debug_output_hides_passwords() {
         let oracle = Oracle::new("h/S").unwrap().password("hunter2").wallet_password("hunter3");
         assert!(!format!("{oracle:?}").contains("hunter"));
-        // `a/b` could be a host and a service, or a user and a password.
+        // `Debug` hides the connect string too: `a/b` could be a host and a service, or a user and a password.
         assert!(!format!("{:?}", Oracle::new("scott/tiger").unwrap()).contains("tiger"));
     }
 

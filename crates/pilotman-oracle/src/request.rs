@@ -34,7 +34,7 @@ pub(crate) struct OracleRequest {
     pub(crate) name: LockName,
     pub(crate) mode: Mode,
     /// Whether the hold needs a fencing token.
-    pub(crate) token: bool,
+    pub(crate) wants_token: bool,
 }
 
 impl Request for OracleRequest {
@@ -45,7 +45,7 @@ impl Request for OracleRequest {
     }
 
     fn can_join(&self, _: &Self) -> bool {
-        // The server grants a session a lock only once, so each reader needs its own session.
+        // A session can't hold the same lock twice, so each reader needs its own session.
         false
     }
 

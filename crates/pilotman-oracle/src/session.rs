@@ -22,7 +22,7 @@ pub(crate) const SLICE_SECONDS: u8 = 1;
 /// How often the name of a held lock is refreshed. The database may forget a name that nobody has requested for ten
 /// days.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(12 * 3600);
-/// When to repeat a refresh that the database rejected.
+/// How long to wait before retrying a refresh that the database rejected.
 const REFRESH_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 /// The maximum number of cached handles.
 const MAX_HANDLES: usize = 4096;
@@ -77,7 +77,7 @@ impl OracleSession {
     pub(crate) async fn check_alive(&mut self) -> Result<(), Failure> {
         let limit = self.oracle().sessions.heartbeat;
         let answer = match self.audit_id.clone() {
-            None => self.connector.answer_within(limit, self.worker.ping(limit)).await,
+            None => self.connector.with_timeout(limit, self.worker.ping(limit)).await,
             Some(id) if self.run(statements::audit_id()).await? == id => Ok(()),
             Some(_) => Err(Failure::session_lost("a transparent failover replaced the session")),
         };
@@ -126,24 +126,25 @@ impl OracleSession {
     /// or never.
     pub(crate) async fn run(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = self.oracle().sessions.heartbeat;
-        let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
+        let answer = self.connector.with_timeout(limit, self.worker.run(call, limit)).await;
         self.mark_lost_if_unusable(answer)
     }
 
     /// Runs a query.
     pub(crate) async fn query(&mut self, call: Call) -> Result<Vec<Vec<Value>>, Failure> {
         let limit = self.oracle().sessions.heartbeat;
-        let answer = self.connector.answer_within(limit, self.worker.query(call, limit)).await;
+        let answer = self.connector.with_timeout(limit, self.worker.query(call, limit)).await;
         self.mark_lost_if_unusable(answer)
     }
 
     /// Runs a block that may take as long as a slice.
     pub(crate) async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = self.oracle().sessions.heartbeat.saturating_add(Duration::from_secs(SLICE_SECONDS.into()));
-        let answer = self.connector.answer_within(limit, self.worker.run(call, limit)).await;
+        let answer = self.connector.with_timeout(limit, self.worker.run(call, limit)).await;
         self.mark_lost_if_unusable(answer)
     }
 
+    /// Converts a statement failure to an error.
     pub(crate) fn error(&self, failure: Failure) -> Error {
         failure::map_statement_error(self.oracle(), failure)
     }
@@ -215,7 +216,7 @@ impl OracleSession {
         Ok(())
     }
 
-    /// Parses the result of `DBMS_LOCK`. An unknown result makes the session unusable.
+    /// Parses the `DBMS_LOCK` return code in the output at `index`. An unknown code makes the session unusable.
     pub(crate) fn parse_result(&mut self, outputs: Result<Vec<Value>, Failure>, index: usize) -> Result<Answer> {
         let outputs = outputs.map_err(|failure| self.error(failure))?;
         let answer = failure::parse_answer(number(&outputs, index));
@@ -223,14 +224,14 @@ impl OracleSession {
         answer
     }
 
-    /// Returns the error for a handle that the database issued, but rejects now.
+    /// Marks the session as unusable, and returns the error for a handle that the database issued but now rejects.
     pub(crate) fn illegal_handle_error(&mut self) -> Error {
         self.is_lost = true;
         Error::new(ErrorKind::Internal, "the database rejected a handle that it had issued (DBMS_LOCK: 5)")
             .no_effect(true)
     }
 
-    /// Releases a lock that is not wanted any more.
+    /// Releases a lock that is no longer wanted. If that fails, marks the session as unusable.
     pub(crate) async fn undo_grant(&mut self, handle: &str) {
         if self.is_lost {
             return;

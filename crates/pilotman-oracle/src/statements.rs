@@ -5,7 +5,7 @@ use crate::driver::{Call, Value};
 use crate::request::Mode;
 
 /// The maximum number of locks that one block releases.
-pub(crate) const MAX_RELEASES: usize = 16;
+pub(crate) const MAX_RELEASES_PER_BLOCK: usize = 16;
 
 /// Releases a lock that nobody holds, which requires only the permission to use the package.
 const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
@@ -47,7 +47,7 @@ pub(crate) fn first_request(name: &str, mode: Mode, seconds: u8) -> Call {
     .number("timeout", seconds.into())
 }
 
-/// Requests a lock.
+/// Requests a lock by its handle, waiting up to `seconds` for it.
 pub(crate) fn request(handle: &str, mode: Mode, seconds: u8) -> Call {
     Call::new(
         "BEGIN :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle, lockmode => :lockmode, timeout => :timeout, \
@@ -59,7 +59,7 @@ pub(crate) fn request(handle: &str, mode: Mode, seconds: u8) -> Call {
     .number("timeout", seconds.into())
 }
 
-/// Waits for a lock, and releases it at once.
+/// Waits up to `seconds` for a lock, and releases it as soon as it is granted.
 pub(crate) fn request_and_release(handle: &str, mode: Mode, seconds: u8) -> Call {
     let text = "BEGIN :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle, lockmode => :lockmode, \
                 timeout => :timeout, release_on_commit => FALSE); \
@@ -129,7 +129,8 @@ pub(crate) fn open_time() -> Call {
     .out_text("time")
 }
 
-/// Advances a sequence by `step`. Its name must be quoted. Concurrent clients get higher numbers, too.
+/// Advances a sequence by `step`, by briefly making that its increment. Any client that takes a number meanwhile
+/// advances it by `step` again. The name of the sequence must be quoted.
 pub(crate) fn raise(sequence: &str, step: u64) -> Call {
     Call::new(format!(
         "DECLARE token NUMBER; BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE {sequence} INCREMENT BY {step}'; EXECUTE IMMEDIATE \
@@ -142,7 +143,7 @@ pub(crate) fn reset_increment(sequence: &str) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE {sequence} INCREMENT BY 1'; END;"))
 }
 
-/// Creates a sequence that starts with this number. Its name must be quoted. In a cluster, numbers are in order only
+/// Creates a sequence that starts at `first`. Its name must be quoted. In a cluster, numbers are in order only
 /// with `ORDER`.
 pub(crate) fn create_sequence(sequence: &str, first: u64) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE '{}'; END;", sequence_ddl(sequence, first)))
@@ -161,8 +162,8 @@ pub(crate) fn kill(session: &SessionId) -> Call {
     ))
 }
 
-/// Returns a block that opens the bind `cursor` for a query. The query is dynamic SQL, so that a missing view causes
-/// ORA-00942 instead of a compilation error.
+/// Returns a block that opens a cursor for `query` in the bind variable `cursor`. The query is dynamic SQL, so that a
+/// missing view causes ORA-00942 instead of a compilation error.
 #[cfg(any(feature = "thin", test))]
 pub(crate) fn open_cursor(query: &Call) -> String {
     let binds: Vec<_> = query.binds.iter().map(|(name, _)| format!(":{name}")).collect();
@@ -234,7 +235,7 @@ pub(crate) fn audit_id() -> Call {
     Call::new("BEGIN :id := SYS_CONTEXT('USERENV', 'SESSIONID'); END;").out_text("id")
 }
 
-/// The id of a session in the whole cluster.
+/// Identifies a session across all instances of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SessionId {
     pub(crate) sid: u64,
@@ -341,9 +342,9 @@ mod tests {
 
     #[test]
     fn one_block_releases_all_locks() {
-        let handles: Vec<String> = (0..MAX_RELEASES).map(|nth| nth.to_string()).collect();
+        let handles: Vec<String> = (0..MAX_RELEASES_PER_BLOCK).map(|nth| nth.to_string()).collect();
         let call = release(handles.iter().map(String::as_str));
-        assert_eq!(call.binds.len(), 2 * MAX_RELEASES);
-        assert_eq!(call.text.matches("DBMS_LOCK.RELEASE").count(), MAX_RELEASES);
+        assert_eq!(call.binds.len(), 2 * MAX_RELEASES_PER_BLOCK);
+        assert_eq!(call.text.matches("DBMS_LOCK.RELEASE").count(), MAX_RELEASES_PER_BLOCK);
     }
 }

@@ -49,7 +49,7 @@ fn parse_settings(text: &str) -> Option<Settings> {
     })
 }
 
-/// Refuses a sequence that descends or cycles. Returns whether it has room for clock-based tokens.
+/// Fails if the sequence descends or cycles. Otherwise, returns whether it has room for clock-based tokens.
 async fn check_sequence(session: &mut OracleSession, sequence: &str) -> Result<bool> {
     let settings = settings(session).await?;
     match settings.as_ref().is_none_or(|settings| settings.is_increasing) {
@@ -73,18 +73,19 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     if session.min_token.is_none() {
         let sequence = session.oracle().token_sequence.clone();
         // A restore or failover reopens the database, so numbers below its open time may already have been issued as
-        // tokens. The other SQL backends use the session's start as the minimum, but here that would cost DDL
-        // statements for each session.
+        // tokens. The other SQL backends use the session's start as the minimum, but here every new session would then
+        // have to raise the sequence, which takes DDL statements.
         let opened = if check_sequence(session, &sequence).await? { open_time(session).await? } else { None };
         session.min_token = Some(opened.unwrap_or(0));
     }
+    // If this client has already seen a token that reaches the minimum, no raise is expected.
     if session.min_token <= Some(session.tokens().floor(0).least()) {
         return next_with_repairs(session).await;
     }
     // A raise briefly sets a large increment, so a concurrent `NEXTVAL` would push the sequence ahead of the clock.
-    // `RAISE_LOCK` guards against that. Tokens stay in order even without that lock, so continue if a paused process
-    // holds it.
-    let request = OracleRequest { name: LockName::physical(RAISE_LOCK)?, mode: Mode::Exclusive, token: false };
+    // `RAISE_LOCK` guards against that. Tokens stay in order even without that lock, so continue if the wait for it
+    // times out, as when a paused process holds it.
+    let request = OracleRequest { name: LockName::physical(RAISE_LOCK)?, mode: Mode::Exclusive, wants_token: false };
     let (handle, answer) = session.request(&request, SLICE_SECONDS).await?;
     let token = next_with_repairs(session).await;
     if answer == Answer::Done {
@@ -109,10 +110,11 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
                 }
-                let now = if check_sequence(session, &sequence).await? { time(session).await? } else { 0 };
+                let now = if check_sequence(session, &sequence).await? { database_time(session).await? } else { 0 };
                 let step = now.max(floor.least()).saturating_sub(number).max(1);
                 let Err(failure) = session.run(statements::raise(&sequence, step)).await else { continue };
-                // A sequence that `NEXTVAL` has just found is missing only if it is hidden from `ALTER` or was dropped.
+                // A "missing" error counts as a refusal too: `NEXTVAL` has just found the sequence, so it is either
+                // hidden from `ALTER` or was dropped since.
                 if !failure::is_ddl_refused(&failure) && !failure::is_missing(&failure) {
                     let error = session.error(failure);
                     return Err(reset_increment(session, &sequence, error).await);
@@ -164,21 +166,21 @@ async fn reset_increment(session: &mut OracleSession, sequence: &str, error: Err
     }
     let error =
         error.with_advice(format!("if the increment has changed, run: ALTER SEQUENCE {sequence} INCREMENT BY 1"));
-    // A waiting caller retries, and never sees the error.
+    // Log the error too, because a waiting caller retries and never sees it.
     tracing::warn!(lock.backend = "oracle", %error, "can't reset the increment of the fencing token sequence");
     error
 }
 
 /// Returns the database time in microseconds since 1970. A recreated sequence starts at this value, above every token
 /// from the old one. Such tokens won't overflow for more than 200 000 years.
-async fn time(session: &mut OracleSession) -> Result<u64> {
+async fn database_time(session: &mut OracleSession) -> Result<u64> {
     let outputs = session.run(statements::time()).await;
     let outputs = outputs.map_err(|failure| session.error(failure))?;
     let time = text(&outputs, 0).as_deref().and_then(parse_time);
     time.ok_or_else(|| Error::unavailable("the database didn't return its time").no_effect(true))
 }
 
-/// Parses a Julian day, seconds and microseconds.
+/// Converts a Julian day, seconds since midnight and microseconds to microseconds since 1970.
 fn parse_time(text: &str) -> Option<u64> {
     let parts: Vec<u64> = text.split_whitespace().map(|part| part.parse().ok()).collect::<Option<_>>()?;
     let [day, seconds, micros] = parts[..] else { return None };
@@ -188,7 +190,7 @@ fn parse_time(text: &str) -> Option<u64> {
 
 /// Creates the sequence. Returns `false` if an object with that name exists.
 async fn create_sequence(session: &mut OracleSession, sequence: &str, least: u64) -> Result<bool> {
-    let first = time(session).await?.max(least);
+    let first = database_time(session).await?.max(least);
     match session.run(statements::create_sequence(sequence, first)).await {
         Err(failure) if failure.code != ALREADY_EXISTS => {
             let user = session.user();

@@ -110,7 +110,8 @@ fn read(address: &mut Address) -> Result<Oracle> {
     Ok(oracle.sessions(sessions))
 }
 
-/// Reads a secret. A file is read again for each session, because it may change.
+/// Returns the source of a secret. A file is read now, to report errors early, and again for each session, because it
+/// may change.
 fn source(secret: Secret) -> Result<Source<String>> {
     let value = secret.read()?;
     Ok(match secret {

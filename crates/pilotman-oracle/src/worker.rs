@@ -126,6 +126,7 @@ fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Work
     let _ = end.send(());
 }
 
+/// Closes the connection, or aborts it if `abort` is set. A failure is only logged.
 fn finish(connection: Box<dyn Connection>, abort: bool) {
     let done = catch_panic(|| {
         match abort {
@@ -139,7 +140,7 @@ fn finish(connection: Box<dyn Connection>, abort: bool) {
     }
 }
 
-/// Turns a driver panic into an error, so that the thread continues.
+/// Turns a driver panic into an error, so that the thread survives it.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|_| Err(Failure::session_lost("the driver doesn't understand the database's response")))

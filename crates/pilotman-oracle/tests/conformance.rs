@@ -44,7 +44,7 @@ fn main() -> std::process::ExitCode {
 }
 
 fn connect(place: &str) -> OracleBackend {
-    // Before the database starts, the suite only reads the capabilities of the backend.
+    // Before the database starts, `place` has no port. The suite then only reads the capabilities, so any port will do.
     let port = place.trim_start_matches('p').parse().unwrap_or(1);
     let oracle = Oracle::new("localhost/TESTS").expect("a valid connect string").user("APP").password("app");
     // Each upgradeable read needs its own session, and one case holds many.

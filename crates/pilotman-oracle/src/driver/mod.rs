@@ -91,9 +91,9 @@ pub enum SessionState {
 
 #[allow(non_upper_case_globals, reason = "aliases of variants, whose released names must stay importable")]
 impl SessionState {
-    /// The preferred name of [`Self::Over`].
+    /// An alias for [`Self::Over`]. Prefer this name.
     pub const Lost: Self = Self::Over;
-    /// The preferred name of [`Self::Late`].
+    /// An alias for [`Self::Late`]. Prefer this name.
     pub const TimedOut: Self = Self::Late;
 }
 
@@ -106,7 +106,7 @@ pub struct Failure {
     pub code: Option<u32>,
     /// The message, which contains no secret.
     pub message: String,
-    /// The state of the connection.
+    /// The state of the connection after this failure.
     pub after: SessionState,
     /// Whether a retry can't help, because the address, the certificate or another option is wrong.
     pub is_permanent: bool,
@@ -139,7 +139,7 @@ impl Failure {
         self.after == SessionState::Usable
     }
 
-    /// Creates a failure from an error of the server.
+    /// Creates a failure from an error that the server returned.
     pub fn server(code: u32, message: impl Into<String>) -> Self {
         let after = if ends_session(code) { SessionState::Lost } else { SessionState::Usable };
         Self { code: Some(code), message: message.into(), after, is_permanent: false, advice: None }
@@ -162,7 +162,7 @@ impl From<pilotman_core::Error> for Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The message may quote whole statements with line breaks.
+        // Truncate and escape the message, because it may quote whole statements with line breaks.
         self.message.chars().take(300).flat_map(char::escape_debug).try_for_each(|c| write!(f, "{c}"))
     }
 }
@@ -202,21 +202,21 @@ pub trait Connection: Send {
     ///
     /// # Errors
     ///
-    /// Returns the error of the server or the network.
+    /// Returns any server or network error.
     fn run(&mut self, call: &Call, limit: Duration) -> Result<Vec<Value>, Failure>;
 
     /// Runs a query, and returns its rows.
     ///
     /// # Errors
     ///
-    /// Returns the error of the server or the network.
+    /// Returns any server or network error.
     fn query(&mut self, call: &Call, limit: Duration) -> Result<Vec<Vec<Value>>, Failure>;
 
     /// Checks that the server responds.
     ///
     /// # Errors
     ///
-    /// Returns an error if it doesn't.
+    /// Returns an error if the server doesn't respond.
     fn ping(&mut self, limit: Duration) -> Result<(), Failure>;
 
     /// Returns the `SERIAL#` of the session, if the driver knows it.

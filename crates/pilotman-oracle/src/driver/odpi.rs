@@ -1,4 +1,4 @@
-//! The driver that uses Oracle's client library. The library is loaded with the first connection.
+//! The driver that uses Oracle's client library. The library is loaded when the first connection is opened.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Driver for Odpi {
         let mut connector = Connector::new(&self.user, &password, &self.connect_string);
         connector.external_auth(self.user.is_empty() && password.is_empty());
         let connection = connector.stmt_cache_size(STATEMENT_CACHE_SIZE).driver_name("pilotman : odpi").connect();
-        Ok(Box::new(Session(connection.map_err(|error| failure(&error))?)))
+        Ok(Box::new(Session(connection.map_err(|error| map_driver_error(&error))?)))
     }
 }
 
@@ -60,7 +60,7 @@ struct Session(oracle::Connection);
 
 impl Session {
     fn set_timeout(&self, limit: Duration) -> Result<(), Failure> {
-        self.0.set_call_timeout(Some(limit.max(Duration::from_millis(1)))).map_err(|error| failure(&error))
+        self.0.set_call_timeout(Some(limit.max(Duration::from_millis(1)))).map_err(|error| map_driver_error(&error))
     }
 }
 
@@ -84,7 +84,7 @@ fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToSql>]) -> Vec<(&'a str, 
 
 /// Runs a PL/SQL block, and returns its output values.
 pub(crate) fn run(connection: &oracle::Connection, call: &Call) -> Result<Vec<Value>, Failure> {
-    let to_failure = |error: oracle::Error| failure(&error);
+    let to_failure = |error: oracle::Error| map_driver_error(&error);
     let mut statement = connection.statement(&call.text).build().map_err(to_failure)?;
     let binds = binds(call);
     statement.execute_named(&with_names(call, &binds)).map_err(to_failure)?;
@@ -113,7 +113,7 @@ impl Connection for Session {
 
     fn query(&mut self, call: &Call, limit: Duration) -> Result<Vec<Vec<Value>>, Failure> {
         self.set_timeout(limit)?;
-        let to_failure = |error: oracle::Error| failure(&error);
+        let to_failure = |error: oracle::Error| map_driver_error(&error);
         let mut statement = self.0.statement(&call.text).build().map_err(to_failure)?;
         let binds = binds(call);
         let rows = statement.query_named(&with_names(call, &binds)).map_err(to_failure)?;
@@ -136,7 +136,7 @@ impl Connection for Session {
 
     fn ping(&mut self, limit: Duration) -> Result<(), Failure> {
         self.set_timeout(limit)?;
-        self.0.ping().map_err(|error| failure(&error))
+        self.0.ping().map_err(|error| map_driver_error(&error))
     }
 
     fn serial(&self) -> Option<u64> {
@@ -146,18 +146,18 @@ impl Connection for Session {
 
     fn close(self: Box<Self>) {
         if let Err(error) = self.0.close() {
-            tracing::debug!(error = %failure(&error), "can't log off a session");
+            tracing::debug!(error = %map_driver_error(&error), "can't log off a session");
         }
     }
 
     /// Drops the connection, with a short timeout for any calls that the drop makes.
     fn abort(self: Box<Self>) {
-        // Setting the timeout fails only without a connection.
+        // Setting the timeout fails only if the connection is already closed.
         let _ = self.set_timeout(Duration::from_millis(250));
     }
 }
 
-fn failure(error: &oracle::Error) -> Failure {
+fn map_driver_error(error: &oracle::Error) -> Failure {
     // The library is missing, or the server is too old for it.
     const PERMANENT_CODES: [i32; 3] = [1047, 1050, 1072];
     // A call that timed out, and a connection that was closed because of it.

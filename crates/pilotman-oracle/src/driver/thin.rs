@@ -1,7 +1,7 @@
 //! Wraps the thin driver, Oracle's pure Rust client. Its calls block and can't be interrupted.
 //!
 //! This module doesn't use the driver's call timeouts. If one expires in the middle of a response, the driver goes on
-//! reading stale data from its buffer, panics, and panics again during cleanup, which ends the process. Instead,
+//! reading stale data from its buffer, panics, and panics again during cleanup, which aborts the process. Instead,
 //! callers enforce the timeout and leave the call running on its thread.
 
 use std::any::Any;
@@ -50,7 +50,7 @@ impl Thin {
             .set_connect_string(&oracle.connect_string)
             // Omit the driver's error: it quotes the connect string, which may contain a password.
             .map_err(|error| {
-                Error::misconfigured(connect_string_error(error.kind()))
+                Error::misconfigured(connect_string_error_message(error.kind()))
                     .with_advice(crate::options::CONNECT_STRING_ADVICE)
             })?
             .set_driver_name("pilotman : thin")
@@ -97,7 +97,7 @@ fn login_panic(panic: &(dyn Any + Send)) -> Failure {
     Failure { advice: Some(advice), ..Failure::session_lost(message).permanent() }
 }
 
-fn connect_string_error(kind: &ErrorKind) -> &'static str {
+fn connect_string_error_message(kind: &ErrorKind) -> &'static str {
     match kind {
         ErrorKind::TnsAliasNotFound(..) | ErrorKind::NoConfigDir => {
             "this is neither a valid connect string nor an alias of a tnsnames.ora in TNS_ADMIN"
@@ -120,7 +120,7 @@ impl Driver for Thin {
             config = config.set_wallet_password(&password.read()?);
         }
         match catch_unwind(AssertUnwindSafe(|| oracledb::connect(config))) {
-            Ok(connection) => Ok(Box::new(Session(connection.map_err(failure)?))),
+            Ok(connection) => Ok(Box::new(Session(connection.map_err(map_driver_error)?))),
             Err(panic) => Err(login_panic(&*panic)),
         }
     }
@@ -148,12 +148,12 @@ fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToDbValue>]) -> Vec<(&'a s
 
 fn value(row: &Row, index: usize, db_type: &DbType) -> Result<Value, Failure> {
     if db_type == DB_TYPE_NUMBER {
-        let number: Option<OracleNumber> = row.get(index).map_err(failure)?;
+        let number: Option<OracleNumber> = row.get(index).map_err(map_driver_error)?;
         // No query of this crate returns fractions.
         let to_integer = |number: OracleNumber| number.to_string().parse().ok();
         return Ok(number.and_then(to_integer).map_or(Value::Null, Value::Number));
     }
-    let text: Option<String> = row.get(index).map_err(failure)?;
+    let text: Option<String> = row.get(index).map_err(map_driver_error)?;
     Ok(text.map_or(Value::Null, Value::Text))
 }
 
@@ -170,8 +170,10 @@ fn catch_driver_panic<S, T>(mut statement: S, work: impl FnOnce(&mut S) -> Resul
 
 /// Runs a PL/SQL block, and returns its output binds.
 fn execute(connection: &oracledb::Connection, block: &str, binds: &[(&str, &dyn ToDbValue)]) -> Result<Row, Failure> {
-    let statement = connection.statement(block).and_then(|statement| statement.build()).map_err(failure)?;
-    catch_driver_panic(statement, |statement| Ok(statement.execute_named(binds).map_err(failure)?.out_bind_data()))
+    let statement = connection.statement(block).and_then(|statement| statement.build()).map_err(map_driver_error)?;
+    catch_driver_panic(statement, |statement| {
+        Ok(statement.execute_named(binds).map_err(map_driver_error)?.out_bind_data())
+    })
 }
 
 /// Runs a PL/SQL block, and returns its output values.
@@ -190,15 +192,16 @@ impl Connection for Session {
         run(&self.0, call)
     }
 
-    /// Reads the rows through a `REF CURSOR`. The driver's query functions own their statement, so a panic in them
-    /// aborts the process: see [`catch_driver_panic`].
+    /// Reads the rows through a `REF CURSOR`. The driver's query functions own their statement and drop it while
+    /// unwinding, so a panic in them aborts the process: see [`catch_driver_panic`].
     fn query(&mut self, call: &Call, _: Duration) -> Result<Vec<Vec<Value>>, Failure> {
         let binds = binds(call);
         let mut binds = with_names(call, &binds);
         binds.insert(0, ("cursor", &DB_TYPE_CURSOR));
-        let cursor: Cursor = execute(&self.0, &statements::open_cursor(call), &binds)?.take(0).map_err(failure)?;
+        let cursor: Cursor =
+            execute(&self.0, &statements::open_cursor(call), &binds)?.take(0).map_err(map_driver_error)?;
         let read = |row: Result<Row, oracledb::Error>| {
-            let row = row.map_err(failure)?;
+            let row = row.map_err(map_driver_error)?;
             let columns = row.columns();
             (0..columns.len()).map(|index| value(&row, index, columns[index].db_type())).collect()
         };
@@ -206,7 +209,7 @@ impl Connection for Session {
     }
 
     fn ping(&mut self, _: Duration) -> Result<(), Failure> {
-        self.0.ping().map_err(failure)
+        self.0.ping().map_err(map_driver_error)
     }
 
     fn serial(&self) -> Option<u64> {
@@ -215,7 +218,7 @@ impl Connection for Session {
 
     fn close(mut self: Box<Self>) {
         if let Err(error) = self.0.close() {
-            tracing::debug!(error = %failure(error), "can't log off a session");
+            tracing::debug!(error = %map_driver_error(error), "can't log off a session");
         }
     }
 
@@ -233,7 +236,7 @@ fn is_tls_refusal(text: &str) -> bool {
         && !text.contains("InternalError")
 }
 
-fn failure(error: oracledb::Error) -> Failure {
+fn map_driver_error(error: oracledb::Error) -> Failure {
     let kind = error.kind();
     let permanent = match kind {
         ErrorKind::DbError(error) => {

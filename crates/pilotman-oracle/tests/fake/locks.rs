@@ -120,7 +120,7 @@ impl Lock {
         }
     }
 
-    /// Returns the sessions that block this waiter.
+    /// Returns the sessions that block `session`, or `None` if it isn't waiting for this lock.
     fn blockers(&self, session: u64) -> Option<Vec<u64>> {
         let mut ahead = Vec::new();
         for wait in self.converters.iter().chain(&self.waiters) {
@@ -199,7 +199,7 @@ impl Locks {
         let mut state = self.state();
         let lock = state.locks.entry(id).or_default();
         let Some(held_mode) = lock.mode_of(session) else { return Ok(OWNERSHIP_ERROR) };
-        // The holder of a stronger mode can always convert to a weaker one.
+        // A holder can always convert to a weaker mode.
         let is_weaker = COMPATIBLE[held_mode as usize] & COMPATIBLE[mode as usize] == COMPATIBLE[held_mode as usize];
         if is_weaker || (lock.converters.is_empty() && lock.can_grant(session, mode)) {
             for hold in lock.holds.iter_mut().filter(|hold| hold.session == session) {

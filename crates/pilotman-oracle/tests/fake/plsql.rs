@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-/// An error of the database.
+/// A database error: its `ORA-` code and its message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OraError(pub(crate) u32, pub(crate) String);
 
@@ -122,7 +122,7 @@ pub(crate) trait Packages {
     /// Calls a function or a procedure, such as `SYS.DBMS_LOCK.REQUEST`. Returns its result and its OUT parameters.
     fn call(&mut self, name: &str, arguments: &Arguments) -> Result<(Val, Vec<(String, Val)>), OraError>;
 
-    /// `EXECUTE IMMEDIATE`.
+    /// Runs the statement of an `EXECUTE IMMEDIATE`, and returns the value for its `INTO` clause.
     fn execute(&mut self, sql: &str) -> Result<Val, OraError>;
 }
 

@@ -3,7 +3,9 @@
 /// The user's permissions and the properties of the fake database.
 #[derive(Debug, Clone)]
 pub(crate) struct Rights {
+    /// Whether the user can execute `DBMS_LOCK`.
     pub(crate) dbms_lock: bool,
+    /// Whether the user can read the system views of locks, sessions and containers.
     pub(crate) views: bool,
     pub(crate) alter_system: bool,
     pub(crate) create_sequence: bool,
@@ -11,8 +13,10 @@ pub(crate) struct Rights {
     pub(crate) create_session: bool,
     /// The `DATABASE_ROLE`, not a role granted to the user.
     pub(crate) role: &'static str,
+    /// The `FAILOVER_TYPE` in `V$SESSION`.
     pub(crate) failover: &'static str,
     pub(crate) character_set: &'static str,
+    /// The `SERVER` in `V$SESSION`: `DEDICATED`, `SHARED` or `POOLED`.
     pub(crate) server: &'static str,
     /// `INCREMENT_BY`, `MAX_VALUE`, `CYCLE_FLAG` and `ORDER_FLAG` of all sequences, as `ALL_SEQUENCES` shows them.
     pub(crate) sequence: &'static str,

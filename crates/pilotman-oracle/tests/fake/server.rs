@@ -59,8 +59,10 @@ struct State {
     error_after_block: Option<OraError>,
     /// The next session that runs a block containing this text is muted afterwards.
     mute_trigger: Option<&'static str>,
-    /// How many future logins will hang, and how many are hanging now.
-    hanging: (usize, usize),
+    /// How many future logins will hang.
+    logins_to_hang: usize,
+    /// How many logins are hanging now.
+    hanging_logins: usize,
 }
 
 /// A fake database that listens on loopback. Stopping it ends all sessions.
@@ -75,7 +77,7 @@ pub(crate) struct Database {
     next_sid: AtomicU64,
 }
 
-/// Ends the database when it is dropped.
+/// Stops the database when it is dropped.
 #[derive(Debug)]
 pub(crate) struct DatabaseGuard(Arc<Database>);
 
@@ -92,7 +94,7 @@ impl Drop for DatabaseGuard {
         self.0.is_down.store(true, Ordering::SeqCst);
         self.0.thaw();
         let sessions: Vec<u64> = self.0.state().sessions.keys().copied().collect();
-        sessions.into_iter().for_each(|session| self.0.cut(session));
+        sessions.into_iter().for_each(|session| self.0.disconnect(session));
         // Wakes the accepting thread. If the connect fails, the thread has ended.
         drop(TcpStream::connect(("127.0.0.1", self.0.port)));
     }
@@ -167,24 +169,25 @@ impl Database {
         self.state().sequences.clear();
     }
 
-    /// Makes this number of future logins hang until the database ends.
+    /// Makes this number of future logins hang until the database stops.
     pub(crate) fn hang_logins(&self, count: usize) {
-        self.state().hanging.0 = count;
+        self.state().logins_to_hang = count;
     }
 
     /// Returns the number of hanging logins.
     pub(crate) fn hanging_logins(&self) -> usize {
-        self.state().hanging.1
+        self.state().hanging_logins
     }
 
     /// Blocks until the database stops, if [`Self::hang_logins`] applies to this login. Returns whether it blocked.
     fn hang_if_requested(&self) -> bool {
         {
             let mut state = self.state();
-            if state.hanging.0 == 0 {
+            if state.logins_to_hang == 0 {
                 return false;
             }
-            state.hanging = (state.hanging.0 - 1, state.hanging.1 + 1);
+            state.logins_to_hang -= 1;
+            state.hanging_logins += 1;
         }
         while !self.is_down.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(20));
@@ -204,10 +207,11 @@ impl Database {
     }
 
     /// Resets all sequences to this number, like a restore.
-    pub(crate) fn set_sequences_back(&self, number: i64) {
+    pub(crate) fn rewind_sequences_to(&self, number: i64) {
         self.state().sequences.values_mut().for_each(|(last, _)| *last = number);
     }
 
+    /// Returns the number of open sessions.
     pub(crate) fn sessions(&self) -> usize {
         self.state().sessions.len()
     }
@@ -255,8 +259,8 @@ impl Database {
         }
     }
 
-    /// Closes the connection of a session, as when the database ends.
-    pub(crate) fn cut(&self, session: u64) {
+    /// Closes the connection of a session, as when the database stops.
+    pub(crate) fn disconnect(&self, session: u64) {
         if let Some(session) = self.state().sessions.get(&session) {
             // The connection may be closed already.
             let _ = session.stream.shutdown(Shutdown::Both);

@@ -106,7 +106,7 @@ async fn failed_attempt_leaves_no_lock() {
     let database = Database::start();
     let locks = locks(&database);
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();
-    // The first error leaves the session usable. The second ends it, so another one is opened.
+    // The first error leaves the session usable. The second ends the session, so a new one is opened.
     database.fail_next(20_001, "ORA-20001: raised by a trigger");
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!(error.has_no_effect() && error.to_string().contains("ORA-20001"), "{error}");
@@ -145,7 +145,7 @@ async fn failed_release_ends_the_session() {
 }
 
 #[tokio::test]
-async fn missing_database_is_an_error() {
+async fn unreachable_database_is_a_retryable_error() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let backend = OracleBackend::with_driver(options(), Arc::new(FakeDriver::new(port))).unwrap();
     let error = Locks::new(backend).mutex("m").acquire().await.unwrap_err();
@@ -170,7 +170,7 @@ async fn connecting_to_a_silent_listener_times_out() {
         }
     }
     let start = Instant::now();
-    with_timeout("it closes", locks.close()).await;
+    with_timeout("the backend closes", locks.close()).await;
     assert!(start.elapsed() < TEST_TIMEOUT);
     drop(listener);
 }
@@ -178,7 +178,7 @@ async fn connecting_to_a_silent_listener_times_out() {
 /// The thin driver connects to something that is not a database. It must return an error for any response.
 #[cfg(feature = "thin")]
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_is_an_error_with_thin_driver() {
+async fn garbage_response_is_an_error_with_thin_driver() {
     let answers: [&[u8]; 6] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\n\r\n",
@@ -210,7 +210,7 @@ async fn garbage_is_an_error_with_thin_driver() {
 }
 
 #[test]
-fn backend_that_was_not_started_is_an_error() {
+fn check_fails_if_backend_was_not_started() {
     let database = Database::start();
     let backend = backend_with(&database, options());
     let error = block_on(pilotman_core::backend::Backend::check(&backend)).unwrap_err();
@@ -225,7 +225,8 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 #[test]
 fn pooled_server_behind_an_alias_is_rejected() {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle");
-    // The driver finds `tnsnames.ora` only through the environment.
+    // The driver finds `tnsnames.ora` only through `TNS_ADMIN`, so rerun this test in a child process with that
+    // variable set.
     if std::env::var("TNS_ADMIN").as_deref() != Ok(directory) {
         let mut test = std::process::Command::new(std::env::current_exe().unwrap());
         let output = test.arg("pooled_server_behind_an_alias").env("TNS_ADMIN", directory).output().unwrap();

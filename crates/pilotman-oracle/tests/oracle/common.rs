@@ -49,18 +49,18 @@ pub(crate) fn holder(database: &Database, name: &str) -> u64 {
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < TEST_TIMEOUT, "never: {what}");
+        assert!(start.elapsed() < TEST_TIMEOUT, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 /// Waits for a future that must finish.
 pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("never: {what}"))
+    tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 /// Returns a `Locks` client whose driver claims to be `thin` or `odpi`.
-pub(crate) fn locks_as(database: &Database, name: &'static str) -> Locks {
+pub(crate) fn locks_with_driver_name(database: &Database, name: &'static str) -> Locks {
     let driver = FakeDriver { name, ..FakeDriver::new(database.port) };
     Locks::new(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())
 }

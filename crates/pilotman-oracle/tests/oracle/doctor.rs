@@ -4,7 +4,7 @@ use pilotman_core::backend::{Backend, Finding, Severity};
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_testkit::findings::assert_all_findings_listed;
 
-use crate::common::{backend_with, locks, locks_as, locks_with, options, token, with_timeout};
+use crate::common::{backend_with, locks, locks_with, locks_with_driver_name, options, token, with_timeout};
 use crate::fake::{Database, Rights};
 
 async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
@@ -46,7 +46,7 @@ async fn problems_are_reported() {
     for code in ["connect time", "sessions", "work"] {
         assert_eq!(find_finding(&limits, code).severity, Severity::Warning, "{code}");
     }
-    // Idle sessions hold nothing and are replaced.
+    // An idle limit is harmless: only sessions without holds become idle, and the backend replaces them.
     assert_eq!(find_finding(&limits, "idle time").severity, Severity::Fine);
 
     let names = findings(|rights| rights.character_set = "WE8MSWIN1252").await;
@@ -95,14 +95,14 @@ const FINDINGS: [(&str, &str, &str); 13] = [
     ("connect time", "CONNECT_TIME 60 in the profile", "UNLIMITED"),
     ("driver", "the thin driver", "Oracle's client library"),
     ("failover", "FAILOVER_TYPE SELECT; no permission for V$SESSION", "NONE"),
-    ("grant", "no EXECUTE on SYS.DBMS_LOCK", "the grant that is advised"),
+    ("grant", "no EXECUTE on SYS.DBMS_LOCK", "the advised grant"),
     ("names", "the character set WE8MSWIN1252", "AL32UTF8"),
     ("profile", "no permission for USER_RESOURCE_LIMITS", "the usual permissions"),
-    ("rights", "no SELECT on the views; no ALTER SYSTEM", "the grants that are advised"),
+    ("rights", "no SELECT on the views; no ALTER SYSTEM", "the advised grants"),
     ("server", "a shared server; a pooled one; no permission for V$SESSION", "a dedicated one"),
     ("sessions", "SESSIONS_PER_USER 10", "UNLIMITED"),
     ("tokens", "no permission to create the sequence; unsuitable settings", "the advised statement"),
-    ("verified", "always a note", "never"),
+    ("verified", "always reported, as a note", "nothing clears it"),
     ("version", "no permission for its view", "the usual permissions"),
     ("work", "CPU_PER_SESSION 6000", "UNLIMITED"),
 ];
@@ -174,7 +174,7 @@ async fn doctor_and_tokens_check_the_sequence() {
 }
 
 #[tokio::test]
-async fn user_may_create_the_sequence_only_in_its_own_schema() {
+async fn user_can_create_the_sequence_only_in_its_own_schema() {
     let database = Database::start();
     for (sequence, expected_text) in [("APP.T", "is created"), ("OTHER.T", "no tokens")] {
         let findings = locks_with(&database, options().token_sequence(sequence).unwrap()).diagnose().await.unwrap();
@@ -186,7 +186,7 @@ async fn user_may_create_the_sequence_only_in_its_own_schema() {
 async fn missing_optional_permissions_are_noted() {
     let database = Database::start();
     database.configure(|rights| rights.views = false);
-    let unchecked = locks_as(&database, "thin").diagnose().await.unwrap();
+    let unchecked = locks_with_driver_name(&database, "thin").diagnose().await.unwrap();
     assert_eq!(find_finding(&unchecked, "server").severity, Severity::Note);
     let kill = findings(|rights| rights.alter_system = false).await;
     assert!(find_finding(&kill, "rights").advice.as_deref().unwrap().contains("rdsadmin"), "{kill:?}");

@@ -70,7 +70,7 @@ fn name(nth: u64) -> String {
 /// was acquired.
 async fn acquire_and_drop(locks: Locks, nth: u64) -> bool {
     let mutex = locks.mutex(name(nth));
-    // Multiples of the golden ratio are evenly distributed.
+    // The fractional parts of multiples of the golden ratio spread the delays evenly over 0 to 40 ms.
     let drop_after = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async { mutex.acquire().await.map(drop).unwrap() };
     tokio::time::timeout(drop_after, attempt).await.is_ok()

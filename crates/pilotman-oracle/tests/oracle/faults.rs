@@ -93,7 +93,7 @@ async fn exclusion_survives_killed_sessions_under_load() {
 }
 
 #[tokio::test]
-async fn release_and_close_end_while_database_is_frozen() {
+async fn release_and_close_return_while_database_is_frozen() {
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()));
     let (held, dropped) = (locks.mutex("a").acquire().await.unwrap(), locks.mutex("b").acquire().await.unwrap());
@@ -110,7 +110,7 @@ async fn release_and_close_end_while_database_is_frozen() {
 
 /// Shows why names are refreshed: once the database forgets a held name, that name maps to a different lock.
 #[tokio::test]
-async fn forgotten_name_gets_another_lock() {
+async fn forgotten_name_maps_to_another_lock() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();

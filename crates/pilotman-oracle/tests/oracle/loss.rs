@@ -41,10 +41,10 @@ async fn closed_connection_is_reported_within_a_second() {
     for _ in 0..5 {
         let guard = locks.mutex("m").acquire().await.unwrap();
         let start = Instant::now();
-        database.cut(holder(&database, "m"));
+        database.disconnect(holder(&database, "m"));
         times.push(time_to_loss(&guard, start).await);
     }
-    mostly_within("a connection that is closed", SECOND, &times);
+    mostly_within("a closed connection", SECOND, &times);
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
         let start = Instant::now();
         database.mute(session);
         times.push(time_to_loss(&guard, start).await);
-        // The database doesn't notice. So the lock stays held until the client kills the session.
+        // The database doesn't notice the silence, so the lock stays held until the client kills the session.
         until("the client kills the silent session from another session", || database.holders(&name).is_empty()).await;
     }
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
@@ -103,7 +103,7 @@ async fn upgrade_reports_lost_session() {
 #[tokio::test]
 async fn transparent_failover_is_a_loss() {
     let database = Database::start();
-    let locks = crate::common::locks_as(&database, "odpi");
+    let locks = crate::common::locks_with_driver_name(&database, "odpi");
     let guard = locks.mutex("m").acquire().await.unwrap();
     let checks = || database.log().iter().filter(|statement| statement.text.contains("SESSIONID")).count();
     until("the session passes a check", || checks() >= 3).await;

@@ -77,7 +77,7 @@ fn conversions_are_granted_and_rejected_as_documented() {
 }
 
 #[test]
-fn wrong_ownership_is_an_ownership_error() {
+fn unheld_release_or_conversion_and_repeated_request_are_ownership_errors() {
     let locks = Locks::default();
     assert_eq!(locks.release(1, 7), OWNERSHIP_ERROR, "the session doesn't have it");
     assert_eq!(locks.convert(1, 7, 6, 0), Ok(OWNERSHIP_ERROR), "the session doesn't have it");

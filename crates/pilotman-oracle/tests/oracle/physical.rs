@@ -1,4 +1,4 @@
-//! Tests that physical names match the .NET library's, and can address other programs' locks.
+//! Tests that physical names match those of the .NET library, and that they can select other programs' locks.
 
 use std::sync::Arc;
 

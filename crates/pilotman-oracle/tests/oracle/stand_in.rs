@@ -116,7 +116,7 @@ async fn killed_and_disconnected_sessions_are_reported() {
         assert!(kill(&stand_in, entry.sid));
         assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
         println!("reported after {:?}", start.elapsed());
-        until("the database has freed it", || !is_held(&stand_in, "m")).await;
+        until("the database has freed the lock", || !is_held(&stand_in, "m")).await;
     }
     with_timeout("the backend closes", locks.close()).await;
 }
@@ -209,9 +209,9 @@ fn relay(to: SocketAddr) -> Relay {
     relay
 }
 
-/// The connection is closed after a panic of the driver, so that no socket leaks.
+/// The connection is closed after a driver panic, so that no socket leaks.
 #[tokio::test]
-async fn panic_of_the_driver_closes_the_connection() {
+async fn driver_panic_closes_the_connection() {
     let stand_in = StandIn::start().unwrap();
     let relay = relay(stand_in.address());
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", relay.port)).unwrap();
@@ -230,7 +230,7 @@ async fn panic_of_the_driver_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn panic_of_the_driver_in_a_query_is_an_error() {
+async fn driver_panic_in_a_query_is_an_error() {
     let stand_in = StandIn::start().unwrap();
     let relay = relay(stand_in.address());
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", relay.port)).unwrap();

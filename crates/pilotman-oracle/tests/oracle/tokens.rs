@@ -42,7 +42,7 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
     }
     for number in [5, 0] {
         locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-        database.set_sequences_back(number);
+        database.rewind_sequences_to(number);
         let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
         assert!(guard.token() > last, "{} after {last}", guard.token());
         last = guard.token();
@@ -81,7 +81,7 @@ async fn missing_sequence_error_shows_create_statement_and_leaves_no_lock() {
 
 /// The fake database has no tables, so a `FenceGate` stands in for the protected resource.
 #[tokio::test]
-async fn late_write_after_the_end_of_a_session_is_refused() {
+async fn write_by_holder_whose_session_ended_is_refused() {
     let database = Database::start();
     let (one, other, gate) = (locks(&database), locks(&database), FenceGate::new());
     let old = one.mutex("m").fenced().unwrap().acquire().await.unwrap();
@@ -99,9 +99,9 @@ async fn small_sequence_is_not_raised_beyond_its_maximum() {
     // `INCREMENT_BY`, `MAX_VALUE`, `CYCLE_FLAG` and `ORDER_FLAG`.
     database.configure(|rights| rights.sequence = "1 9999 N Y");
     let locks = locks(&database);
-    database.set_sequences_back(50);
+    database.rewind_sequences_to(50);
     assert_eq!(token(&locks).await.unwrap(), 51);
-    database.set_sequences_back(5);
+    database.rewind_sequences_to(5);
     assert!((52..=9999).contains(&token(&locks).await.unwrap()));
 }
 
@@ -117,7 +117,7 @@ async fn sequence_name_taken_by_another_object_is_a_misconfiguration() {
 async fn tokens_of_new_clients_increase_after_a_restore() {
     let database = Database::start();
     let last = token(&locks(&database)).await.unwrap();
-    database.set_sequences_back(5);
+    database.rewind_sequences_to(5);
     database.reopen();
     let mut clients = tokio::task::JoinSet::new();
     for name in ["a", "b", "c", "d"] {
@@ -145,7 +145,7 @@ async fn tokens_continue_after_a_restart_without_the_optional_permissions() {
         assert!(token(&locks).await.unwrap() > last);
         assert_eq!(format!("{:?}", locks.diagnose().await.unwrap()).contains("V_$CONTAINERS"), !views);
         // A token that is known to be too low is never issued.
-        database.set_sequences_back(5);
+        database.rewind_sequences_to(5);
         assert_eq!(token(&locks).await.is_ok(), alter_sequence);
     }
 }
@@ -155,7 +155,7 @@ async fn failed_raise_issues_no_token_from_before_the_restore() {
     for code in [4031, 4021, 54] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
-        database.set_sequences_back(5);
+        database.rewind_sequences_to(5);
         database.reopen();
         database.fail_at("ALTER SEQUENCE", code);
         // The acquire repeats the failed attempt.
@@ -168,7 +168,7 @@ async fn failed_raise_issues_no_token_from_before_the_restore() {
 async fn increment_is_reset_after_a_raise_fails_halfway() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    database.set_sequences_back(5);
+    database.rewind_sequences_to(5);
     database.reopen();
     database.fail_inside_block("INCREMENT BY 1", 4021);
     let locks = locks(&database);
@@ -176,7 +176,7 @@ async fn increment_is_reset_after_a_raise_fails_halfway() {
 }
 
 #[tokio::test]
-async fn tokens_continue_after_a_restart_with_each_kind_of_refusal() {
+async fn tokens_continue_after_a_restart_if_the_raise_is_refused() {
     for code in [1031, 41_900, 2289, 4088, 20_001, 47_401] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
@@ -194,7 +194,8 @@ async fn ora_00604_is_a_refusal_only_if_it_wraps_the_error_of_a_trigger() {
         database.reopen();
         let message = format!("ORA-00604: error occurred at recursive SQL level 1\n{cause}");
         database.fail_at_with_message("ALTER SEQUENCE", 604, &message);
-        // After a refusal, the sequence continues where it was. Otherwise the repeated attempt raises it.
+        // After a refusal, the sequence continues where it was (`last + 1` was used up before the raise). Otherwise the
+        // repeated attempt raises it.
         let next = token(&locks(&database)).await.unwrap();
         assert_eq!(next.cmp(&(last + 2)), if is_refusal { Ordering::Equal } else { Ordering::Greater }, "{cause}");
     }
@@ -208,7 +209,7 @@ async fn failed_reset_of_the_increment_logs_the_statement_to_run() {
     let database = Database::start();
     let new_client = || locks_with(&database, options().token_sequence("STUCK").unwrap());
     token(&new_client()).await.unwrap();
-    database.set_sequences_back(5);
+    database.rewind_sequences_to(5);
     database.reopen();
     database.fail_inside_block("INCREMENT BY 1", 4021);
     database.fail_at(r#"BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE "STUCK" INCREMENT BY 1';"#, 4021);

@@ -9,7 +9,7 @@ use crate::common::{holder, locks, locks_with, options, until, with_min_heartbea
 use crate::fake::Database;
 
 #[tokio::test]
-async fn wait_lasts_over_many_slices() {
+async fn wait_spans_several_slices() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();
@@ -202,5 +202,5 @@ async fn waiter_is_not_starved_by_plain_requests() {
             return;
         }
     }
-    panic!("the waiter starves");
+    panic!("the waiter was starved");
 }

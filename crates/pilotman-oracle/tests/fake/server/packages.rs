@@ -58,7 +58,7 @@ impl Packages for SessionPackages<'_> {
                         "ORA-06502: PL/SQL: numeric or value error: the name is too long".into(),
                     ));
                 }
-                // This procedure commits, so it must not be called within a transaction.
+                // The real procedure commits the open transaction. Count the commit, so that tests can observe it.
                 if let Some(session) = self.database.state().sessions.get_mut(&self.sid) {
                     session.commits += 1;
                 }
