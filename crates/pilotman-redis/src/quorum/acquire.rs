@@ -2,8 +2,9 @@
 //!
 //! A vote's lease is measured from just before its request was sent. If the vote arrives as a notification, the lease
 //! is measured from the last request that the node refused. To resolve split votes, an attempt offers to *yield* its
-//! votes: a node may then pass its grant to an earlier waiter. A vote on offer doesn't count. A quorum of simultaneous
-//! votes holds the lock until the first of them expires.
+//! votes: a node may then pass its grant to an earlier waiter. A vote doesn't count while it is on offer. An attempt
+//! wins once a quorum of its votes is valid at the same time, and the hold lasts until the first of those votes
+//! expires.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ mod tally;
 
 use tally::{Progress, Winner};
 
-/// An attempt with some votes but no quorum offers them to earlier waiters after this delay. The delay then doubles.
+/// An attempt without a quorum offers its votes to earlier waiters after this delay. The delay then doubles.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(2);
 /// If the outcome depends on a slow node, the attempt waits this long, plus three times the other nodes' response time.
 const SLOW_NODE_GRACE: Duration = Duration::from_millis(5);
@@ -53,7 +54,7 @@ struct QuorumAcquire<'a> {
     /// How long one answer may take.
     limit: Duration,
     /// The deadline of a single attempt (one that doesn't wait for the lock).
-    ends: Time,
+    attempt_deadline: Time,
     /// When to offer the votes to earlier waiters.
     tie_break_at: Option<Time>,
     tie_break_interval: Duration,
@@ -61,7 +62,7 @@ struct QuorumAcquire<'a> {
     /// The number of grants at the last check.
     last_grant_count: usize,
     /// The current pause between polls while another library holds the lock.
-    poll: Duration,
+    poll_pause: Duration,
 }
 
 /// The state of an attempt on one node.
@@ -173,22 +174,23 @@ impl<'a> QuorumAcquire<'a> {
             ticket: None,
             grant_lease: lease,
             limit: request_limit(attempt),
-            ends: Time::NEVER,
+            attempt_deadline: Time::NEVER,
             tie_break_at: None,
             tie_break_interval: TIE_BREAK_DELAY,
             requests: Requests::new(quorum, attempt, is_single),
             last_grant_count: 0,
-            poll: POLL_FIRST,
+            poll_pause: POLL_FIRST,
         })
     }
 
-    /// In a new client, waits until a majority of the nodes has passed the checks of [`Quorum::admit`]. Earlier votes
-    /// wouldn't count, and the ticket needs the nodes' clocks.
+    /// In a new client, waits until a majority of the nodes has passed the checks of [`Quorum::admit`]. Votes cast
+    /// before then wouldn't count, and the ticket needs the nodes' clocks.
     async fn wait_for_admission(&mut self) {
         let quorum = self.quorum;
         let is_new = quorum.members.iter().filter(|member| member.was_ever_admitted()).count() < quorum.majority();
         if is_new && Box::pin(within(&quorum.members[0].node, self.limit, quorum.ready())).await.is_err() {
-            // This counts as a timed-out request, so waiting here doesn't postpone the acquire's failure.
+            // Treat this like a timed-out request on every node, so that the wait doesn't postpone the acquire's
+            // failure.
             self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));
         }
     }
@@ -275,8 +277,10 @@ impl<'a> QuorumAcquire<'a> {
                 node.is_quarantined = is_quarantined && quarantine;
                 if holder_kind.is_foreign() {
                     self.quorum.has_foreign_holders.store(true, Ordering::Relaxed);
-                    self.poll = next_pause(self.quorum.random(), self.poll, POLL_FIRST.min(longest_poll), longest_poll);
-                    node.next_request = now.after(left.map_or(self.poll, |left| self.poll.min(left + EXPIRY_DELAY)));
+                    self.poll_pause =
+                        next_pause(self.quorum.random(), self.poll_pause, POLL_FIRST.min(longest_poll), longest_poll);
+                    node.next_request =
+                        now.after(left.map_or(self.poll_pause, |left| self.poll_pause.min(left + EXPIRY_DELAY)));
                 } else {
                     let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
                     let regular = sent.after(refresh_interval);
@@ -327,8 +331,8 @@ impl<'a> QuorumAcquire<'a> {
             node.next_request = now;
         }
         let Some(refusal) = &node.refusal else { return };
-        // A grant for an earlier queue entry may have expired. Only the entry of the last refusal can have been granted
-        // after that refusal.
+        // Accept only a grant for the queue entry that the last refusal named: it must have come after that refusal. A
+        // grant for an earlier entry may be older, and may have expired.
         if let Some(&(_, token)) = mail.granted.iter().find(|(entry_number, _)| *entry_number == refusal.entry_number) {
             if needs_confirmation || node.may_yield_until > 0 || now >= grant_deadline(refusal.sent, self.grant_lease) {
                 node.next_request = now;
@@ -348,8 +352,8 @@ impl<'a> QuorumAcquire<'a> {
         let contended = Ok(Some(Outcome::Contended { retry_after: None }));
         self.quorum.check_clocks(self.limit).await;
         let started = self.quorum.now();
-        self.ends = started.after(self.limit);
-        let end = self.ends;
+        self.attempt_deadline = started.after(self.limit);
+        let end = self.attempt_deadline;
         let mut grace_end = None;
         let mut timer = Sleep::until(self.quorum.clock()?, end);
         self.send_due(started);
@@ -389,17 +393,18 @@ impl<'a> QuorumAcquire<'a> {
         }
     }
 
-    /// Resolves split votes in favour of the earliest attempt. Returns `None` if that is another attempt.
+    /// Resolves split votes in favour of the earliest attempt. Returns `None` if this attempt doesn't win.
     async fn break_tie(&mut self) -> Result<Option<Outcome>> {
         self.take_ticket();
         let now = self.quorum.now();
         self.nodes.iter_mut().for_each(|node| node.next_request = now);
-        if let Some(grant) = self.wait_until(self.ends).await? {
+        if let Some(grant) = self.wait_until(self.attempt_deadline).await? {
             return Ok(Some(Outcome::Granted(grant)));
         }
         let votes = self.tally();
         // A reply that is still pending only counts as missing at the deadline.
-        let may_have_quorum = votes.failed() + votes.needed <= votes.nodes.len() && self.quorum.now() < self.ends;
+        let may_have_quorum =
+            votes.failed() + votes.needed <= votes.nodes.len() && self.quorum.now() < self.attempt_deadline;
         if votes.verdict() == Verdict::NoQuorum && !may_have_quorum { Err(no_quorum(votes)) } else { Ok(None) }
     }
 
@@ -465,7 +470,7 @@ impl<'a> QuorumAcquire<'a> {
             if has_reply && self.nodes.iter().all(|node| node.in_flight.is_none()) {
                 self.remember_votes();
             }
-            // Don't wait for all replies, because a node may hang.
+            // Report contention without waiting for all replies, because a node may hang.
             if has_reply && self.tally().verdict() == Verdict::Conflicted {
                 quorum.environment()?.events.contended(attempt);
             }
@@ -569,9 +574,9 @@ impl<'a> QuorumAcquire<'a> {
         let was_queued = self.ticket.is_some();
         let mut nodes: NodeSet = 0;
         for (index, node) in self.nodes.iter().enumerate() {
-            let known_empty = node.refusal.is_some() && !was_queued;
-            let refused = node.error.as_ref().is_some_and(Error::has_no_effect) && !was_queued;
-            if (node.touched || node.in_flight.is_some()) && !known_empty && !refused {
+            let was_refused = node.refusal.is_some() && !was_queued;
+            let had_no_effect = node.error.as_ref().is_some_and(Error::has_no_effect) && !was_queued;
+            if (node.touched || node.in_flight.is_some()) && !was_refused && !had_no_effect {
                 nodes |= bit(index);
             }
         }

@@ -66,7 +66,7 @@ impl Background {
     }
 
     /// Spawns a job and waits for its result. The job continues if this future is dropped.
-    pub(super) async fn finish<T: Send + 'static>(
+    pub(super) async fn run_and_wait<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {

@@ -15,7 +15,7 @@ use super::renew;
 /// rest.
 const MAX_ROUNDS: u8 = 3;
 
-/// Schedules a follow-up, which only runs if the hold lasts for [`BATCH_DELAY`].
+/// Schedules a follow-up, which only runs if the hold still exists after [`BATCH_DELAY`].
 pub(super) fn schedule(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>) {
     schedule_all(quorum, [NewHold { hold: Arc::downgrade(hold), since: quorum.now(), rounds: 0 }]);
 }
@@ -29,12 +29,12 @@ fn schedule_all(quorum: &Arc<Quorum>, holds: impl IntoIterator<Item = NewHold>) 
     };
     if is_first {
         let task_quorum = quorum.clone();
-        quorum.background.run(async move { while fill_due(&task_quorum).await {} });
+        quorum.background.run(async move { while start_due_follow_ups(&task_quorum).await {} });
     }
 }
 
 /// Sleeps for [`BATCH_DELAY`], then starts the follow-ups that are due. Returns whether any remain scheduled.
-async fn fill_due(quorum: &Arc<Quorum>) -> bool {
+async fn start_due_follow_ups(quorum: &Arc<Quorum>) -> bool {
     tokio::time::sleep(BATCH_DELAY).await;
     let now = quorum.now();
     let mut new_holds = quorum.new_holds();

@@ -1,7 +1,7 @@
 //! Tracks which nodes count toward a hold's quorum.
 //!
 //! A *round* is one renewal on all nodes. A *fill* copies the hold to a node that lacks it. A node *yields* a grant by
-//! passing it to an earlier waiter, which the attempt may have offered while the votes were split.
+//! passing it to an earlier waiter. An attempt allows that while the votes are split.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -91,9 +91,9 @@ pub(super) struct Round {
 
 impl Round {
     /// Returns the nodes that lack the hold.
-    pub(super) fn missing(&self, nodes: usize) -> impl Iterator<Item = usize> + use<> {
+    pub(super) fn missing(&self, node_count: usize) -> impl Iterator<Item = usize> + use<> {
         let gone = self.gone & !self.held;
-        (0..nodes).filter(move |index| gone & bit(*index) != 0)
+        (0..node_count).filter(move |index| gone & bit(*index) != 0)
     }
 }
 
@@ -167,8 +167,8 @@ impl QuorumHold {
         }
         let count = |nodes: NodeSet| nodes.count_ones() as usize;
         if count(state.counted & round.held) >= self.needed {
-            // A node counts once it has the hold together with a quorum. A fill alone is not enough, because another
-            // holder may have come and gone before it.
+            // A node starts to count once it confirms the hold in the same round as a quorum of counted nodes. A fill
+            // alone is not enough, because another holder may have come and gone before the fill.
             state.counted |= round.held & !round.may_yield;
             state.is_in_doubt = false;
             round.succeeded = true;
@@ -180,8 +180,8 @@ impl QuorumHold {
         RoundResult::Open
     }
 
-    /// Ends a round in which some counted nodes stayed silent. If none has reported the hold gone, no other client can
-    /// have had a quorum. So the filled nodes count.
+    /// Ends a round in which some counted nodes stayed silent. If no counted node has reported the hold gone, no other
+    /// client can have had a quorum. So the filled nodes may count in place of the silent ones.
     pub(super) fn finish_round(&self, round: &mut Round) -> RoundResult {
         let mut state = self.state();
         let ours = round.held & !round.may_yield;
@@ -268,7 +268,7 @@ impl QuorumHold {
         self.registry.report_loss(self.attempt.id);
     }
 
-    /// Returns whether all these nodes count, or the hold has ended.
+    /// Returns whether no follow-up is needed: all of `nodes` count toward the quorum, or the hold has ended.
     pub(super) fn is_complete(&self, nodes: NodeSet) -> bool {
         self.count_late_replies();
         let state = self.state();
@@ -338,7 +338,7 @@ impl HoldRegistry {
     }
 
     /// Handles a forced release on one node.
-    pub(super) fn on_broken(&self, index: usize, id: AttemptId) {
+    pub(super) fn on_force_release(&self, index: usize, id: AttemptId) {
         let Some(hold) = self.holds().get(&id).and_then(Weak::upgrade) else { return };
         let is_lost = {
             let mut state = hold.state();
@@ -433,10 +433,10 @@ mod tests {
     }
 
     #[test]
-    fn doubted_or_ended_hold_fills_no_node() {
+    fn no_node_is_filled_if_the_hold_is_in_doubt_or_has_ended() {
         let hold = hold(&[0, 1, 3], 4);
         let mut round = Round::default();
-        assert_eq!(hold.begin_fill(&round, 2), Some(1), "it may be held");
+        assert_eq!(hold.begin_fill(&round, 2), Some(1), "the hold is not in doubt yet");
         hold.end_fill(2);
         hold.count_reply(&mut round, 0, Found::Gone, 1);
         assert_eq!(hold.begin_fill(&round, 2), None);
@@ -458,9 +458,9 @@ mod tests {
     fn forced_releases_are_recorded_per_node() {
         let hold = hold(&[0, 1, 2], 3);
         let registry = hold.registry.clone();
-        registry.on_broken(0, AttemptId(1));
+        registry.on_force_release(0, AttemptId(1));
         assert_eq!(hold.state().force_released, 1);
-        registry.on_broken(1, AttemptId(1));
+        registry.on_force_release(1, AttemptId(1));
         assert_eq!(hold.state().force_released, 3);
         drop(hold);
         assert!(registry.holds().is_empty());

@@ -158,7 +158,7 @@ pub(super) async fn inspect(quorum: &Arc<Quorum>, lock: &QuorumLock, target: &Ta
     Ok(inspection)
 }
 
-/// Breaks the `shown` holds on all nodes; with `None`, all current holds.
+/// Force-releases the holds in `shown` on all nodes. If `shown` is `None`, force-releases all current holds.
 pub(super) async fn force_release(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
@@ -181,7 +181,7 @@ pub(super) async fn force_release(
     if let Some(unexpected) = values.iter().find(|value| !matches!(value, Value::Array(_))) {
         return Err(unexpected_reply("a forced release", unexpected));
     }
-    // The first nodes to break a hold notify its holder, which may then release on the others. So the replies don't
-    // show who ended a hold.
+    // The first nodes to end a hold notify its holder, which may then release the hold on the other nodes. So the
+    // replies don't show who ended a hold, and all selected holders are returned.
     Ok(holders.into_iter().map(|(_, holder)| holder).collect())
 }

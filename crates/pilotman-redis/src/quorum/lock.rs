@@ -132,7 +132,7 @@ impl QuorumLock {
         self.layout.scripts()
     }
 
-    /// Returns the keys that the scripts take on a node, with room for one more.
+    /// Returns the keys that the scripts take on a node. The list has room for one more, which a release may add.
     pub(super) fn script_keys(&self, index: usize) -> ScriptWords<'_, 8> {
         let Keys { lock, queue, waiters, counter, membership, details, .. } = &*self.keys[index];
         [lock, queue, waiters, counter, membership, details]
@@ -176,7 +176,8 @@ pub(super) fn lease(attempt: &Attempt) -> Duration {
     attempt.spec.lease.unwrap_or(crate::RedisBackend::DEFAULT_LEASE)
 }
 
-/// Returns the timeout for the nodes' replies. It is shorter than the engine's, so that an error can include the votes.
+/// Returns the timeout for the nodes' replies. It is shorter than the engine's timeout, so that the backend fails first
+/// and its error can include the votes.
 pub(super) fn request_limit(attempt: &Attempt) -> Duration {
     operation_limit(Some(lease(attempt))) * 3 / 4
 }
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_read() {
+    fn replies_are_parsed() {
         let now = || [bulk("1763772000"), bulk("123456")];
         let reply = |parts: Vec<Value>| parse_reply(&Value::Array(parts), 0).map(|(reply, _)| reply);
         let [seconds, micros] = now();

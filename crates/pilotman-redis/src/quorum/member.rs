@@ -54,8 +54,10 @@ struct State {
     record_prefix: Arc<str>,
     clock_checked: Option<Time>,
     recorded_deviation: Option<i128>,
+    /// How many times this process has read the membership record.
     record_reads: u64,
-    refusal: Option<(Error, Time)>,
+    /// Why the node failed the checks for admission, and the time of the next retry.
+    admission_error: Option<(Error, Time)>,
 }
 
 /// A reading of the node's clock (`micros`), and the local time that it corresponds to (`at`).
@@ -121,7 +123,8 @@ impl Member {
         changed
     }
 
-    /// Records the node's time from the reply to a request sent at `sent`. The fastest recent reading wins.
+    /// Records the node's time from the reply to a request sent at `sent`. Of the recent readings, the one with the
+    /// shortest round trip is kept.
     pub(super) fn record_clock_reading(&self, live: &Live, micros: u64, sent: Time) {
         // The servers of a cluster have different clocks.
         if self.node.spec.is_clustered() {
@@ -149,7 +152,8 @@ impl Member {
         Some((i128::from(reading.micros) + now.since(reading.at).as_micros() as i128, reading.round_trip / 2))
     }
 
-    /// Returns whether to update the record's last-use time, which is due once per [`LAST_USE_INTERVAL`].
+    /// Returns whether the caller should update the record's last-use time. Returns `true` at most once per
+    /// [`LAST_USE_INTERVAL`].
     pub(super) fn claim_last_use_update(&self, now: Time) -> bool {
         let mut state = self.state();
         let due = now >= state.last_use.after(LAST_USE_INTERVAL) && self.node.is_connected();
@@ -170,7 +174,7 @@ impl Member {
         self.state().admitted == live.generation
     }
 
-    /// Returns `false` if this process can't have sent an acquire to the node.
+    /// Returns whether any connection to the node was admitted. If none was, this process has sent it no acquire.
     pub(super) fn was_ever_admitted(&self) -> bool {
         self.state().admitted != 0
     }
@@ -199,13 +203,13 @@ impl Member {
     }
 
     /// Returns why the node recently failed the membership check.
-    pub(super) fn refusal(&self, now: Time) -> Option<Error> {
+    pub(super) fn recent_admission_error(&self, now: Time) -> Option<Error> {
         let state = self.state();
-        state.refusal.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| error.clone())
+        state.admission_error.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| error.clone())
     }
 
-    pub(super) fn refuse(&self, now: Time, error: &Error) {
-        self.state().refusal = Some((error.clone(), now.after(MAX_RETRY_DELAY)));
+    pub(super) fn set_admission_error(&self, now: Time, error: &Error) {
+        self.state().admission_error = Some((error.clone(), now.after(MAX_RETRY_DELAY)));
     }
 
     /// Returns whether the clock was recently compared with its recorded deviation.

@@ -2,9 +2,9 @@
 
 // Each module imports only those listed after it:
 // - `records`, `backend`: the interface to the engine
-// - `inspect`: showing and breaking holds
+// - `inspect`: showing and force-releasing holds
 // - `acquire`: one attempt, until a quorum grants it
-// - `follow_up`, `renew`, `fill`: renewing a hold, and extending it to all nodes
+// - `follow_up`, `renew`, `fill`: renewing a hold, and copying it to the nodes that lack it
 // - `release`, `tokens`, `request`: the other requests to the nodes
 // - `nodes`: all nodes together, with their connections, membership and clocks
 // - `hold`: the nodes that count for a hold

@@ -87,7 +87,7 @@ impl Quorum {
         let process = process::name(&environment);
         for (index, member) in self.members.iter().enumerate() {
             let holds = self.holds.clone();
-            member.node.start(environment.clone(), process.clone(), move |id| holds.on_broken(index, id));
+            member.node.start(environment.clone(), process.clone(), move |id| holds.on_force_release(index, id));
             let quorum = Arc::downgrade(self);
             member.node.set_notice_callback(move |notice| {
                 if let Some(quorum) = quorum.upgrade() {
@@ -144,9 +144,9 @@ impl Quorum {
         }
     }
 
-    /// Returns the time at which a majority was first known to be out of quarantine. Earlier votes don't count. A node
-    /// may have voted and then lost its data. Another client could then conclude that all nodes are unused, and lift
-    /// their quarantine.
+    /// Returns the time at which a majority was first known to be out of quarantine. Earlier votes don't count, because
+    /// a node may have voted and then lost its data. Another client could then conclude that all nodes are unused, and
+    /// lift their quarantine.
     pub(super) fn votes_count_from(&self) -> Time {
         match self.options.quarantine {
             true => Time::from_nanos(self.voting_since.load(Ordering::Acquire)),
@@ -182,8 +182,9 @@ impl Quorum {
                 if matches!(incident, ClockStepped { .. }) {
                     member.forget_clock();
                 }
-                // An idle client notices a restart late, perhaps after the quarantine has ended. So it counts from the
-                // end of its connection. If the restart came later, the membership record extends the quarantine.
+                // An idle client notices a restart late, perhaps after the quarantine has ended. So the quarantine is
+                // measured from the time at which the connection ended. If the restart came later than that, the
+                // membership record extends the quarantine.
                 let now = self.now();
                 let since = member.disconnected_at().filter(|_| matches!(incident, Restarted)).unwrap_or(now);
                 let end = since.after(self.options.longest_lease);
@@ -239,7 +240,7 @@ impl Quorum {
         if !member.is_admitted(&live) {
             let (quorum, live) = (self.clone(), live.clone());
             // Run this in the background: a caller that stopped polling would keep `member.admitting` locked.
-            self.background.finish(async move { quorum.admit_connection(index, &live).await }).await?;
+            self.background.run_and_wait(async move { quorum.admit_connection(index, &live).await }).await?;
         }
         if !member.is_clock_checked(self.now()) && self.deviation(index).is_some() {
             self.check_clock(index).await?;
@@ -253,7 +254,7 @@ impl Quorum {
         if member.is_admitted(live) {
             return Ok(());
         }
-        if let Some(refusal) = member.refusal(self.now()) {
+        if let Some(refusal) = member.recent_admission_error(self.now()) {
             return Err(refusal);
         }
         let checks = async {
@@ -262,7 +263,7 @@ impl Quorum {
         };
         checks.await.inspect_err(|error| {
             if error.kind() == ErrorKind::Misconfigured {
-                member.refuse(self.now(), error);
+                member.set_admission_error(self.now(), error);
             }
         })?;
         if live.run_id.is_empty() && !member.node.spec.is_clustered() && self.options.quarantine {
@@ -372,7 +373,8 @@ impl Quorum {
 
     /// Ends all connections.
     pub(super) async fn close(&self) {
-        // A node that we never reached has nothing to release. Closing it ends the tasks that wait for its connection.
+        // A node that we never reached has nothing to release. Close it first, to end the tasks that are waiting to
+        // connect to it.
         for member in self.members.iter().filter(|member| !member.was_ever_admitted() && !member.node.is_connected()) {
             member.node.close();
         }

@@ -81,8 +81,8 @@ impl Redlock {
     }
 
     /// Sets whether a node is quarantined after a restart, a promotion, a flush or a clock step. Default: `true`.
-    /// Without quarantine, such a node can give two holders a majority each. Turn it off only if the nodes keep every
-    /// write (`appendfsync always`, no failover) and their clocks are never stepped.
+    /// Without quarantine, such a node can give two holders a majority each. Turn quarantine off only if the nodes keep
+    /// every write (`appendfsync always`, no failover) and their clocks are never stepped.
     pub fn quarantine(mut self, on: bool) -> Self {
         self.quarantine = on;
         self

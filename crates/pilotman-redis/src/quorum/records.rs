@@ -24,7 +24,7 @@ impl Quorum {
             .map(|index| {
                 let (quorum, reply) = (self.clone(), request(self.members[index].node.clone()));
                 self.background
-                    .finish(async move {
+                    .run_and_wait(async move {
                         quorum.admit(index).await?;
                         within(&quorum.members[index].node, OPERATION_LIMIT, reply).await
                     })
@@ -53,7 +53,8 @@ impl RecordStore for RedlockBackend {
                 async move { records::read(&node, &key).await }
             };
             let found = self.quorum.query_majority(request).await?.into_iter().flatten();
-            // A node that received the record late reports a lower age.
+            // Among copies of the latest version, take the oldest: a node that received the record late reports too low
+            // an age.
             Ok(found.max_by_key(|record| (record.version, record.age)))
         })
     }

@@ -79,7 +79,8 @@ impl QuorumRelease {
         let answer = node.run(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
-            // On a retry, the first request may have released the hold.
+            // The hold was not found. If the request was resent, its first copy may have released the hold, so count
+            // that as a success.
             Value::Int(0) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
         }
@@ -141,7 +142,8 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
                 })
                 .await
             }
-            // Take only the replies that have arrived. This poll also keeps later ones from waking the caller.
+            // Take only the replies that have arrived. This poll uses a no-op waker, so later replies don't wake the
+            // caller.
             false => tokio::task::unconstrained(pending.next()).now_or_never().flatten(),
         };
         let Some((index, result)) = next else { break };

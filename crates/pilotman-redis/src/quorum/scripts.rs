@@ -32,6 +32,7 @@ pub(super) struct Scripts {
     pub(super) fill: Script,
     /// Raises a node's token counter.
     pub(super) raise: Script,
+    /// Issues a new token for a local hand-off.
     pub(super) next_token: Script,
     pub(super) inspect: Script,
     pub(super) force_release: Script,
@@ -45,7 +46,8 @@ static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
     let scripts =
         Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW);
     Scripts {
-        // One letter per key, then per argument: `n` has a value for each request, `1` is shared by the batch.
+        // The first string has one character per key, the second one per argument. `n` means that each request has its
+        // own value, and `1` that the whole batch shares one.
         acquire: scripts.acquire.with_batch("nnnn1n", "1nn", &[lua!("acquire_batch")]),
         release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS = N\n", RELEASE_BATCH]),
         ..scripts

@@ -1,9 +1,9 @@
 //! Agrees on a fencing token that is larger than those of all earlier holders.
 //!
 //! Each node returns a token larger than its earlier ones, usually the one that the client proposed. If the tokens
-//! differ, the largest wins, but a quorum of nodes must first store it while they still have the hold. Any later quorum
-//! overlaps that one, and so gets a larger token. Without this step, the next holder might miss the only node that
-//! knows the token.
+//! differ, the largest wins, but a quorum of nodes must first store that token while they still have the hold. Any
+//! later quorum overlaps that one, and so gets a larger token. Without this step, the next holder might miss the only
+//! node that knows the token.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -107,7 +107,8 @@ impl QuorumAcquire<'_> {
         self.nodes.iter().enumerate().map(move |(index, node)| match node {
             NodeState { error: Some(error), .. } => Vote::Failed(error.clone()),
             NodeState { vote: Some(_), .. } if counted & bit(index) != 0 => Vote::Granted,
-            // No grant counts until a majority is out of quarantine, but that doesn't make this node quarantined.
+            // No grant counts until a majority is out of quarantine. This node itself is not quarantined, so don't
+            // report it as `SetAside`.
             NodeState { vote: Some(_), is_quarantined: false, .. } if !is_majority_voting => Vote::Granted,
             NodeState { vote: Some(_), .. } => Vote::SetAside,
             // This is no proof of contention: the node's "holder" may be a client that waits for the quarantine to end.
@@ -122,6 +123,7 @@ impl QuorumAcquire<'_> {
         self.quorum.votes(self.lock.needed, self.node_votes(counted))
     }
 
+    /// Stores the current votes with the lock, so that the error of a failed acquire can include them.
     pub(super) fn remember_votes(&self) {
         self.lock.set_refusal(Some(self.tally()));
     }

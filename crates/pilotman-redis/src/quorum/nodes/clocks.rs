@@ -1,7 +1,7 @@
 //! Computes the median of the nodes' clocks, and detects clock steps (jumps).
 //!
-//! A clock's *deviation* is its offset from the median. Each node's membership record stores it, so a change reveals a
-//! step.
+//! A clock's *deviation* is its offset from the median. Each node's membership record stores the deviation, so a change
+//! in it reveals a step.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -62,7 +62,7 @@ impl Quorum {
             }
             quorum.update_record(index, Action::Check).await.map(drop)
         };
-        self.background.finish(check).await
+        self.background.run_and_wait(check).await
     }
 
     /// Ensures that a majority of the clocks were checked recently. Sends no requests while the nodes are in regular

@@ -2,8 +2,8 @@
 //!
 //! Comparing run ids would suffice, but the user may lack permission to read them. So each connection also subscribes
 //! to a channel named after its process and node, and then counts the subscribers on the other nodes' channels. If two
-//! connections reach the same server, at least the later one sees the other. Channels span databases, and a
-//! subscription ends with its connection.
+//! connections reach the same server, at least the later one sees the other. All databases of a server share their
+//! channels, and a subscription ends with its connection.
 
 use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{Error, Result};

@@ -1,8 +1,8 @@
 //! Maintains each node's membership record, which detects clients with a different node list and nodes that lost locks.
 //!
 //! A node without a record may have lost locks, so its new record starts a quarantine and carries the client's random
-//! nonce. If every node still has a nonce, none was ever used. A client then *claims* each node by replacing that nonce
-//! with its own, and *lifts* (ends) the quarantines.
+//! nonce. If every node still has a nonce, none was ever used. A client then *claims* each node by replacing the node's
+//! nonce with the client's own, and *lifts* (ends) the quarantines.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -62,10 +62,11 @@ impl Quorum {
     pub(in crate::quorum) async fn join(self: &Arc<Self>, index: usize) -> Result<()> {
         let quorum = self.clone();
         // A caller may stop polling, so its future must not hold the mutex.
-        self.background.finish(async move { quorum.join_if_needed(index).await }).await
+        self.background.run_and_wait(async move { quorum.join_if_needed(index).await }).await
     }
 
-    /// Returns whether the node has a membership record, with no first-use quarantine left to lift.
+    /// Returns whether the node has a membership record, and is not in the quarantine of a never-used node, which a
+    /// client may lift.
     async fn has_joined(&self, index: usize) -> Result<bool> {
         let record = self.update_record(index, Action::Check).await?;
         Ok(record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine))
@@ -87,7 +88,8 @@ impl Quorum {
             if !self.is_first_use(index, &nonce).await {
                 break;
             }
-            // The client with the smallest nonce lifts the quarantine. If it takes too long, any client may.
+            // The client with the smallest nonce lifts the quarantine. If that client takes too long, any client may do
+            // so.
             if self.lift_all(&nonce, self.now().since(started) < LIFT_TIMEOUT / 4).await {
                 return Ok(());
             }
@@ -117,7 +119,7 @@ impl Quorum {
         self.report_status();
     }
 
-    /// Returns whether all other nodes are unused. Then this node can't have lost a lock.
+    /// Returns whether all other nodes are unused. If they are, this node can't have lost a lock.
     async fn is_first_use(&self, index: usize, nonce: &str) -> bool {
         let others = (0..self.members.len()).filter(|other| *other != index);
         let mut pending: FuturesUnordered<_> =
@@ -264,7 +266,8 @@ impl Quorum {
                 _ => member.set_initial_quarantine(Time::ZERO),
             }
         }
-        // The script has compared the clock's offset from the median with the recorded one, or none is recorded.
+        // The clock counts as checked if the script compared its deviation with the recorded one, or if there is no
+        // recorded one to compare with.
         if (deviation.is_some() || member.recorded_deviation().is_none()) && membership != Membership::Absent {
             member.set_clock_checked(sent);
         }

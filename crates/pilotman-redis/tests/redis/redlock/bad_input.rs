@@ -116,14 +116,14 @@ async fn a_lease_over_the_agreed_maximum_is_refused() {
     assert!(error.to_string().contains("20s") && error.has_no_effect(), "{error}");
     assert!(agreed.mutex("m").lease(ms(20_000)).try_acquire().await.unwrap().is_some());
     // Another program sets a higher `longest_lease` than the nodes have recorded.
-    let greedy = quorum_locks(quorum.redlock().longest_lease(ms(40_000)));
-    let error = greedy.mutex("m").try_acquire().await.unwrap_err();
+    let longer = quorum_locks(quorum.redlock().longest_lease(ms(40_000)));
+    let error = longer.mutex("m").try_acquire().await.unwrap_err();
     assert_kind_and_text(&error, ErrorKind::Misconfigured, &["20s", "40s"]);
-    assert_kind_and_text(&greedy.check().await.unwrap_err(), ErrorKind::Misconfigured, &["20s", "40s"]);
+    assert_kind_and_text(&longer.check().await.unwrap_err(), ErrorKind::Misconfigured, &["20s", "40s"]);
     // A shorter one is accepted.
-    let modest = quorum_locks(quorum.redlock().longest_lease(ms(5000)));
-    modest.check().await.unwrap();
-    assert!(modest.mutex("other").try_acquire().await.unwrap().is_some());
+    let shorter = quorum_locks(quorum.redlock().longest_lease(ms(5000)));
+    shorter.check().await.unwrap();
+    assert!(shorter.mutex("other").try_acquire().await.unwrap().is_some());
     for bad in [RedisBackend::SHORTEST_LEASE - ms(1), RedisBackend::LONGEST_LEASE + ms(1)] {
         assert_eq!(refused(quorum.redlock().longest_lease(bad)).kind(), ErrorKind::Misconfigured);
     }

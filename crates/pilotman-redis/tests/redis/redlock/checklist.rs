@@ -1,14 +1,15 @@
 //! A checklist of Redlock scenarios: those that RedLock.net tests, and those that other libraries leave untested.
 //!
-//! - `parity`: three of five or six nodes up, overlap, sequence, race, renewal counts, crash, cancel, password,
-//!   database, key format, TLS, user-supplied client, no nodes.
+//! - `parity`: only three nodes of five or six are up; overlapping, sequential and racing acquires; renewal counts; a
+//!   crashed holder; cancellation; password, database, key format and TLS; a user-supplied client; an empty node list.
 //! - [`hung`]: one node hangs.
 //! - [`renewal`]: a lock acquired on the second attempt is renewed (RedLock.net #97); a renewal never re-creates a hold
 //!   (RedLock.net #48); a node is out of memory or read-only during a renewal; the shortest lease; 10 000 holds; a
 //!   dropped guard.
 //! - [`loss`], `faults`: a loss is reported before another client can acquire the lock (hung holder, clocks, restarts,
 //!   promotion).
-//! - [`waiting`]: ties on an even number of nodes; a crash among 100 000 expiring keys; order with a node missing.
+//! - [`waiting`]: ties on an even number of nodes; a holder's crash while the nodes have 100 000 expiring keys; the
+//!   order of waiters while a node is down.
 //! - [`tokens`]: tokens across restarts, failovers and changing majorities.
 //! - [`release`]: double release; release after expiry.
 //! - This file: a key format without a placeholder. `tests/redis/bad_input.rs` covers it too, since each node has its

@@ -1,8 +1,12 @@
-//! Tests that known defects of other libraries don't occur here. Each test is named after the library and its defect.
+//! Tests that known defects of other libraries don't occur here. Each test is named after a library and its defect, and
+//! asserts that `pilotman` does *not* behave that way. `medallion` stands for the .NET library DistributedLock.
 //!
-//! Other files cover these: rslock's failed `extend` that unlocks (`renewal::transient_oom…`) and its wait for a hung
-//! node (`hung`); redsync's bare majority (`faults`); Redisson's unrenewed and endlessly renewed locks (`renewal`);
-//! rueidislock's wait for a missing expiry notification (`waiting::waiter_wakes…`).
+//! Other files cover these defects:
+//!
+//! - rslock unlocks when `extend` fails (`renewal::transient_oom…`), and waits for a hung node (`hung`).
+//! - redsync holds a lock on only a bare majority of the nodes (`faults`).
+//! - Redisson fails to renew some locks, and renews others endlessly (`renewal`).
+//! - rueidislock waits for an expiry notification that doesn't come (`waiting::waiter_wakes…`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -160,8 +164,7 @@ async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// After a long wait, the holder still gets a full lease or the whole of the shorter initial lease that a hand-off
-/// grants.
+/// The time spent waiting is not deducted from the lease, nor from the shorter initial lease that a hand-off grants.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the wait has to last longer than an initial lease"]
 async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
@@ -211,7 +214,7 @@ async fn redsync_a_release_waits_for_ever() {
     quorum.nothing_left(LONG).await;
 }
 
-/// All waiters of a process shared few subscriptions, and ran out of them; others missed their wake-ups.
+/// The waiters of a process shared a small pool of subscriptions, which ran out. Some waiters missed their wake-ups.
 #[tokio::test(flavor = "multi_thread")]
 async fn redisson_waiters_run_out_of_subscriptions() {
     const NAMES: usize = 100;

@@ -17,7 +17,8 @@ const WAIT: &str = "return redis.call('SET', KEYS[2], ARGV[1] .. '_WRITERWAITING
 const RELEASE: &str = "if redis.call('GET', KEYS[2]) == ARGV[1] then return redis.call('DEL', KEYS[2]) end
     return redis.call('SREM', KEYS[1], ARGV[1])";
 
-/// Runs a step of the .NET client on all nodes. Without a majority, it releases and returns `false`.
+/// Runs a step of the .NET client on all nodes. If the step doesn't succeed on a majority, releases the lock and
+/// returns `false`.
 fn run_as_dotnet(quorum: &TestNodes, script: &str) -> bool {
     let run = |script: &str| {
         let reply = |node: &Node| node.cli(&["EVAL", script, "2", "c.readers", "c.writer", DOTNET_ID]).unwrap();
@@ -82,7 +83,7 @@ async fn their_writer_waits_for_our_reader_and_keeps_new_ones_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn own_and_dotnet_holds_can_be_inspected_and_broken() {
+async fn own_and_dotnet_holds_can_be_inspected_and_force_released() {
     let (quorum, locks) = start().await;
     let mut last = 0;
     for (primitive, script) in [(Primitive::Read, READ), (Primitive::Write, WRITE)] {

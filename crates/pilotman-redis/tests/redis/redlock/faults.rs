@@ -53,7 +53,7 @@ impl Rival {
             loop {
                 let locks = locks();
                 let mutex = locks.mutex("m").lease(LEASE);
-                // Alternate single attempts and waits. Either may fail without a quorum.
+                // Alternate single attempts and waits. Either may fail for lack of a quorum.
                 let mut got = mutex.try_acquire().await.unwrap_or(None);
                 if got.is_none() {
                     got = mutex.acquire_timeout(ms(100)).await.ok();
@@ -192,7 +192,7 @@ async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_newcomer_in() {
     a_clock_step_lets_no_rival_in(Rivals::New).await;
 }
 
-/// The lease lasts longer on that node, which delays nobody.
+/// The lease lasts longer on the node whose clock was set back, but that delays nobody.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals, and a lease that has to pass"]
 async fn clock_stepped_back_loses_no_hold_and_delays_no_waiter() {
@@ -261,7 +261,7 @@ async fn one_of_three_nodes_hung_during_contended_rounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the same again with more nodes"]
-async fn one_node_hung_during_a_hundred_contended_rounds() {
+async fn one_of_three_or_five_nodes_hung_during_contended_rounds() {
     one_node_hung_during_contended_rounds(&[3, 5]).await;
 }
 
@@ -284,7 +284,7 @@ async fn renewed_or_lost(holds: &[(Guard, History, HoldTracker)]) {
 
 /// Kills two of five nodes under many contended holds. Each hold survives, or is reported lost before a rival gets it.
 /// Returns the number that survive.
-async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
+async fn survivors_of_losing_two_of_five_nodes(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
     let mut quorum = TestNodes::start_initialized(5).await;
     let (locks, rival) = (quorum.ready().await, quorum.ready().await);
@@ -313,7 +313,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
         while !is_last_pass {
             is_last_pass = stopped.load(Ordering::Relaxed);
             for (nth, history) in histories.iter().enumerate() {
-                // It may fail without a quorum.
+                // The attempt may fail for lack of a quorum.
                 if let Ok(Some(guard)) = rival.mutex(format!("m{nth}")).lease(LEASE).try_acquire().await {
                     history.acquired("the rival", &guard).considers_held();
                     kept.push(guard);
@@ -328,7 +328,7 @@ async fn two_of_five_lost(locks_held: usize, renewed_before: bool) -> usize {
         quorum.0[nth].kill().unwrap();
     }
     renewed_or_lost(&holds).await;
-    // They come back empty.
+    // The nodes come back empty.
     for nth in [0, 1] {
         quorum.0[nth].restart().unwrap();
     }
@@ -348,7 +348,7 @@ async fn new_holds_survive_losing_two_of_five_nodes() {
     if !run_isolated(module_path!(), "new_holds_survive_losing_two_of_five_nodes") {
         return;
     }
-    let kept = two_of_five_lost(10, false).await;
+    let kept = survivors_of_losing_two_of_five_nodes(10, false).await;
     assert!(kept >= 6, "{kept}");
 }
 
@@ -358,8 +358,9 @@ async fn a_hundred_renewed_holds_survive_losing_two_of_five_nodes() {
     if !run_isolated(module_path!(), "a_hundred_renewed_holds_survive_losing_two_of_five_nodes") {
         return;
     }
-    // A hold that the rival contended at that moment may lack a node, and is then reported lost.
-    let kept = two_of_five_lost(100, true).await;
+    // A hold may be missing from a node if the rival was trying that lock when the nodes died. Such a hold is reported
+    // lost.
+    let kept = survivors_of_losing_two_of_five_nodes(100, true).await;
     assert!(kept >= 95, "{kept}");
 }
 
@@ -369,6 +370,6 @@ async fn a_hundred_new_holds_survive_losing_two_of_five_nodes() {
     if !run_isolated(module_path!(), "a_hundred_new_holds_survive_losing_two_of_five_nodes") {
         return;
     }
-    let kept = two_of_five_lost(100, false).await;
+    let kept = survivors_of_losing_two_of_five_nodes(100, false).await;
     assert!(kept >= 90, "{kept}");
 }

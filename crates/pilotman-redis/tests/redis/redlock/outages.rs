@@ -9,14 +9,14 @@ use pilotman_testkit::servers::redis::Cluster;
 use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter};
 use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock};
 
-/// The nodes grant the lock to the first waiter, but that waiter doesn't hold it.
+/// The nodes grant the lock to the first waiter, but two of them are quarantined, so that waiter doesn't hold it.
 #[tokio::test(flavor = "multi_thread")]
 async fn quarantine_is_not_contention_for_a_second_client() {
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[..2].iter_mut().for_each(|node| node.restart().unwrap());
     let proxies = quorum.proxies();
     let (first, second) = (quorum.ready().await, proxies.ready().await);
-    // The other nodes refuse first.
+    // Delay one quarantined node, so that the refusals of the other nodes arrive first.
     proxies.0[0].delay(Duration::ZERO, ms(50));
     let waiting = waiter(&first.mutex("m"));
     quorum.held_on("m", 3).await;

@@ -12,7 +12,8 @@ use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{LONG, at, eventually, ms};
 
-/// The limit for an immediate operation on a busy machine. Waiting for a hung node takes longer.
+/// The time limit for an operation that should not wait, with room for a busy machine. Waiting for a hung node takes
+/// longer.
 pub(crate) const FAST_LIMIT: Duration = Duration::from_secs(1);
 
 /// Nodes that a test may break.
@@ -215,8 +216,8 @@ pub(crate) fn scripts_run(node: &Node) -> u64 {
     calls("evalsha").unwrap_or(0) + calls("eval").unwrap_or(0)
 }
 
-/// Makes a node the replica of a port that never answers, so it keeps its data. Keep the returned listener for as long
-/// as the node must stay detached.
+/// Makes a node the replica of a primary that never answers, so that the node keeps its data. Keep the returned
+/// listener for as long as the node must stay detached.
 pub(crate) fn detach(node: &Node) -> TcpListener {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     node.cli(&["REPLICAOF", "127.0.0.1", &silent.local_addr().unwrap().port().to_string()]).unwrap();

@@ -14,7 +14,7 @@ use crate::redlock::quorum::{TestNodes, quorum_locks, redlock, start};
 /// A clock that has been behind from the start must not be treated as stepped, nor be used as the median time,
 /// whichever nodes a client reaches.
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_clock_causes_no_quarantine() {
+async fn clock_that_was_always_behind_causes_no_quarantine() {
     let nodes = TestNodes(start(3, |_| Node::start_with_clock(&[]).unwrap()));
     nodes.0[0].step_clock(-2).unwrap();
     let quorum = nodes.initialize().await;

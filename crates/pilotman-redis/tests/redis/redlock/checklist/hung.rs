@@ -29,7 +29,7 @@ async fn hung_node_does_not_delay_acquire_or_release() {
         let mut quorum = TestNodes::start_initialized(count).await;
         let locks = quorum.ready().await;
         let held = acquire_many(&locks, LONG, 3).await;
-        // These acquires don't wait for all nodes.
+        // The acquires returned at a majority, so wait until all nodes have the locks.
         for nth in 0..3 {
             quorum.held_on(&format!("m{nth}"), count).await;
         }
@@ -84,7 +84,7 @@ async fn five_with_one_hung() -> (TestNodes, Redlock) {
     (quorum, options)
 }
 
-/// These are the steps of `pilotman run`.
+/// A new client acquires, releases and closes, as `pilotman run` does.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts five servers"]
 async fn new_client_never_waits_for_a_hung_node() {

@@ -136,7 +136,7 @@ async fn emptied_majority_is_reported_before_the_next_grant() {
     history.check();
 }
 
-/// One node is a primary with a replica, which lacks the lock when it takes over.
+/// One node is a primary with a replica. The replica takes over without having received the lock.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn promotion_of_an_empty_replica_lets_no_rival_in() {

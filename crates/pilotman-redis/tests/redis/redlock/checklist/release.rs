@@ -132,8 +132,8 @@ async fn bare_majority_with_a_deleted_key_is_lost() {
     }
 }
 
-/// A *fill* copies a hold to a node that lacks it. After `NOSCRIPT`, it is sent again, and so can arrive after the
-/// release.
+/// A *fill* copies a hold to a node that lacks it. After `NOSCRIPT`, the fill is sent again, and so can arrive after
+/// the release.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for two renewals"]
 async fn fill_that_follows_the_release_is_undone() {

@@ -15,7 +15,7 @@ use crate::redlock::quorum::{TestNodes, detach, queued, quorum_locks, scripts_ru
 
 /// RedLock.net #97: a lock acquired at the second attempt was never extended.
 #[tokio::test(flavor = "multi_thread")]
-async fn retry_then_renew() {
+async fn lock_acquired_on_a_retry_is_renewed() {
     /// Another program's lock value. It is set on two nodes, so that our client gets no quorum.
     const FOREIGN_VALUE: &str = "0123456789abcdef0123456789abcdef";
     let quorum = TestNodes::start_initialized(3).await;
@@ -29,7 +29,7 @@ async fn retry_then_renew() {
     // The waiter only queues after its first round has failed.
     queued(&quorum.0[0], "m", 1).await;
     delete_key("m", &quorum.0[..2]);
-    let waited = granted("the lock is free after a while", LONG, wait).await;
+    let waited = granted("the waiter gets the freed lock", LONG, wait).await;
     // The same with single attempts.
     set_foreign_lock("tried", &quorum.0[1..]);
     let tried = locks.mutex("tried").lease(SAFE_LEASE);
@@ -52,7 +52,7 @@ async fn retry_then_renew() {
 /// RedLock.net #48: a holder must not regain a lock that another client has held in between.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass twice"]
-async fn extension_never_resurrects_after_another_holder() {
+async fn renewal_never_restores_a_hold_after_another_holder() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
@@ -81,7 +81,7 @@ async fn extension_never_resurrects_after_another_holder() {
 
 /// A renewal doesn't recreate deleted keys, even if no other client held the lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn extension_recreates_nothing() {
+async fn renewal_recreates_no_deleted_keys() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
@@ -146,7 +146,7 @@ fn set_maxmemory(node: &Node, bytes: &str) {
     node.cli(&["CONFIG", "SET", "maxmemory", bytes]).unwrap();
 }
 
-/// rslock: an extension that failed for a moment released the lock everywhere.
+/// In rslock, a transient failure of a renewal released the lock on all nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_oom_in_renew_does_not_release() {
     let quorum = TestNodes::start_initialized(3).await;
@@ -199,7 +199,7 @@ async fn transient_readonly_in_renew_does_not_release() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// The lease is shorter than any internal constant.
+/// The shortest lease works, even where the backend's own delays and timeouts are longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn shortest_lease_is_kept_and_handed_off() {
     let quorum = TestNodes::start_initialized(3).await;

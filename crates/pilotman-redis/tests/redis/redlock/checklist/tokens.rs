@@ -56,7 +56,7 @@ async fn tokens_increase_across_restarts_without_persistence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_across_a_failover_that_loses_the_last_ones() {
+async fn tokens_increase_across_a_failover_that_loses_the_latest_tokens() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = TestNodes::start(2);
     let ports = [set.primary.port(), set.replicas[0].port()];
@@ -97,7 +97,7 @@ async fn tokens_increase_across_quorum_rotation() {
 
 /// One node's counter is far ahead. Clients that can't reach that node still get larger tokens.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_largest_token_of_one_node_is_not_undercut() {
+async fn tokens_increase_when_one_counter_is_far_ahead() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (all, without_node_0) = (quorum.ready().await, proxies.ready().await);
@@ -106,7 +106,7 @@ async fn the_largest_token_of_one_node_is_not_undercut() {
     let counter = "pilotman:quorum:token:mutex:{m}";
     // Only a majority is certain to have the token.
     let counters = quorum.0.iter().filter_map(|node| node.cli(&["GET", counter]).unwrap().integer());
-    assert!(counters.filter(|counter| counter.unsigned_abs() >= last[0]).count() >= 2, "wrong key");
+    assert!(counters.filter(|counter| counter.unsigned_abs() >= last[0]).count() >= 2, "no majority has the counter");
     let ahead = last[0] + 3_600_000_000;
     for node in &quorum.0 {
         // The other nodes are behind, so the client must raise a majority of the counters before it returns the token.

@@ -126,7 +126,7 @@ async fn tie_with_another_program_is_contention() {
     let error = locks.mutex("m").acquire_timeout(ms(500)).await.unwrap_err();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::TimedOut, "{error}");
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
-    within("what was granted is released", SHORT_TIMEOUT, async {
+    within("the grant on the other node is released", SHORT_TIMEOUT, async {
         while quorum.0[1].cli(&["EXISTS", "m"]).unwrap().integer() != Some(0) {
             tokio::time::sleep(ms(5)).await;
         }
@@ -191,7 +191,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
 /// All nodes grant the lock to a hung waiter, which blocks others for its initial lease.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
-async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_expired_grant() {
+async fn hung_waiter_blocks_for_its_initial_lease_and_ignores_the_expired_grant() {
     const LEASE: Duration = Duration::from_secs(3);
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
