@@ -187,8 +187,7 @@ impl AzureBlob {
     }
 
     /// Uses an existing client, with its own credential, transport and retries. By default, the SDK retries for up to a
-    /// minute, but this crate cancels each request after the operation timeout: 2 s, or a sixth of the lease if
-    /// that is less.
+    /// minute, but this crate cancels each request after the operation timeout of 2 s.
     ///
     /// Prefer a client with `RetryOptions::none()`. After a lost response, the SDK's retry can make a successful
     /// release report a lost hold. A force release takes 3 s with any supplied client, to protect the next holder from

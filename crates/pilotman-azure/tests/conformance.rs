@@ -11,7 +11,7 @@ fn main() -> std::process::ExitCode {
     // The shortest lease lasts 15 s, so the lease cases run only once: with the shared key and the async API.
     let key = suite::azurite("azure", suite::Access::SharedKey, NameRule::Strict);
     let sas = suite::azurite("azure-sas", suite::Access::Sas, NameRule::Strict);
-    let sas = sas.map(|under_test| under_test.lease_cases(LeaseCases::None).async_only().in_full_only());
+    let sas = sas.map(|under_test| under_test.lease_cases(LeaseCases::None).async_only().full_tier_only());
     pilotman_conformance::main_all(
         key.map(|under_test| under_test.lease_cases(LeaseCases::Async)).into_iter().chain(sas),
     )

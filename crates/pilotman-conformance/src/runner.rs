@@ -39,7 +39,7 @@ pub fn main(under_test: UnderTest) -> ExitCode {
 ///
 /// The quick tier is the default. It runs each case once for each backend, and varies the API (async or blocking) and
 /// the primitive from case to case. The full tier, `cargo test -- --include-ignored`, runs every case with both APIs
-/// and all primitives. It includes the backends that are [only in the full tier](UnderTest::in_full_only).
+/// and all primitives. It includes the backends that are [only in the full tier](UnderTest::full_tier_only).
 ///
 /// Do nothing with side effects before this call, as with [`main`].
 #[must_use = "it is the exit code of the test target"]
@@ -64,7 +64,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
     let mut shared = Vec::new();
     let mut trials = Vec::new();
     for mut under_test in backends {
-        if under_test.in_full_only && !is_full && !arguments.list {
+        if under_test.full_tier_only && !is_full && !arguments.list {
             continue;
         }
         if !is_full {
@@ -141,13 +141,13 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         Tiers::QuickAndFull => format!("{}::", under_test.name),
     };
     let quick = match tiers {
-        _ if under_test.in_full_only => BTreeSet::new(),
+        _ if under_test.full_tier_only => BTreeSet::new(),
         Tiers::FullOnly => chosen.iter().map(|variant| variant.name.clone()).collect(),
         Tiers::QuickAndFull => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
     };
     let mut names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
-    if !under_test.in_full_only {
+    if !under_test.full_tier_only {
         trials = claim_trials(under_test, &prefix, &capabilities, &chosen);
         names.extend(trials.iter().map(|trial| trial.name().to_owned()));
     }

@@ -61,7 +61,7 @@ pub struct UnderTest {
     pub(crate) async_only: bool,
     pub(crate) lease_cases: LeaseCases,
     pub(crate) settle: Option<Duration>,
-    pub(crate) in_full_only: bool,
+    pub(crate) full_tier_only: bool,
 }
 
 impl UnderTest {
@@ -87,7 +87,7 @@ impl UnderTest {
             async_only: false,
             lease_cases: LeaseCases::All,
             settle: None,
-            in_full_only: false,
+            full_tier_only: false,
         }
     }
 
@@ -190,8 +190,8 @@ impl UnderTest {
     /// Tests this backend only in the full test tier (`cargo test -- --include-ignored`), and skips it in a default
     /// run. Use this for additional configurations of a backend, if its main configuration runs by default.
     /// [`main_all`](crate::main_all) describes the tiers.
-    pub fn in_full_only(mut self) -> Self {
-        self.in_full_only = true;
+    pub fn full_tier_only(mut self) -> Self {
+        self.full_tier_only = true;
         self
     }
 

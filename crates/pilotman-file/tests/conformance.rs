@@ -39,7 +39,7 @@ fn main() -> std::process::ExitCode {
         }
     });
     let both =
-        UnderTest::new("file-fallback", connect_with_fallback).lose(lose_both).names(1000).in_full_only().each_case(
+        UnderTest::new("file-fallback", connect_with_fallback).lose(lose_both).names(1000).full_tier_only().each_case(
             || {
                 let namespace = tempfile::tempdir().expect("can't create a temporary directory");
                 std::fs::create_dir(namespace.path().join("fallback")).expect("can't create a directory in it");

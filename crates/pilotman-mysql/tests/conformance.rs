@@ -6,6 +6,6 @@ use pilotman_core::NameRule;
 
 fn main() -> std::process::ExitCode {
     let mysql = suite::server("mysql", "mysql", NameRule::Strict);
-    let mysql = mysql.map(|under_test| under_test.async_only().in_full_only());
+    let mysql = mysql.map(|under_test| under_test.async_only().full_tier_only());
     pilotman_conformance::main_all(suite::server("mariadb", "mariadb", NameRule::DotNet).into_iter().chain(mysql))
 }

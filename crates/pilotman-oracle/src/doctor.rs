@@ -191,7 +191,7 @@ async fn check_sequence(session: &mut OracleSession, can_create: bool) -> Findin
             warning("has a large increment, so tokens can run ahead of the clock", "INCREMENT BY 1")
         }
         Ok(Some(settings)) if !settings.is_ordered => {
-            warning("is not ordered across the instances of a cluster (RAC)", "ORDER, unless there is one instance")
+            warning("is not ordered, which matters on a cluster (RAC) with several instances", "ORDER")
         }
         Ok(Some(_)) if !can_detect_restore => note("can repeat tokens after a restore, which this user can't detect")
             .advice(format!("GRANT SELECT ON SYS.V_$CONTAINERS TO {} {}", session.user(), failure::RDS_GRANT)),

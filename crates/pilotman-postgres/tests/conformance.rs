@@ -12,6 +12,6 @@ fn main() -> std::process::ExitCode {
         suite::server("postgres-transaction", "postgres", Scope::Transaction),
         suite::server("pgbouncer", "pgbouncer", Scope::Transaction),
     ];
-    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().full_tier_only());
     pilotman_conformance::main_all(suite::server("postgres", "postgres", Scope::Session).into_iter().chain(full_tier))
 }

@@ -40,7 +40,7 @@ fn main() -> std::process::ExitCode {
             dotnet_rw: true,
         }),
     ];
-    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().full_tier_only());
     pilotman_conformance::main_all(both_tiers.into_iter().flatten().chain(full_tier).collect::<Vec<UnderTest>>())
 }
 

@@ -70,7 +70,7 @@ impl AccessControl {
         let is_valid_scheme =
             !scheme.is_empty() && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         if !is_valid_scheme {
-            return Err(bad("has no scheme"));
+            return Err(bad("has no valid scheme"));
         }
         // A certificate subject may contain spaces and commas.
         if id.chars().any(char::is_control) || id != id.trim() || scheme == "world" && id != "anyone" {

@@ -9,7 +9,7 @@ fn main() -> std::process::ExitCode {
         suite::fixture("zookeeper-curator", "zookeeper", Layout::Curator),
         suite::fixture("zookeeper-ensemble", "zookeeper-ensemble", Layout::DotNet),
     ];
-    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().in_full_only());
+    let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().full_tier_only());
     pilotman_conformance::main_all(
         suite::fixture("zookeeper", "zookeeper", Layout::DotNet).into_iter().chain(full_tier),
     )

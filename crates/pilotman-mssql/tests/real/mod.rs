@@ -33,5 +33,5 @@ pub(crate) fn under_test() -> Option<UnderTest> {
     let connect = move |namespace: &str| {
         MsSqlBackend::new(options(&url, &format!("{namespace}."))).expect("the options are invalid")
     };
-    Some(UnderTest::new("mssql-server", connect).names(2000).in_full_only())
+    Some(UnderTest::new("mssql-server", connect).names(2000).full_tier_only())
 }

@@ -26,7 +26,7 @@ pub(crate) fn under_test() -> UnderTest {
     .async_only()
 }
 
-/// Parses a URL with user, password and connect string, but without options.
+/// Parses a URL with user, password and connect string, but without options or percent-encoding.
 fn parse_url(url: &str) -> Option<Oracle> {
     let (login, connect_string) = url.strip_prefix("oracle://")?.rsplit_once('@')?;
     let (user, password) = login.split_once(':')?;

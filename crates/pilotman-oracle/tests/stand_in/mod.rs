@@ -32,7 +32,7 @@ pub(crate) fn under_test() -> UnderTest {
         .lose(kill_holder)
         .leak_check(check_leftovers)
         .async_only()
-        .in_full_only()
+        .full_tier_only()
 }
 
 fn connect(place: &str) -> BackendWithoutViews {

@@ -1,5 +1,4 @@
-//! Tests that known defects of other libraries don't occur here. Each test is named after a library and its defect, and
-//! asserts that `pilotman` does *not* behave that way. `medallion` stands for the .NET library DistributedLock.
+//! Tests that known defects of other libraries don't occur here.
 //!
 //! Other files cover these defects:
 //!
@@ -19,9 +18,11 @@ use pilotman_testkit::timing::mostly_within;
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, run_isolated, waiter, within};
 use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, scripts_run};
 
+/// Guards against a defect of rslock.
+///
 /// A lease shorter than the library's internal 500 ms constant caused a panic, or was never extended.
 #[tokio::test(flavor = "multi_thread")]
-async fn rslock_a_short_lease_underflows() {
+async fn short_lease_does_not_underflow() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let mutex = locks.mutex("m").lease(ms(400));
@@ -41,9 +42,11 @@ async fn rslock_a_short_lease_underflows() {
     }
 }
 
+/// Guards against a defect of rslock.
+///
 /// The library kept a grant that arrived too late to use.
 #[tokio::test(flavor = "multi_thread")]
-async fn rslock_a_grant_that_comes_too_late_is_kept() {
+async fn late_grant_is_not_kept() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
@@ -57,9 +60,11 @@ async fn rslock_a_grant_that_comes_too_late_is_kept() {
     drop(within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap());
 }
 
+/// Guards against a defect of rslock.
+///
 /// Dropping a guard did nothing, or blocked. Tested inside a runtime, outside one, and on another thread.
 #[test]
-fn rslock_a_dropped_guard_does_nothing_or_blocks() {
+fn dropped_guard_releases_without_blocking() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let quorum = runtime.block_on(TestNodes::start_initialized(3));
     let locks = quorum.locks();
@@ -73,9 +78,11 @@ fn rslock_a_dropped_guard_does_nothing_or_blocks() {
     runtime.block_on(quorum.nothing_left(SHORT_TIMEOUT));
 }
 
+/// Guards against a defect of rslock.
+///
 /// The library trusted the first node's reply about whether a lock was free.
 #[tokio::test(flavor = "multi_thread")]
-async fn rslock_is_freed_trusts_the_first_node() {
+async fn status_does_not_trust_the_first_node() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let holders = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders };
@@ -97,9 +104,11 @@ async fn rslock_is_freed_trusts_the_first_node() {
     }
 }
 
+/// Guards against a defect of rslock.
+///
 /// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
-async fn rslock_work_pauses_during_an_extension() {
+async fn work_continues_during_a_renewal() {
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let ticks = Arc::new(AtomicU64::new(0));
@@ -130,9 +139,11 @@ async fn rslock_work_pauses_during_an_extension() {
     quorum.0.iter_mut().for_each(|node| node.thaw().unwrap());
 }
 
+/// Guards against a defect of node-redlock.
+///
 /// With an even number of nodes, a tied vote left the attempt pending forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_redlock_a_tie_never_settles() {
+async fn tie_is_settled() {
     let quorum = TestNodes::start_initialized(2).await;
     let locks = [quorum.ready().await, quorum.ready().await];
     for nth in 0..20 {
@@ -150,9 +161,11 @@ async fn node_redlock_a_tie_never_settles() {
     }
 }
 
+/// Guards against a defect of node-redlock.
+///
 /// The library measured the lease from the first try or from the last reply. It must be measured from the request.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_redlock_the_lease_begins_at_the_wrong_time() {
+async fn lease_begins_when_the_request_is_sent() {
     const LEASE: Duration = Duration::from_secs(6);
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
@@ -164,10 +177,12 @@ async fn node_redlock_the_lease_begins_at_the_wrong_time() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
+/// Guards against a defect of node-redlock.
+///
 /// The time spent waiting is not deducted from the lease, nor from the shorter initial lease that a hand-off grants.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the wait has to last longer than an initial lease"]
-async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
+async fn wait_does_not_count_against_the_lease() {
     const LEASE: Duration = Duration::from_secs(6);
     let quorum = TestNodes::start_initialized(3).await;
     let (other, holder) = (quorum.ready().await, quorum.ready().await);
@@ -180,9 +195,11 @@ async fn node_redlock_the_lease_of_a_waiter_begins_at_the_wrong_time() {
     assert!(left > ms(1000) && left <= LEASE, "{left:?}");
 }
 
+/// Guards against a defect of node-redlock.
+///
 /// Releasing an expired lock retried for seconds, and returned a generic error.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
+async fn release_of_an_expired_lock_is_not_retried() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
@@ -195,9 +212,11 @@ async fn node_redlock_release_of_an_expired_lock_tries_for_seconds() {
     assert!(start.elapsed() < FAST_LIMIT * 2, "{:?}", start.elapsed());
 }
 
+/// Guards against a defect of redsync.
+///
 /// Unlock and extend had no timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn redsync_a_release_waits_for_ever() {
+async fn release_times_out_if_the_majority_hangs() {
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
@@ -214,9 +233,11 @@ async fn redsync_a_release_waits_for_ever() {
     quorum.nothing_left(LONG).await;
 }
 
+/// Guards against a defect of Redisson.
+///
 /// The waiters of a process shared a small pool of subscriptions, which ran out. Some waiters missed their wake-ups.
 #[tokio::test(flavor = "multi_thread")]
-async fn redisson_waiters_run_out_of_subscriptions() {
+async fn waiters_do_not_run_out_of_subscriptions() {
     const NAMES: usize = 100;
     let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
@@ -241,11 +262,13 @@ async fn redisson_waiters_run_out_of_subscriptions() {
     quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
+/// Guards against a defect of Redisson.
+///
 /// Many locks at once overflowed the stack when they were renewed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: two thousand locks"]
-async fn redisson_many_locks_overflow_the_stack() {
-    if !run_isolated(module_path!(), "redisson_many_locks_overflow_the_stack") {
+async fn many_locks_do_not_overflow_the_stack() {
+    if !run_isolated(module_path!(), "many_locks_do_not_overflow_the_stack") {
         return;
     }
     const LEASE: Duration = Duration::from_millis(1500);
@@ -275,9 +298,11 @@ async fn redisson_many_locks_overflow_the_stack() {
     quorum.nothing_left(LONG).await;
 }
 
+/// Guards against a defect of DistributedLock.
+///
 /// Waiters polled, and took up to 800 ms to notice a release.
 #[tokio::test(flavor = "multi_thread")]
-async fn medallion_waiters_poll() {
+async fn waiters_do_not_poll() {
     let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut times = Vec::new();
@@ -306,10 +331,12 @@ async fn medallion_waiters_poll() {
     drop(granted("the lock is handed off", SHORT_TIMEOUT, next).await);
 }
 
+/// Guards against a defect of DistributedLock.
+///
 /// A late reply to one renewal counted for the next.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
-async fn medallion_an_old_renewal_counts_for_a_new_one() {
+async fn old_renewal_does_not_count_for_a_new_one() {
     const LEASE: Duration = Duration::from_secs(3);
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
