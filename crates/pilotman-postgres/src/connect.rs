@@ -212,8 +212,8 @@ impl Connector {
         // TLS is handled below the driver, in `wire`.
         let name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
         config.ssl_mode(SslMode::Disable).application_name(name);
-        let user =
-            postgres.user.clone().or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".to_owned());
+        let system_user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
+        let user = postgres.user.clone().or_else(system_user).unwrap_or_else(|| "postgres".to_owned());
         config.dbname(postgres.database.as_deref().unwrap_or(&user)).user(user);
         if let Some(password) = &postgres.password {
             config.password(password.read()?);
@@ -248,23 +248,24 @@ impl Connector {
             return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
         }
         let scope = self.postgres.scope;
-        if scope == Scope::Session && !self.postgres.trusts_pooler && key.map(SessionKey::process) != Some(process) {
+        let is_pooled = key.map(SessionKey::process) != Some(process);
+        if scope == Scope::Session && is_pooled && !self.postgres.trusts_pooler {
             return Err(Error::misconfigured(format!(
                 "{host} is behind a pooler, which may give a session's locks to others"
             ))
             .with_advice(
-                "connect to the server itself, or hold locks in transactions (scope=transaction); if the pooler gives each \
-                 connection a server session of its own (pool_mode=session), set pooler=session",
+                "connect to the server itself, or hold locks in transactions (scope=transaction); if the pooler gives \
+                 each connection a server session of its own (pool_mode=session), set pooler=session",
             ));
         }
-        if scope == Scope::Session && key.map(SessionKey::process) != Some(process) {
+        if scope == Scope::Session && is_pooled {
             if !self.is_pooler_checked.load(Ordering::Acquire) && self.is_shared(host, address, process).await? {
                 return Err(failure::shared_session());
             }
             self.is_pooler_checked.store(true, Ordering::Release);
         }
         // Behind a pooler in transaction mode, session settings would affect other clients.
-        let owns_server_session = scope == Scope::Session || key.map(SessionKey::process) == Some(process);
+        let owns_server_session = scope == Scope::Session || !is_pooled;
         if owns_server_session {
             client.batch_execute(SETTINGS).await.map_err(failed)?;
             if version >= VERSION_14

@@ -2,18 +2,18 @@
 
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
-use pilotman_session::{Attempted, Session};
+use pilotman_session::{Attempted, Host, Session};
 use tokio_postgres::error::SqlState;
 
 use crate::failure;
 use crate::key::PostgresKey;
-use crate::options::{Postgres, Scope, TlsMode};
+use crate::options::{DEFAULT_PORT, Postgres, Scope, TlsMode};
 use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
 use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
 /// Queries the free and total connections, the lock table size, the client check interval, and whether the role may
-/// use PL/pgSQL.
+/// use all that a wait in slices needs.
 const SETTINGS_QUERY: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
@@ -30,7 +30,8 @@ const SETTINGS_QUERY: &str = "select least(\
                           +pg_catalog.current_setting('max_prepared_transactions')::int8),\
                         coalesce(pg_catalog.current_setting('client_connection_check_interval',true),''),\
                         (select pg_catalog.has_language_privilege(oid,'USAGE') from pg_catalog.pg_language \
-                        where lanname='plpgsql')";
+                        where lanname='plpgsql') and pg_catalog.has_table_privilege('pg_catalog.pg_locks','SELECT') \
+                        and pg_catalog.has_function_privilege('pg_catalog.pg_sleep(float8)','EXECUTE')";
 
 const STANDBYS_QUERY: &str = "select count(*) from pg_catalog.pg_stat_replication";
 
@@ -82,7 +83,16 @@ fn schema_and_name(object: &str) -> (String, String) {
     let quoted = |part: &str| format!("'{}'", part.replace('\'', "''"));
     match object.split_once('.') {
         Some((schema, name)) => (quoted(schema), quoted(name)),
-        None => ("pg_catalog.current_schema()".to_owned(), quoted(object)),
+        None => {
+            // An existing object may be in any schema of the search path. A new one goes into the first.
+            let name = quoted(object);
+            let schema = format!(
+                "coalesce((select nspname from pg_catalog.pg_namespace where oid=(select relnamespace from \
+                 pg_catalog.pg_class where oid=pg_catalog.to_regclass(pg_catalog.quote_ident({name})))),\
+                 pg_catalog.current_schema())"
+            );
+            (schema, name)
+        }
     }
 }
 
@@ -128,8 +138,12 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     });
     if postgres.scope == Scope::Session && text(4) != "t" {
         findings.push(
-            Finding::warning("waits", "without PL/pgSQL, a waiter blocks VACUUM and CREATE INDEX CONCURRENTLY")
-                .advice("grant usage on language plpgsql to this role"),
+            Finding::warning(
+                "waits",
+                "the role may not use PL/pgSQL, pg_locks or pg_sleep, so a waiter blocks VACUUM and CREATE INDEX \
+                 CONCURRENTLY",
+            )
+            .advice("grant usage on language plpgsql, select on pg_locks and execute on pg_sleep to this role"),
         );
     }
     if postgres.tls == TlsMode::Prefer && postgres.certificates.authorities.is_some() {
@@ -174,16 +188,17 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         Some("0") => Finding::note("failover", "no standby is connected: the locks end with this server"),
         _ => Finding::note(
             "failover",
-            "locks are not replicated: after a failover all are free, while holders on the old primary continue until it stops",
+            "locks are not replicated: after a failover all are free, while holders on the old primary continue until \
+             it stops",
         )
         .advice("stop the old primary before the new one is promoted"),
     });
-    if postgres.user.is_none() && std::env::var_os("USER").is_none() {
+    if postgres.user.is_none() && postgres.database.is_none() {
         findings.push(
             Finding::warning(
                 "user",
-                "no user is configured and USER is unset (common under cron); a process with a different USER would \
-                 take its locks in a different database",
+                "no user or database is configured, so a process with a different USER, or with none (common under \
+                 cron), takes its locks in a different database",
             )
             .advice("set the user and the database"),
         );
@@ -203,7 +218,13 @@ async fn test_lock(session: &mut PostgresSession) -> Result<()> {
 
 /// Warns of libpq's variables that would change how `psql` connects with the same URL.
 fn environment_finding(postgres: &Postgres) -> Option<Finding> {
+    let has_default_port = |host: &Host| match host {
+        Host::Tcp(_, port) => *port == DEFAULT_PORT,
+        Host::Unix(path) => path.ends_with(&format!(".{DEFAULT_PORT}")),
+    };
+    let names_other_port = std::env::var("PGPORT").is_ok_and(|port| port.parse() != Ok(DEFAULT_PORT));
     let variables = [
+        ("PGPORT", names_other_port && postgres.hosts.iter().any(has_default_port)),
         ("PGSSLMODE", postgres.tls == TlsMode::Prefer),
         ("PGSSLROOTCERT", postgres.certificates.authorities.is_none()),
         ("PGUSER", postgres.user.is_none()),
@@ -241,15 +262,14 @@ fn pooler_finding(scope: Scope, is_pooled: bool) -> Finding {
         }
         (Scope::Session, true) => Finding::note(
             "pooler",
-            "the server is behind a pooler, and the options claim that it gives each connection a session of its own (pooler=session); \
-             the client can check that only in part",
+            "the server is behind a pooler, and the options claim that it gives each connection a session of its own \
+             (pooler=session); the client can check that only in part",
         )
         .advice("check that it has pool_mode=session for this database and user"),
-        (Scope::Transaction, true) => Finding::warning(
-            "pooler",
-            "each hold occupies one of the pooler's sessions until its release",
-        )
-        .advice("give these locks their own user or database, so that they get their own pool"),
+        (Scope::Transaction, true) => {
+            Finding::warning("pooler", "each hold occupies one of the pooler's sessions until its release")
+                .advice("give these locks their own user or database, so that they get their own pool")
+        }
         (Scope::Transaction, false) => {
             Finding::note("pooler", "each hold has its own transaction and session, which is safe behind a pooler")
         }
@@ -263,7 +283,7 @@ fn sequence_finding(sequence: &str, rights: &str) -> Finding {
         "make" => Finding::fine("tokens", "the role may create the sequence of the fencing tokens"),
         "use" => Finding::warning(
             "tokens",
-            "the role may use the sequence of the fencing tokens, but not raise it after the server has lost some",
+            "the role may use the sequence of the fencing tokens, but not raise it: tokens can repeat after a crash",
         )
         .advice(grant),
         "invalid" => {

@@ -43,7 +43,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
             .with_advice("raise max_locks_per_transaction at the server")
     } else if code == SqlState::READ_ONLY_SQL_TRANSACTION {
         Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary")
-    } else if is_transient(&code) {
+    } else if is_in_class(&code, &["08", "57"]) {
         Error::unavailable(with_cause("the server ended the session"))
     } else if is_permanent(&code) {
         Error::misconfigured(with_cause("the server can't run the statement"))
@@ -52,6 +52,12 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         Error::unavailable(with_cause("the server refused the statement"))
     };
     error.no_effect(true)
+}
+
+/// Converts the error of a statement, with `advice` if only a change of the configuration can help.
+pub(crate) fn statement_error_with_advice(error: tokio_postgres::Error, advice: String) -> Error {
+    let error = statement_error(error);
+    if error.kind() == ErrorKind::Misconfigured { error.with_advice(advice) } else { error }
 }
 
 /// Returns the advice for a missing permission. The server names the object only in its message.
@@ -95,16 +101,21 @@ pub(crate) fn is_shared_session(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| error.message().contains(SHARED_SESSION_MESSAGE))
 }
 
-/// Returns whether an error is in a transient SQLSTATE class: connection exception, insufficient resources, operator
-/// intervention or transaction rollback.
-fn is_transient(code: &SqlState) -> bool {
-    ["08", "53", "57", "40"].iter().any(|class| code.code().starts_with(class))
+/// Returns whether a SQLSTATE starts with one of these classes.
+fn is_in_class(code: &SqlState, classes: &[&str]) -> bool {
+    classes.iter().any(|class| code.code().starts_with(class))
 }
 
-/// Returns whether a retry can't help: a feature, schema, function or column is missing, or a sequence is exhausted. A
-/// missing table or sequence is not permanent, because the next attempt creates it.
+/// Returns whether a refused login may succeed later. The classes cover failed connections, rollbacks, exhausted
+/// resources, a database that is being moved, shutdowns, and system and internal errors.
+fn is_transient(code: &SqlState) -> bool {
+    *code != SqlState::CANT_CHANGE_RUNTIME_PARAM && is_in_class(code, &["08", "40", "53", "55", "57", "58", "XX"])
+}
+
+/// Returns whether repeating a statement can't help: a feature, schema, function or column is missing, a value is
+/// refused, or a sequence is exhausted. A missing table or sequence is not permanent: the next attempt creates it.
 fn is_permanent(code: &SqlState) -> bool {
-    *code != SqlState::UNDEFINED_TABLE && ["0A", "3F", "42", "2200H"].iter().any(|class| code.code().starts_with(class))
+    *code != SqlState::UNDEFINED_TABLE && is_in_class(code, &["0A", "22", "23", "3F", "42"])
 }
 
 /// Returns whether the server sent a TLS alert. TLS 1.3 rejects a client certificate only after the handshake.
@@ -133,9 +144,16 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
                 Error::misconfigured(format!("{host} requires a password, but none is set"))
                     .with_advice("set one, or let the server trust this client (pg_hba.conf)")
             }
-            () if inner.contains("unsupported authentication method") => {
+            () if inner.contains("unsupported authentication method") || inner.contains("unsupported SASL") => {
                 Error::misconfigured(format!("{host} requires an unsupported login method"))
                     .with_advice("use scram-sha-256, cert or trust for this client in pg_hba.conf")
+            }
+            () if inner.contains("SCRAM iteration count") => {
+                Error::misconfigured(format!("{host} requires too many SCRAM iterations for the role {user:?}"))
+                    .with_advice("set the password again, with scram_iterations of at most 100000")
+            }
+            () if inner.contains("embedded null") => {
+                Error::misconfigured("the user, password, database, application-name or options contain a NUL byte")
             }
             () if is_tls_alert(&error) => Error::misconfigured(format!("TLS with {host} failed"))
                 .with_advice("check that the client certificate is valid, and that the server trusts its authority")
@@ -178,9 +196,8 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
             .with_advice("leave it out, or add it to ignore_startup_parameters at the pooler")
     } else if code == SqlState::TOO_MANY_CONNECTIONS {
         Error::unavailable(with_cause(format!("{host} has no connection left")))
-            .with_advice("raise max_connections at the server, or allow fewer sessions here (max-sessions)")
-    } else if is_transient(&code) || ["55", "58", "XX"].iter().any(|class| code.code().starts_with(class)) {
-        // These classes cover a database that is being moved, a full disk, and internal errors.
+            .with_advice("raise max_connections or the role's or database's connection limit, or lower max-sessions")
+    } else if is_transient(&code) {
         Error::unavailable(with_cause(format!("{host} accepts no sessions at the moment")))
     } else {
         Error::misconfigured(with_cause(format!("{host} refuses the session")))

@@ -10,7 +10,7 @@ use tokio_postgres::SimpleQueryRow;
 
 use crate::connect::MAX_APPLICATION_NAME;
 use crate::failure;
-use crate::key::{PERMIT_KEYS, PostgresKey};
+use crate::key::{PERMIT_KEYS, PostgresKey, THIS_DATABASE};
 use crate::session::PostgresSession;
 use crate::statements;
 use crate::waiting::WaitQueue;
@@ -20,12 +20,15 @@ use crate::waiting::WaitQueue;
 const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
                        coalesce(pg_catalog.host(a.client_addr), \
                        case when a.client_port=-1 then 'the server''s host' end), \
-                       case when a.state='idle in transaction' then extract(epoch from a.xact_start)::int8 end, \
+                       case when a.state='idle in transaction' then floor(extract(epoch from a.xact_start))::int8 end, \
                        coalesce(o.in_session, 0)";
 /// Joins a lock with its session, and with that session's number of advisory locks.
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
+/// Precedes each query with [`JOINS`]. The planner expects a single lock, and would otherwise count all locks again for
+/// each row.
+const AVOID_NESTED_LOOPS: &str = "set local enable_nestloop=off;";
 /// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
 /// them in order.
 const WAITER: &str = "waiter";
@@ -43,9 +46,15 @@ impl Lock {
         Self { kind, first: key, count: 1, queue_key: key }
     }
 
+    fn is_semaphore(&self) -> bool {
+        self.queue_key != self.first
+    }
+
     /// Returns the condition for the rows of its holders.
     fn holder_condition(&self) -> String {
-        self.first.pg_locks_condition(self.count)
+        // An attempt shares the keys of some permits for a moment, to check whether they are free.
+        let mode = if self.is_semaphore() { " and mode='ExclusiveLock'" } else { "" };
+        format!("{}{mode}", self.first.pg_locks_condition(self.count))
     }
 
     /// Returns the condition for the rows of its waiters.
@@ -54,7 +63,7 @@ impl Lock {
         let mark = WaitQueue::of(self.queue_key).mark.pg_locks_condition(1);
         let queue_rows = self.queue_key.pg_locks_condition(1);
         // A semaphore's waiters queue at a separate key, the gate, which the first of them holds.
-        let is_gate = self.queue_key != self.first;
+        let is_gate = self.is_semaphore();
         format!("({mark} and granted or {queue_rows} and (not granted or {is_gate} and mode='ExclusiveLock'))")
     }
 }
@@ -187,8 +196,8 @@ pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Resul
     let selects = locks
         .iter()
         .flat_map(|lock| [select(lock.kind, lock.holder_condition()), select(WAITER, lock.waiter_condition())]);
-    let messages =
-        session.query(&selects.collect::<Vec<_>>().join(" union all ")).await.map_err(failure::statement_error)?;
+    let sql = format!("{AVOID_NESTED_LOOPS}{}", selects.collect::<Vec<_>>().join(" union all "));
+    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
     let kind_of = |row: &SimpleQueryRow| {
         let kind = row.try_get(7).ok().flatten().unwrap_or_default();
         locks.iter().map(|lock| lock.kind).find(|known| *known == kind).unwrap_or(WAITER)
@@ -215,8 +224,8 @@ pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -
 /// Returns all advisory locks of the database.
 pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection>> {
     let sql = format!(
-        "select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid from pg_catalog.pg_locks l {JOINS} where l.locktype='advisory' and l.database=\
-         (select oid from pg_catalog.pg_database where datname=pg_catalog.current_database())"
+        "{AVOID_NESTED_LOOPS}select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid \
+         from (select * from pg_catalog.pg_locks where {THIS_DATABASE}) l {JOINS}"
     );
     let messages = session.query(&sql).await.map_err(failure::statement_error)?;
     let mut locks: BTreeMap<PostgresKey, Vec<LockRow>> = BTreeMap::new();
@@ -234,7 +243,10 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     locks.remove(&session.sequence_lock());
     let queues: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
     for (key, queue) in queues {
-        locks.retain(|other, _| !queue.is_helper_key(*other));
+        let places: Vec<_> = locks.range(queue.place_keys()).map(|(place, _)| *place).collect();
+        for helper in places.iter().chain([&queue.writers]) {
+            locks.remove(helper);
+        }
         if let Some(waiter_rows) = locks.remove(&queue.mark)
             && let Some(found) = locks.get_mut(&key)
         {
@@ -260,27 +272,25 @@ pub(crate) async fn end_holders(
     locks: &[Lock],
     shown: Option<Vec<Holder>>,
 ) -> Result<Vec<Holder>> {
-    let mut pid_filter = "true".to_owned();
-    if let Some(shown) = &shown {
-        let mut found = find(session, locks).await?;
-        found.retain(|found| found.holder().is_among(shown));
-        let processes: Vec<_> = found.iter().filter_map(|found| Some(found.process?.to_string())).collect();
-        if processes.is_empty() && !found.is_empty() {
-            return Err(Error::unsupported("a prepared transaction holds the lock, so there is no session to end")
-                .with_advice("find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED"));
-        }
-        pid_filter = format!("pid=any('{{{}}}')", processes.join(","));
+    let mut found = find(session, locks).await?;
+    found.retain(|found| found.holds() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
+    let processes: Vec<_> = found.iter().filter_map(|found| Some(found.process?.to_string())).collect();
+    if processes.is_empty() && !found.is_empty() {
+        return Err(Error::unsupported("a prepared transaction holds the lock, so there is no session to end")
+            .with_advice("find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED"));
     }
+    let pid_filter = if shown.is_some() { format!("pid=any('{{{}}}')", processes.join(",")) } else { "true".into() };
     let mut holders = Vec::new();
     for lock in locks {
         let sql = format!(
-            "select {COLUMNS}, pg_catalog.pg_terminate_backend(l.pid) from (select * from pg_catalog.pg_locks \
+            "{AVOID_NESTED_LOOPS}select {COLUMNS}, pg_catalog.pg_terminate_backend(l.pid) \
+             from (select * from pg_catalog.pg_locks \
              where granted and pid<>pg_catalog.pg_backend_pid() and {pid_filter} and {}) l {JOINS}",
             lock.holder_condition()
         );
         let messages = session.query(&sql).await.map_err(|error| {
-            failure::statement_error(error)
-                .with_advice("a role may end its own sessions; others need pg_signal_backend")
+            let advice = "use the holder's role or one with pg_signal_backend; only a superuser can end a superuser";
+            failure::statement_error_with_advice(error, advice.to_owned())
         })?;
         for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {
             let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);

@@ -275,6 +275,16 @@ impl Session for PostgresSession {
         self.query(&format!("{}select 1", self.pooler_check(None))).await.map(drop).map_err(failure::connection_error)
     }
 
+    async fn check_idle(&mut self) -> Result<()> {
+        // A pooler may have switched to a standby, which has stale records and none of the locks.
+        let sql = format!("set transaction read write;{}select 1", self.pooler_check(None));
+        let Err(error) = self.query(&sql).await else { return Ok(()) };
+        if failure::is_standby(&error) || failure::is_shared_session(&error) {
+            self.mark_lost();
+        }
+        Err(failure::statement_error(error))
+    }
+
     fn is_usable(&self) -> bool {
         !self.is_lost.load(Ordering::Acquire) && !self.connection.client.is_closed()
     }

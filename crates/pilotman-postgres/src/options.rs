@@ -9,7 +9,7 @@ use pilotman_session::{
 };
 
 /// The default port of PostgreSQL.
-const DEFAULT_PORT: u16 = 5432;
+pub(crate) const DEFAULT_PORT: u16 = 5432;
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 63,
     allows: |c| !['\0', '"', '\\'].contains(&c),
@@ -149,7 +149,7 @@ impl Postgres {
     }
 
     option_setters! {
-        /// Sets the role. Default: `$USER`, or `postgres` if that is not set.
+        /// Sets the role. Default: `$USER`, or `postgres` if that is unset or empty.
         user,
         /// Sets the database. Each database has its own locks. Default: the name of the role.
         database,

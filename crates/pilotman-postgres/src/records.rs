@@ -56,17 +56,18 @@ impl PostgresSession {
             .collect();
         let sql = format!(
             "insert into {table} as old (id,name,token,revision,since,value) \
-             values ('{}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),pg_catalog.decode('{}','hex')) \
+             values ('{}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),\
+             pg_catalog.decode('{}','hex')) \
              on conflict (id) do update set token=excluded.token,revision=excluded.revision,value=excluded.value,\
              since=case when old.token=excluded.token then old.since else excluded.since end \
              where (old.token,old.revision)<=(excluded.token,excluded.revision) returning 1",
             record_id(key),
             hex(value.as_bytes())
         );
-        let written = match self.query(&sql).await {
+        let written = match self.write(&sql).await {
             Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {
                 self.create_record_table(&table).await?;
-                self.query(&sql).await
+                self.write(&sql).await
             }
             written => written,
         };
@@ -79,11 +80,12 @@ impl PostgresSession {
             "create table if not exists {table} (id text primary key, name text not null, token int8 not null, \
              revision int8 not null, since timestamptz not null, value bytea not null)"
         );
-        match self.query(&sql).await {
-            Err(error) if !failure::is_duplicate(&error) => Err(failure::statement_error(error).with_advice(format!(
-                "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
-                     update on it"
-            ))),
+        let advice = format!(
+            "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
+             update on it"
+        );
+        match self.write(&sql).await {
+            Err(error) if !failure::is_duplicate(&error) => Err(failure::statement_error_with_advice(error, advice)),
             _ => Ok(()),
         }
     }

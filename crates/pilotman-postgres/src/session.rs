@@ -84,6 +84,23 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
+    /// Runs a statement that writes, in a transaction of its own. The statement brings its settings along, because a
+    /// session behind a pooler has the role's defaults. A standby refuses it: see [`failure::is_standby`].
+    pub(crate) async fn write(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let sql = format!(
+            "set transaction isolation level read committed read write;set local synchronous_commit=on;\
+             set local lock_timeout={};{sql}",
+            self.lock_timeout_millis()
+        );
+        self.query(&sql).await
+    }
+
+    /// Returns how long a statement may wait for a table or sequence. A blocked statement then fails before a missed
+    /// heartbeat ends the session and its holds.
+    pub(crate) fn lock_timeout_millis(&self) -> u128 {
+        (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
+    }
+
     /// Runs short statements during a wait. They get a time limit here, because the session's task sets none for a
     /// wait. Any failure ends the session.
     pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
@@ -132,14 +149,17 @@ impl PostgresSession {
         let mut notice_interval = self.connection.notice_interval.clone();
         notice_interval.mark_unchanged();
         // A pooler's settings may suppress notices, so behind a pooler the limit applies only after the first notice.
-        let mut limit =
-            if self.is_behind_trusted_pooler() { Duration::MAX } else { statements::FIRST_NOTICE_DELAY + heartbeat };
+        let mut limit = if self.is_behind_trusted_pooler() {
+            Duration::MAX
+        } else {
+            heartbeat.saturating_add(statements::FIRST_NOTICE_DELAY)
+        };
         loop {
             let timeout = Sleep::new(environment.clock.clone(), limit);
             tokio::select! {
                 biased;
                 notice = notice_interval.changed() => match notice {
-                    Ok(()) => limit = *notice_interval.borrow_and_update() + heartbeat,
+                    Ok(()) => limit = heartbeat.saturating_add(*notice_interval.borrow_and_update()),
                     // The session's task handles the end of the connection.
                     Err(_) => std::future::pending().await,
                 },
@@ -170,11 +190,7 @@ impl PostgresSession {
             // A new session may reach the primary through another host.
             self.mark_lost();
         }
-        let error = if error.as_db_error().is_some() {
-            failure::statement_error(error)
-        } else {
-            failure::connection_error(error)
-        };
+        let error = failure::statement_error(error);
         if let Err(release_error) = self.query(release).await {
             tracing::debug!(error = %release_error, "the state of a session is unknown; closing it");
             self.mark_lost();

@@ -27,8 +27,8 @@ pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
     message.strip_prefix(NOTICE_PREFIX)?.parse().ok().map(Duration::from_millis)
 }
 
-/// How far beyond the caller's permit limit to check for holders.
-const PERMIT_LOOKAHEAD: u32 = 31;
+/// How many permits beyond the caller's limit to check for holders.
+const PERMIT_LOOKAHEAD: u32 = 32;
 
 /// Begins the transaction of a hold. Its settings are local, so that a pooler's other clients don't see them.
 pub(crate) fn begin(version: i32) -> String {
@@ -45,7 +45,7 @@ fn lock_function(name: &str, scope: Scope, mode: Mode) -> String {
         Scope::Transaction => "_xact",
     };
     let shared = if mode == Mode::Shared { "_shared" } else { "" };
-    format!("pg_catalog.{}{scope}_lock{shared}", name)
+    format!("pg_catalog.{name}{scope}_lock{shared}")
 }
 
 /// Returns the expression for an attempt that doesn't wait.
@@ -99,7 +99,7 @@ pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scop
 /// them.
 pub(crate) fn count_holders(gate: PostgresKey, permits: u32, held: &[u32]) -> String {
     let count_all = format!(
-        "(select count(*) from pg_catalog.pg_locks where granted and {})",
+        "(select count(*) from pg_catalog.pg_locks where granted and mode='ExclusiveLock' and {})",
         gate.permit(0).pg_locks_condition(PERMIT_KEYS)
     );
     let PostgresKey::Big(first) = gate else { return format!("select {count_all}") };
@@ -111,7 +111,7 @@ pub(crate) fn count_holders(gate: PostgresKey, permits: u32, held: &[u32]) -> St
         "select case when exists(select from (select pg_catalog.generate_series({permits}::int8,{}) as i offset 0) s \
          where case when pg_catalog.pg_try_advisory_lock_shared({permit}) \
          then not pg_catalog.pg_advisory_unlock_shared({permit}) else true end) then {count_all} else 0 end",
-        permits.saturating_add(PERMIT_LOOKAHEAD)
+        permits.saturating_add(PERMIT_LOOKAHEAD - 1)
     )
 }
 

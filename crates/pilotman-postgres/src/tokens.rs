@@ -40,11 +40,9 @@ impl PostgresSession {
         PostgresKey::for_sequence(&self.sequence_name())
     }
 
-    /// Returns an expression that limits lock waits until the transaction ends. If the sequence is blocked, the token
-    /// request then fails before a missed heartbeat ends the session and its holds.
+    /// Returns an expression that limits lock waits until the transaction ends.
     fn lock_timeout_sql(&self) -> String {
-        let millis = (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
-        format!("pg_catalog.set_config('lock_timeout','{millis}',true)")
+        format!("pg_catalog.set_config('lock_timeout','{}',true)", self.lock_timeout_millis())
     }
 
     /// Returns an expression whose value is the next number and the server's time, separated by a space. It holds
@@ -98,12 +96,13 @@ impl PostgresSession {
     /// Creates the sequence. Succeeds if another client has just created it.
     async fn create_sequence(&self) -> Result<()> {
         let sql = format!("create sequence if not exists {}", self.connector.postgres.quoted_sequence());
-        let Err(error) = self.query(&sql).await else { return Ok(()) };
-        match failure::is_duplicate(&error) {
-            true => Ok(()),
-            false => Err(failure::statement_error(error).with_advice(format!(
-                "fencing tokens come from a sequence: let an administrator create it ({sql}), and grant usage and update on it"
-            ))),
+        let advice = format!(
+            "fencing tokens come from a sequence: let an administrator create it ({sql}), and grant usage and update \
+             on it"
+        );
+        match self.write(&sql).await {
+            Err(error) if !failure::is_duplicate(&error) => Err(failure::statement_error_with_advice(error, advice)),
+            _ => Ok(()),
         }
     }
 

@@ -18,6 +18,7 @@
 //! The waiter *claims* the lock by committing that transaction. If it doesn't, the server ends the session, which has
 //! no other holds.
 
+use std::ops::RangeInclusive;
 use std::pin::pin;
 
 use futures_util::future::{Either, join, select};
@@ -67,7 +68,7 @@ pub(crate) struct WaitQueue {
     /// All waiters that have a place and have left the server's queue share this lock.
     pub(crate) mark: PostgresKey,
     /// One of the waiting writers holds this lock.
-    writers: PostgresKey,
+    pub(crate) writers: PostgresKey,
 }
 
 impl WaitQueue {
@@ -85,9 +86,10 @@ impl WaitQueue {
         format!("case when {check} then {} else false end", statements::unlock(self.writers, Mode::Shared))
     }
 
-    /// Returns whether `key` is one of this queue's helper locks, other than the mark.
-    pub(crate) fn is_helper_key(self, key: PostgresKey) -> bool {
-        key == self.writers || matches!(key, PostgresKey::Big(key) if (key.cast_unsigned() >> 32) as u32 == self.places)
+    /// Returns the keys that this queue's places can have.
+    pub(crate) fn place_keys(self) -> RangeInclusive<PostgresKey> {
+        let first = i64::from(self.places) << 32;
+        PostgresKey::Big(first)..=PostgresKey::Big(first | i64::from(u32::MAX))
     }
 }
 
@@ -102,8 +104,10 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
     }
     let block = session.block_with_pooler_check(&key.pg_locks_condition(1), |check| wait_block(check, mode));
     let mut granted = wait_once(session, &block, stop, true).await;
-    if matches!(&granted, Err(WaitFailure::Refused(error)) if is_plpgsql_unavailable(error)) {
-        session.query_in_wait("rollback").await?;
+    if matches!(&granted, Err(WaitFailure::Refused(error)) if forbids_slices(error)) {
+        // The block may have taken helper locks, or the lock itself, before it failed.
+        let undo = format!("rollback;{}select pg_catalog.pg_advisory_unlock_all()", session.pooler_check(None));
+        session.query_in_wait(&undo).await?;
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
         granted = wait_once(session, &wait, stop, false).await;
     }
@@ -158,10 +162,10 @@ async fn finish(session: &PostgresSession, granted: Result<bool, WaitFailure>, s
     }
 }
 
-/// Returns whether PL/pgSQL is missing or forbidden for this role. Without it, a wait can't run in slices, so it
-/// keeps one snapshot throughout.
-fn is_plpgsql_unavailable(error: &tokio_postgres::Error) -> bool {
-    matches!(error.code(), Some(code) if *code == SqlState::UNDEFINED_OBJECT || *code == SqlState::INSUFFICIENT_PRIVILEGE)
+/// Returns whether PL/pgSQL is missing, or the role may not use PL/pgSQL, `pg_locks` or `pg_sleep`. A wait then can't
+/// run in slices, so it keeps one snapshot throughout.
+fn forbids_slices(error: &tokio_postgres::Error) -> bool {
+    matches!(error.code(), Some(&SqlState::UNDEFINED_OBJECT | &SqlState::INSUFFICIENT_PRIVILEGE))
 }
 
 /// Returns SQL that saves all key-specific statements in session settings. The block that executes them is then the
@@ -203,7 +207,9 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
          when not {mark_is_free} then false when {wait} is null then false when {mark_is_free} then {granted} \
          else not {unlock} end"
     );
-    // The `DO` blocks refer to these entries by position, counting from 1.
+    // The `DO` blocks refer to these entries by position: 1 is the base of the places' keys, 2 orders readers and
+    // writers, 3 takes the mark, 4 finds a grant and other waiters, 5 waits, 6 releases the mark, 7 bars readers, and 8
+    // admits them again.
     let other_statements = [
         place_base.to_string(),
         rw_ordering,
@@ -248,6 +254,9 @@ fn wait_block(check: &str, mode: Mode) -> String {
 
 /// Returns the block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still has its
 /// helper locks.
+///
+/// In the block, `ahead` is the next earlier place, `has` says that a lock was granted, `others` that other sessions
+/// are in the server's queue, `late` that the last slice timed out, and `writes` that this waiter bars readers.
 fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
     let (bar_readers, admit_readers) = match mode {
         Mode::Write => {

@@ -340,3 +340,20 @@ async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
         assert_error(&locks(options_for_port(port).tls(TlsMode::Disable)).check().await.unwrap_err(), kind, &[words]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn login_that_can_never_succeed_is_a_misconfiguration() {
+    let server = Server::get();
+    let oauth = answering([&b"R\0\0\0\x15\0\0\0\x0a"[..], b"OAUTHBEARER\0\0"].concat());
+    let (role, key) = (unique("iterations"), "A".repeat(43));
+    let sql = format!("create role \"{role}\" login password 'SCRAM-SHA-256$200000:c2FsdA==${key}=:{key}='");
+    server.admin().await.batch_execute(&sql).await.unwrap();
+    for (options, words) in [
+        (server.options("never").options("-c max_connections=5"), "max_connections"),
+        (server.options("a\0b"), "NUL"),
+        (server.options("never").user(role), "scram_iterations"),
+        (options_for_port(oauth).tls(TlsMode::Disable), "unsupported login method"),
+    ] {
+        assert_error(&locks(options).check().await.unwrap_err(), ErrorKind::Misconfigured, &[words]);
+    }
+}

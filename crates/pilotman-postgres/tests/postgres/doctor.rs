@@ -116,7 +116,9 @@ async fn missing_user_is_postgres_with_a_warning() {
     server.sql("create role postgres login password 'x'").unwrap();
     let options = pilotman_postgres::Postgres::host(format!("127.0.0.1:{}", server.port())).unwrap().password("x");
     assert_eq!(finding(options.clone(), "user").await.severity, Severity::Warning);
-    assert!(locks(options.user("postgres")).diagnose().await.unwrap().iter().all(|finding| finding.about != "user"));
+    for options in [options.clone().user("postgres"), options.database("postgres")] {
+        assert!(locks(options).diagnose().await.unwrap().iter().all(|finding| finding.about != "user"));
+    }
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested in `pooler.rs` and `versions.rs`.
@@ -129,9 +131,9 @@ const TESTED_FINDINGS: [(&str, &str, &str); 11] = [
     ("records", "no permission to use or create the record table", "grants as advised"),
     ("tls", "ca-file with sslmode=prefer, or verify-ca without ca-file", "verify-ca with ca-file"),
     ("tokens", "no permission to use, raise or create the sequence", "grants as advised"),
-    ("user", "no user is given, and USER is not set", "a user is given"),
+    ("user", "neither a user nor a database is given", "one of them is given"),
     ("vanished clients", "PostgreSQL 12, which can't detect them", "PostgreSQL 14 or newer"),
-    ("waits", "no permission to use PL/pgSQL", "the grant"),
+    ("waits", "no permission to use PL/pgSQL or pg_locks", "the grant"),
 ];
 
 #[test]
@@ -243,4 +245,14 @@ async fn second_role_is_advised_of_the_grants_that_it_needs() {
         server.sql(&format!("{grant} second")).unwrap();
     }
     run(second()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn name_without_a_schema_is_checked_along_the_search_path() {
+    let (server, sequence) = (Server::get(), unique("Path"));
+    let sql = format!("create sequence public.\"{sequence}\" cache 20");
+    server.admin().await.batch_execute(&sql).await.unwrap();
+    let options = server.options("path").options("-c search_path=information_schema,public");
+    let found = finding(options.token_sequence(sequence).unwrap(), "tokens").await;
+    assert!(found.to_string().contains("cache 1"), "{found}");
 }

@@ -210,28 +210,59 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
     assert_error(&wait.await.unwrap().unwrap_err(), ErrorKind::Misconfigured, &["several clients"]);
 }
 
+/// Points the pooler at another server. Open transactions stay on the old one.
+async fn switch_server(pool: &PgBouncer, port: u16) {
+    let file = pool.directory().join("pgbouncer.ini");
+    let text = std::fs::read_to_string(&file).unwrap();
+    let rest = &text[text.find("[pgbouncer]").unwrap()..];
+    std::fs::write(file, format!("[databases]\n{DATABASE} = host=127.0.0.1 port={port}\n{rest}")).unwrap();
+    run_on_console(pool, "reload").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn record_that_reaches_a_standby_is_unavailable() {
+    let primary = Cluster::start(&[]).unwrap();
+    let standby = primary.standby(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &primary).unwrap();
+    switch_server(&pool, primary.port()).await;
+    let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
+    let leadership = locks.election("m").campaign("first").await.unwrap();
+    switch_server(&pool, standby.port()).await;
+    let application = client(pool.port()).await;
+    let is_on_standby = || async { value(&application, "select pg_is_in_recovery()").await.unwrap() == "t" };
+    eventually("the pooler has switched", is_on_standby).await;
+    assert_error(&leadership.proclaim("second").await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn pooler_that_switches_to_a_standby_is_unavailable() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &primary).unwrap();
     let point_to = async |port: u16| {
-        let file = pool.directory().join("pgbouncer.ini");
-        let text = std::fs::read_to_string(&file).unwrap();
-        let rest = &text[text.find("[pgbouncer]").unwrap()..];
-        std::fs::write(file, format!("[databases]\n{DATABASE} = host=127.0.0.1 port={port}\n{rest}")).unwrap();
-        run_on_console(&pool, "reload").await;
+        switch_server(&pool, port).await;
         run_on_console(&pool, "wait_close").await;
     };
     point_to(primary.port()).await;
-    let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
+    let [locks, observer] = [(); 2].map(|()| locks(options_for_port(pool.port()).scope(Scope::Transaction)));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+    observer.check().await.unwrap();
     point_to(standby.port()).await;
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     let log = std::fs::read_to_string(standby.log()).unwrap();
     assert!(log.contains("read-write mode during recovery"), "the old session didn't reach the standby: {log}");
     // The attempt was repeated in a new session, whose error names its host.
     assert_error(&error, ErrorKind::Unavailable, &[&format!("{} is a standby", pool.port())]);
+    assert_error(&observer.list().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_behind_a_pooler_overrides_the_defaults_of_its_role() {
+    let server = Cluster::start(&[]).unwrap();
+    server.sql(&format!("alter role {LOCKER} set default_transaction_read_only=on")).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
+    let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
+    locks.mutex("m").job().at_least(ms(1)).run(async |_| ()).await.map(drop).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

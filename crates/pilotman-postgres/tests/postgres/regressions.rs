@@ -273,4 +273,27 @@ async fn force_release_of_a_prepared_transaction_names_the_remedy() {
     let shown = locks.inspect(name, Primitive::Mutex).await.unwrap().holders;
     let error = locks.force_release_of(name, Primitive::Mutex, &shown).await.unwrap_err();
     assert_error(&error, ErrorKind::Unsupported, &["ROLLBACK PREPARED"]);
+    let error = locks.force_release(name, Primitive::Mutex).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unsupported, &["ROLLBACK PREPARED"]);
+}
+
+/// An attempt shares the keys of some permits for a moment, to check whether they are free.
+#[tokio::test(flavor = "multi_thread")]
+async fn session_that_checks_a_permit_is_not_its_holder() {
+    let (server, name) = (Server::get(), unique("checked"));
+    let (checker, locks) = (server.admin().await, locks(server.options("checked")));
+    let permit = Primitive::Permit(std::num::NonZeroU32::MIN);
+    let gate = locks.inspect(&name, permit).await.unwrap().physical;
+    value(&checker, &format!("select pg_advisory_lock_shared('{gate}'::int8+2)")).await;
+    assert_eq!(locks.inspect(&name, permit).await.unwrap().holders, []);
+    assert_eq!(locks.force_release(&name, permit).await.unwrap(), []);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thirty_thousand_locks_are_listed() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    value(&admin, "select count(pg_advisory_lock(i)) from generate_series(1,30000) i").await;
+    let options = options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = TIMEOUT));
+    assert_eq!(within("the list", TIMEOUT, locks(options).list()).await.unwrap().len(), 30_000);
 }

@@ -8,7 +8,8 @@ use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use tokio::task::JoinHandle;
 
 use crate::common::{
-    Server, TIMEOUT, client, count_locks, eventually, locks, ms, options_for_port, unique, value, within,
+    Server, TIMEOUT, client, count_locks, eventually, locks, ms, options_for_port, session_options, unique, value,
+    within,
 };
 
 /// Spawns a task that waits for a lock.
@@ -276,4 +277,34 @@ async fn waiters_that_arrived_weeks_apart_all_get_the_lock() {
     for wait in waits {
         within("the lock is acquired", 3 * TIMEOUT, wait).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_without_access_to_pg_locks_leaves_no_helper_lock() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    admin.batch_execute("create role plain login password 'x';revoke select on pg_locks from public").await.unwrap();
+    let holder = locks(options_for_port(server.port()));
+    let waiter = locks(options_for_port(server.port()).user("plain").password("x").application_name("waiter"));
+    let (read, lock) = (holder.rw_lock("m").read().await.unwrap(), waiter.rw_lock("m"));
+    let wait = tokio::spawn(async move { lock.write().await });
+    let plain_wait = "select 1 from pg_stat_activity where wait_event='advisory' and query like 'select %'";
+    eventually("it waits without slices", || async { value(&admin, plain_wait).await.is_some() }).await;
+    read.release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
+    assert_eq!(count_locks(&admin, "waiter").await, 0);
+    assert!(waiter.diagnose().await.unwrap().iter().any(|finding| finding.about == "waits"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_works_with_the_longest_heartbeat() {
+    let (server, name) = (Server::get(), unique("heartbeat"));
+    let (admin, holder) = (server.admin().await, locks(server.options("holder")));
+    let guard = holder.mutex(&name).acquire().await.unwrap();
+    let sessions = session_options(|options| options.heartbeat = Duration::MAX);
+    let lock = locks(server.options(&name).sessions(sessions)).mutex(&name);
+    let wait = tokio::spawn(async move { lock.acquire().await });
+    eventually("it waits", || async { wait.is_finished() || count_locks(&admin, &name).await > 1 }).await;
+    guard.release().await.unwrap();
+    within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
 }
