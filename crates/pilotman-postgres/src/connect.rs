@@ -19,7 +19,7 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 use crate::failure;
 use crate::options::{Postgres, Scope, TlsMode};
 use crate::statements::{VERSION_14, VERSION_17, first_row, parse_notice_interval};
-use crate::wire::{self, CancelKey, KeyRecorder, SessionKey};
+use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 
 /// Session settings that disable the server's timeouts and let it detect dead clients. Settings that need a newer
 /// server version follow below.
@@ -51,7 +51,7 @@ pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
-    /// Whether the pooler has been seen to give two connections separate sessions.
+    /// Whether the pooler has passed the test in [`Self::is_shared`], which then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
 }
 
@@ -103,7 +103,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Returns whether statements run in a different process from the one announced at login, which indicates a pooler.
+    /// Returns whether the session is behind a pooler. The sign is that statements run in a different process from the
+    /// one announced at login.
     pub(crate) fn is_pooled(&self) -> bool {
         self.key.map(SessionKey::process) != Some(self.process)
     }
@@ -130,7 +131,7 @@ impl Connector {
     ) -> Result<(Connection, Option<SessionKey>, Option<SocketAddr>)> {
         let connected = wire::connect(&self.postgres, host, address).await?;
         let (encrypted, mut address) = (connected.encrypted, connected.address);
-        let (client, mut connection, cancel_key) = match self.log_in(host, connected).await {
+        let (client, mut connection, key_slot) = match self.log_in(host, connected).await {
             // `pg_hba.conf` may accept only unencrypted connections. Retry without TLS, as libpq does.
             Err((tls_error, true)) if encrypted && self.postgres.tls == TlsMode::Prefer => {
                 let connected = wire::connect_with(&self.postgres, TlsMode::Disable, host, address).await?;
@@ -170,7 +171,7 @@ impl Connector {
         }));
         let connection =
             Connection { client, task: ConnectionTask(task.abort_handle()), closed, notified, notice_interval };
-        Ok((connection, cancel_key.key(), address))
+        Ok((connection, key_slot.key(), address))
     }
 
     /// Logs in. On failure, the `bool` says whether the server rejected the connection itself, for example because of
@@ -179,8 +180,8 @@ impl Connector {
         &self,
         host: &Host,
         connected: wire::Connected,
-    ) -> Result<(Client, tokio_postgres::Connection<KeyRecorder, NoTlsStream>, CancelKey), (Error, bool)> {
-        let (stream, cancel_key) = KeyRecorder::new(connected.stream);
+    ) -> Result<(Client, tokio_postgres::Connection<KeyRecorder, NoTlsStream>, SessionKeySlot), (Error, bool)> {
+        let (stream, key_slot) = KeyRecorder::new(connected.stream);
         let config = self.config().map_err(|error| (error, false))?;
         let user = config.get_user().unwrap_or_default().to_owned();
         let work = async {
@@ -192,7 +193,7 @@ impl Connector {
         };
         let panic_error = |cause| (Error::unavailable(format!("can't open a session on {host}: {cause}")), false);
         let (client, connection) = catch_panic(work, panic_error).await?;
-        Ok((client, connection, cancel_key))
+        Ok((client, connection, key_slot))
     }
 
     /// Opens a second connection, and returns whether the server process `process` serves that one too.
@@ -202,15 +203,15 @@ impl Connector {
             let messages = other.client.simple_query("select pg_catalog.pg_backend_pid()").await.ok()?;
             first_row(&messages)?.get(0)?.parse::<i32>().ok()
         };
-        // A pooler without a free session makes the second connection wait.
+        // A pooler without a free session makes the second connection wait, so a timeout counts as "not shared".
         Ok(within(&self.environment.get()?.clock, PROBE_TIMEOUT, other).await.flatten() == Some(process))
     }
 
     fn config(&self) -> Result<Config> {
         let postgres = &self.postgres;
         let mut config = Config::new();
-        // TLS is handled below the driver, in `wire`.
         let name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
+        // TLS is handled below the driver, in `wire`.
         config.ssl_mode(SslMode::Disable).application_name(name);
         let system_user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
         let user = postgres.user.clone().or_else(system_user).unwrap_or_else(|| "postgres".to_owned());

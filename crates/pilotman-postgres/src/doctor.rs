@@ -12,8 +12,8 @@ use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
 use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
-/// Queries the free and total connections, the lock table size, the client check interval, and whether the role may
-/// use all that a wait in slices needs.
+/// Queries the free and total connections, the lock table size and the client check interval. The last column says
+/// whether the role has the privileges for waits that renew their snapshot (see `waiting.rs`).
 const SETTINGS_QUERY: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
@@ -96,7 +96,7 @@ fn schema_and_name(object: &str) -> (String, String) {
     }
 }
 
-/// Returns the value of a query, or `None` if the role may not run it.
+/// Returns the value of a query, or `None` if the role lacks permission to run it.
 async fn query_if_permitted(session: &PostgresSession, sql: &str) -> Result<Option<String>> {
     match session.query_value(sql).await {
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(None),
@@ -140,8 +140,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         findings.push(
             Finding::warning(
                 "waits",
-                "the role may not use PL/pgSQL, pg_locks or pg_sleep, so a waiter blocks VACUUM and CREATE INDEX \
-                 CONCURRENTLY",
+                "the role lacks permission to use PL/pgSQL, pg_locks or pg_sleep, so a waiter blocks VACUUM and \
+                 CREATE INDEX CONCURRENTLY",
             )
             .advice("grant usage on language plpgsql, select on pg_locks and execute on pg_sleep to this role"),
         );
@@ -242,15 +242,17 @@ fn environment_finding(postgres: &Postgres) -> Option<Finding> {
     })
 }
 
-/// A missing right is only a note, because locks need no records.
+/// Returns the finding about the record table. A missing privilege is only a note, because locks need no records.
 fn record_finding(table: &str, rights: &str) -> Finding {
     let grant = format!("grant select, insert, update on table {table} to this role");
     match rights {
         "use" => Finding::fine("records", "the role may use the table of elections and jobs"),
         "make" => Finding::fine("records", "the role may create the table of elections and jobs"),
-        "nothing" => Finding::note("records", "elections and jobs will fail: the role may not use their table")
-            .advice(format!("{grant}, and usage on its schema")),
-        _ => Finding::note("records", "elections and jobs will fail: the role may not create their table")
+        "nothing" => {
+            Finding::note("records", "elections and jobs will fail: the role lacks permission to use their table")
+                .advice(format!("{grant}, and usage on its schema"))
+        }
+        _ => Finding::note("records", "elections and jobs will fail: the role lacks permission to create their table")
             .advice(format!("run one job as a role that may create it, and {grant}")),
     }
 }
@@ -290,10 +292,11 @@ fn sequence_finding(sequence: &str, rights: &str) -> Finding {
             Finding::warning("tokens", "the sequence doesn't keep fencing tokens in order, so token requests will fail")
                 .advice(format!("run: alter sequence {sequence} increment 1 minvalue 0 cache 1 no cycle"))
         }
-        "small" => {
-            Finding::warning("tokens", "the sequence is too small for the clock: tokens can repeat after a crash")
-                .advice(format!("run: alter sequence {sequence} as bigint no maxvalue"))
-        }
+        "small" => Finding::warning(
+            "tokens",
+            "the sequence's maximum is too low for clock-based tokens: they can repeat after a crash",
+        )
+        .advice(format!("run: alter sequence {sequence} as bigint no maxvalue")),
         "nothing" => Finding::warning(
             "tokens",
             "the role lacks permission to use the token sequence, so token requests will fail",

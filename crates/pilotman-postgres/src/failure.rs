@@ -54,7 +54,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
     error.no_effect(true)
 }
 
-/// Converts the error of a statement, with `advice` if only a change of the configuration can help.
+/// Converts the error of a statement, and attaches `advice` if the result is `Misconfigured`.
 pub(crate) fn statement_error_with_advice(error: tokio_postgres::Error, advice: String) -> Error {
     let error = statement_error(error);
     if error.kind() == ErrorKind::Misconfigured { error.with_advice(advice) } else { error }
@@ -84,7 +84,7 @@ pub(crate) fn standby(server: impl Display) -> Error {
     not_primary(format!("{server} is a standby, whose locks don't exclude clients of the primary"))
 }
 
-/// Returns the error for a server that a list of hosts skips. It may be promoted soon, so a retry can help.
+/// Returns the error for a standby or read-only server. The server may become the primary soon, so a retry can help.
 pub(crate) fn not_primary(message: String) -> Error {
     Error::unavailable(message).with_advice(pilotman_session::STANDBY_ADVICE).no_effect(true)
 }
@@ -95,7 +95,7 @@ pub(crate) fn shared_session() -> Error {
         .with_advice("hold locks in transactions (scope=transaction), or set pool_mode=session at the pooler")
 }
 
-/// Returns whether a statement found that a pooler shares the session. The session's locks may belong to another
+/// Returns whether a statement found that a pooler shares the session. The session's locks may then belong to another
 /// client, so don't release them.
 pub(crate) fn is_shared_session(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_some_and(|error| error.message().contains(SHARED_SESSION_MESSAGE))

@@ -38,7 +38,8 @@
 //!
 //! # Rows that hold the token themselves
 //!
-//! A row that is only written under one lock doesn't need the table. Give it two columns:
+//! A row that is only written under one lock doesn't need `pilotman_fence`. Add two columns to the row's own table
+//! instead:
 //!
 //! ```sql
 //! ALTER TABLE invoices
@@ -163,7 +164,7 @@ fn convert_error(error: tokio_postgres::Error) -> Error {
     match error.code() {
         Some(&SqlState::UNDEFINED_TABLE) => missing_table("postgres"),
         Some(&SqlState::T_R_SERIALIZATION_FAILURE) => {
-            Error::unavailable("another transaction under this lock has ended meanwhile")
+            Error::unavailable("another transaction fenced by this lock has committed since this one began")
                 .with_advice("roll back, and run the transaction again")
                 .no_effect(true)
         }

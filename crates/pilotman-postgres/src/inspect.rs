@@ -26,14 +26,15 @@ const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// Precedes each query with [`JOINS`]. The planner expects a single lock, and would otherwise count all locks again for
-/// each row.
+/// Precedes each query with [`JOINS`]. The planner expects a single row. So it would otherwise choose a nested loop,
+/// which counts all locks again for each row.
 const AVOID_NESTED_LOOPS: &str = "set local enable_nestloop=off;";
 /// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
 /// them in order.
 const WAITER: &str = "waiter";
 
-/// One of the locks that share a name: its primitive, its range of keys, and the key at which waiters queue.
+/// The mutex, reader-writer lock or semaphore of a name: its kind, its range of keys, and the key at which waiters
+/// queue.
 pub(crate) struct Lock {
     kind: &'static str,
     first: PostgresKey,
@@ -52,7 +53,8 @@ impl Lock {
 
     /// Returns the condition for the rows of its holders.
     fn holder_condition(&self) -> String {
-        // An attempt shares the keys of some permits for a moment, to check whether they are free.
+        // An attempt briefly locks some permits in shared mode, to check whether they are free. Those rows are not
+        // holders.
         let mode = if self.is_semaphore() { " and mode='ExclusiveLock'" } else { "" };
         format!("{}{mode}", self.first.pg_locks_condition(self.count))
     }
@@ -123,6 +125,7 @@ fn matches_application(application: &str, shown: &str) -> bool {
 
 /// A row of `pg_locks`.
 pub(crate) struct LockRow {
+    /// The kind of its [`Lock`], or [`WAITER`]. It is empty in [`list`], which knows only the keys.
     kind: &'static str,
     process: Option<i32>,
     shared: bool,
@@ -264,9 +267,9 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     Ok(locks.into_iter().map(to_inspection).collect())
 }
 
-/// Ends the sessions that hold these locks, and reports their other locks. A single statement both finds and ends a
-/// lock's holders, so a session that acquires the lock afterwards is spared. If `shown` lists the holders of an earlier
-/// inspection, ends only those, and doesn't report their other locks.
+/// Ends the sessions that hold these locks, and reports how many other locks end with each. A single statement both
+/// finds and ends a lock's holders, so a session that acquires the lock afterwards is spared. If `shown` lists the
+/// holders of an earlier inspection, ends only those, and doesn't report their other locks.
 pub(crate) async fn end_holders(
     session: &mut PostgresSession,
     locks: &[Lock],
@@ -289,7 +292,8 @@ pub(crate) async fn end_holders(
             lock.holder_condition()
         );
         let messages = session.query(&sql).await.map_err(|error| {
-            let advice = "use the holder's role or one with pg_signal_backend; only a superuser can end a superuser";
+            let advice =
+                "use the holder's role or one with pg_signal_backend; only a superuser can end a superuser's session";
             failure::statement_error_with_advice(error, advice.to_owned())
         })?;
         for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {

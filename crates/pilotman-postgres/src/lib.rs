@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 // The modules:
-// - `options`: the options
+// - `options`, `url`: the options, and their form in URLs
 // - `backend`: the backend's interface to the engine
 // - `key`: maps names to keys of advisory locks
 // - `request`: a request for one lock

@@ -126,8 +126,8 @@ impl PostgresSession {
             Mode::Permit(permits) => {
                 let any = statements::try_any_permit(key, permits, &[], Scope::Transaction);
                 let count = statements::count_holders(key, permits, &[]);
-                // The count locks `pg_database`. A `VACUUM FULL` that waits for that lock would block all logins until
-                // the release, so roll the count back.
+                // The count locks `pg_database` until the transaction ends. A `VACUUM FULL` that waits for that lock
+                // would block all logins meanwhile. The rollback to the savepoint frees that lock at once.
                 format!("select {any};savepoint holders;{count};rollback to holders;release holders")
             }
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
@@ -225,7 +225,8 @@ impl Session for PostgresSession {
             self.within_heartbeat(Box::pin(self.ensure_sequence())).await?;
         }
         let cookie = match (self.scope(), request.mode) {
-            // The wait would occupy one of a pooler's few sessions. See `shares_sessions`.
+            // With this scope, waiters poll, because a wait would occupy one of a pooler's few sessions.
+            // `shares_sessions` returns `false`, so the session pool never gets here.
             (Scope::Transaction, _) => {
                 return Err(Error::new(ErrorKind::Internal, "a transaction can't wait for a lock"));
             }

@@ -60,7 +60,8 @@ async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: Pe
     }
 }
 
-/// Acquires one of `permits` without waiting.
+/// Tries to acquire a permit without waiting. `permits` is the caller's limit, and `held` lists the permits that this
+/// session already holds.
 pub(crate) async fn attempt(
     session: &PostgresSession,
     gate: PostgresKey,
@@ -83,7 +84,7 @@ pub(crate) async fn attempt(
     })
 }
 
-/// Waits for one of `permits`. Returns `None` if `stop` ended the wait.
+/// Waits for a permit. `permits` is the caller's limit. Returns `None` if `stop` ended the wait.
 pub(crate) async fn wait(
     session: &mut PostgresSession,
     gate: PostgresKey,

@@ -1,8 +1,8 @@
 //! Verifies `pooler=session`: the pooler must give each connection its own server session.
 //!
 //! A pooler in transaction mode lets several clients use one session, and the server grants a lock to all of them. The
-//! protocol doesn't reveal the pooler's mode, but three symptoms do: one server process serves two connections, a
-//! connection's process changes, or the process holds a lock that this client didn't acquire.
+//! protocol doesn't reveal the pooler's mode, but three symptoms give transaction mode away: one server process serves
+//! two connections, a connection's process changes, or the process holds a lock that this client didn't acquire.
 
 use crate::failure::SHARED_SESSION_MESSAGE;
 use crate::options::Scope;

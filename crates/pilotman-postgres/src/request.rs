@@ -13,7 +13,7 @@ pub(crate) enum Mode {
     /// Exclusive, on a lock that readers may share.
     Write,
     Shared,
-    /// One of this many permits.
+    /// One permit of a semaphore. The value is the semaphore's number of permits.
     Permit(u32),
 }
 

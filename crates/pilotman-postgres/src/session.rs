@@ -37,6 +37,7 @@ pub(crate) struct PostgresSession {
 
 /// Why a wait failed.
 pub(crate) enum WaitFailure {
+    /// The statement or its connection failed.
     Refused(tokio_postgres::Error),
     /// The server stopped sending the periodic notices that show that a wait is alive.
     Silent,
@@ -65,6 +66,7 @@ impl PostgresSession {
         self.is_lost.store(true, Ordering::Release);
     }
 
+    /// Returns the signal that fires when the session receives a notification on any channel.
     pub(crate) fn notified(&self) -> Arc<Notify> {
         self.connection.notified.clone()
     }
@@ -84,8 +86,9 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs a statement that writes, in a transaction of its own. The statement brings its settings along, because a
-    /// session behind a pooler has the role's defaults. A standby refuses it: see [`failure::is_standby`].
+    /// Runs a statement that writes, in a transaction of its own. The request includes the settings that the statement
+    /// needs, because a session behind a pooler has the role's defaults. A standby refuses the request: see
+    /// [`failure::is_standby`].
     pub(crate) async fn write(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         let sql = format!(
             "set transaction isolation level read committed read write;set local synchronous_commit=on;\
@@ -95,8 +98,8 @@ impl PostgresSession {
         self.query(&sql).await
     }
 
-    /// Returns how long a statement may wait for a table or sequence. A blocked statement then fails before a missed
-    /// heartbeat ends the session and its holds.
+    /// Returns how long a statement may wait for a table or sequence. The limit is half a heartbeat, so that a blocked
+    /// statement fails before a missed heartbeat ends the session and its holds.
     pub(crate) fn lock_timeout_millis(&self) -> u128 {
         (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
     }
@@ -117,9 +120,14 @@ impl PostgresSession {
         self.connector.environment.within(self.connector.postgres.sessions.heartbeat, work, timeout).await
     }
 
-    /// Runs a wait, and cancels it when `stop` is requested. With `has_notices`, the wait fails if the server's notices
-    /// stop.
-    pub(crate) async fn query_until(&self, sql: &str, stop: &mut Stop, has_notices: bool) -> Result<(), WaitFailure> {
+    /// Runs a wait, and cancels it when `stop` is requested. If `has_notices` is set, the wait fails when the server's
+    /// periodic notices cease.
+    pub(crate) async fn query_until_stopped(
+        &self,
+        sql: &str,
+        stop: &mut Stop,
+        has_notices: bool,
+    ) -> Result<(), WaitFailure> {
         let mut work = pin!(self.connection.client.simple_query(sql));
         let done = tokio::select! {
             biased;

@@ -30,7 +30,8 @@ pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
 /// How many permits beyond the caller's limit to check for holders.
 const PERMIT_LOOKAHEAD: u32 = 32;
 
-/// Begins the transaction of a hold. Its settings are local, so that a pooler's other clients don't see them.
+/// Returns the SQL that begins the transaction of a hold. Its settings are local, so that a pooler's other clients
+/// don't see them.
 pub(crate) fn begin(version: i32) -> String {
     let settings_17 = if version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
     format!(
@@ -91,8 +92,8 @@ pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scop
     )
 }
 
-/// Returns a statement that counts the holders of a semaphore. Its result is 0 if no permit beyond `permits` is held,
-/// because then there can't be too many.
+/// Returns a statement that counts the holders of a semaphore. Its result is 0 if no permit above the caller's limit,
+/// `permits`, is held, because then there can't be too many.
 ///
 /// Counting scans all locks of the server. Clients take the lowest permits first, so the statement counts only if one
 /// of the first few permits above the limit is held. That check can't see this session's own permits, so `held` lists
@@ -120,7 +121,8 @@ pub(crate) fn channel(gate: PostgresKey) -> String {
     format!("pilotman_{gate}")
 }
 
-/// Releases a permit, and notifies the first waiter, if there is one. That waiter holds the gate.
+/// Returns expressions that release a permit and notify the first waiter, if there is one. That waiter holds the gate,
+/// so a failed attempt on the gate shows that it exists.
 pub(crate) fn unlock_permit(gate: PostgresKey, number: u32) -> String {
     let permit = gate.permit(number);
     format!(

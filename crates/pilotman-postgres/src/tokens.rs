@@ -20,8 +20,8 @@ pub(crate) const IS_INCREASING: &str = "seqincrement>0 and seqcache=1 and not se
 /// A `pg_sequence` condition: the maximum is high enough for clock-based tokens.
 pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
 
-/// How far a token may lag behind the server's clock. `pg_restore` sets the sequence back without ending a session, and
-/// only the clock reveals that.
+/// How far a token may lag behind the server's clock. `pg_restore` sets the sequence back without ending a session, so
+/// only a comparison with the clock reveals it.
 const MAX_LAG_MICROS: i64 = 1_000_000;
 
 impl PostgresSession {
@@ -34,8 +34,8 @@ impl PostgresSession {
         self.connector.postgres.quoted_sequence().replace('\'', "''")
     }
 
-    /// Returns the lock that sessions share while they draw a number from the sequence, and that [`Self::raise`] takes
-    /// exclusively.
+    /// Returns the key of the lock that protects the sequence. Sessions share that lock while they draw a number, and
+    /// [`Self::raise`] takes it exclusively.
     pub(crate) fn sequence_lock(&self) -> PostgresKey {
         PostgresKey::for_sequence(&self.sequence_name())
     }
@@ -160,7 +160,8 @@ impl PostgresSession {
         }
     }
 
-    /// Raises the sequence to the server's time. A sequence that is ahead stays unchanged.
+    /// Raises the sequence to the server's time, and returns the new value as a token. If the sequence is already
+    /// ahead, this only draws its next number.
     ///
     /// The exclusive lock keeps other sessions from drawing a number meanwhile. Otherwise, a delayed `setval` could set
     /// the sequence back, and that number would be drawn again.

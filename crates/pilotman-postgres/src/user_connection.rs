@@ -42,15 +42,16 @@ impl Wait {
     }
 }
 
-/// Acquires an exclusive lock that ends with this transaction. Returns `false` if others hold it. It excludes a
-/// [`Mutex`](pilotman_core::Mutex) of the same key; [`PostgresKey::of_name`] returns the key of a name.
+/// Acquires an exclusive lock that ends with this transaction. Returns `false` if others hold it. The lock conflicts
+/// with a [`Mutex`](pilotman_core::Mutex) of the same key; [`PostgresKey::of_name`] returns the key of a name.
 ///
-/// It restores the transaction's timeout settings. A *repeatable read* or *serializable* transaction sees the data from
-/// before the wait, so use [`lock_on`] before you begin such a transaction.
+/// A wait changes the transaction's timeout settings, and restores them afterwards. A *repeatable read* or
+/// *serializable* transaction sees the data from before the wait, so use [`lock_on`] before you begin such a
+/// transaction.
 ///
 /// # Errors
 ///
-/// `Deadlock` if the server found one, or if this connection already holds the lock and would wait for itself.
+/// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
 /// `Unavailable` if the connection failed or the transaction is aborted. The transaction survives any error that ends
 /// the wait. An error before the wait aborts it.
 ///
@@ -75,12 +76,12 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 }
 
 /// Acquires an exclusive lock that lasts until [`unlock_on`] or the end of this connection. Returns `false` if others
-/// hold it. It excludes a [`Mutex`](pilotman_core::Mutex) of the same key, and restores the connection's timeout
-/// settings.
+/// hold it. The lock conflicts with a [`Mutex`](pilotman_core::Mutex) of the same key. A wait changes the connection's
+/// timeout settings, and restores them afterwards.
 ///
 /// # Errors
 ///
-/// `Deadlock` if the server found one, or if this connection already holds the lock and would wait for itself.
+/// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
 /// `Unavailable` if the connection failed or its transaction is aborted.
 ///
 /// # Cancel safety

@@ -1,9 +1,9 @@
 //! Waits for locks on the server.
 //!
 //! A waiting statement keeps a snapshot. Meanwhile `VACUUM` can't remove newer dead rows, and
-//! `CREATE INDEX CONCURRENTLY` waits until the snapshot is gone. If the lock's holder is creating the index, that never
-//! happens. So a wait runs in *slices* of under a second, each with a new snapshot. But at the end of each slice, the
-//! waiter loses its position in the server's queue.
+//! `CREATE INDEX CONCURRENTLY` waits until the snapshot is gone. If the lock's holder is creating the index, the holder
+//! and the waiter then wait for each other forever. So a wait runs in *slices* of under a second, each with a new
+//! snapshot. But at the end of each slice, the waiter loses its position in the server's queue.
 //!
 //! After its first slice, a waiter therefore takes a *place*: a helper lock whose key contains the start time of the
 //! wait. Only the waiter with the earliest place waits for the lock. Every other waiter waits for the place ahead of
@@ -15,8 +15,8 @@
 //! a writer waits, the reader compares their start times, and releases the lock if the writer came first.
 //!
 //! The server also grants locks to stopped processes. So each wait is followed by a transaction with an idle timeout.
-//! The waiter *claims* the lock by committing that transaction. If it doesn't, the server ends the session, which has
-//! no other holds.
+//! The waiter *claims* the lock by committing that transaction. If the waiter doesn't commit in time, the server ends
+//! the session, which has no other holds.
 
 use std::ops::RangeInclusive;
 use std::pin::pin;
@@ -56,8 +56,8 @@ const STATEMENTS_SETTING: &str = "pilotman.line";
 /// The start time of the wait, as the lower 32 bits of a place's key.
 const WAIT_START: &str = "((extract(epoch from pg_catalog.statement_timestamp())*1000)::int8&4294967295)";
 
-/// Start times wrap around, so they can only be compared if they are less than 24.8 days apart. A waiter whose place is
-/// older than this (20 days) exchanges it for one of half that age.
+/// Start times wrap around, so they can only be compared if they are less than 24.8 days apart. So a waiter whose place
+/// is older than this (20 days) exchanges it for a place that is half as old as this limit.
 const MAX_PLACE_AGE_MILLIS: u32 = 20 * 24 * 3600 * 1000;
 
 /// The helper locks that keep the waiters of one key in order.
@@ -122,7 +122,7 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
 }
 
 /// Runs a wait statement, and opens the transaction whose idle timeout is the deadline for the claim. Returns whether
-/// the lock was granted.
+/// the lock was granted. `has_notices` says whether the statement sends periodic notices.
 async fn wait_once(
     session: &PostgresSession,
     sql: &str,
@@ -136,14 +136,18 @@ async fn wait_once(
         session.pooler_check(None),
     );
     // The driver pipelines both statements, so the second one runs even if this process is stopped by then.
-    let paused =
-        match select(pin!(session.query_until(sql, stop, has_notices)), pin!(session.query_value(&begin))).await {
-            Either::Left((ended, paused)) => {
-                ended?;
-                session.within_heartbeat(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
-            }
-            Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
-        };
+    let paused = match select(
+        pin!(session.query_until_stopped(sql, stop, has_notices)),
+        pin!(session.query_value(&begin)),
+    )
+    .await
+    {
+        Either::Left((ended, paused)) => {
+            ended?;
+            session.within_heartbeat(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
+        }
+        Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
+    };
     Ok(paused.map_err(WaitFailure::Refused)?.is_none_or(|state| state.is_empty()))
 }
 
@@ -162,8 +166,8 @@ async fn finish(session: &PostgresSession, granted: Result<bool, WaitFailure>, s
     }
 }
 
-/// Returns whether PL/pgSQL is missing, or the role may not use PL/pgSQL, `pg_locks` or `pg_sleep`. A wait then can't
-/// run in slices, so it keeps one snapshot throughout.
+/// Returns whether PL/pgSQL is missing, or the role lacks permission to use PL/pgSQL, `pg_locks` or `pg_sleep`. A wait
+/// then can't run in slices, so it keeps one snapshot throughout.
 fn forbids_slices(error: &tokio_postgres::Error) -> bool {
     matches!(error.code(), Some(&SqlState::UNDEFINED_OBJECT | &SqlState::INSUFFICIENT_PRIVILEGE))
 }
@@ -228,7 +232,8 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
 }
 
 /// Returns the block that waits until the lock is granted. The first slice uses the server's queue, unless other
-/// waiters have places. Later slices use places.
+/// waiters have places. Later slices use places. `check` is the PL/pgSQL that detects a session shared by a pooler, and
+/// may be empty.
 ///
 /// The block is one statement, because readers could overtake a writer in the gap between two statements. The part for
 /// long waits is a nested block, which the server parses only when needed.
@@ -255,8 +260,12 @@ fn wait_block(check: &str, mode: Mode) -> String {
 /// Returns the block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still has its
 /// helper locks.
 ///
-/// In the block, `ahead` is the next earlier place, `has` says that a lock was granted, `others` that other sessions
-/// are in the server's queue, `late` that the last slice timed out, and `writes` that this waiter bars readers.
+/// The block's variables:
+/// - `ahead`: the place just ahead of this waiter's
+/// - `has`: whether a lock was granted
+/// - `others`: whether other sessions are in the server's queue
+/// - `late`: whether the last slice timed out
+/// - `writes`: whether this waiter holds the lock that bars readers
 fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
     let (bar_readers, admit_readers) = match mode {
         Mode::Write => {

@@ -50,9 +50,9 @@ pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<So
     }
 }
 
-/// Why a connect failed.
+/// Why a connection attempt failed.
 enum ConnectError {
-    /// A connection without TLS may work.
+    /// TLS failed, so a connection without it may work.
     Tls(Error),
     Other(Error),
 }
@@ -227,11 +227,11 @@ impl SessionKey {
     }
 }
 
-/// Receives the session key during the login.
+/// The slot in which [`KeyRecorder`] stores the session key during the login.
 #[derive(Clone, Default)]
-pub(crate) struct CancelKey(Arc<Mutex<Option<SessionKey>>>);
+pub(crate) struct SessionKeySlot(Arc<Mutex<Option<SessionKey>>>);
 
-impl CancelKey {
+impl SessionKeySlot {
     pub(crate) fn key(&self) -> Option<SessionKey> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -240,20 +240,21 @@ impl CancelKey {
 /// A stream that records the session key while the driver reads it.
 pub(crate) struct KeyRecorder {
     stream: Box<dyn Stream>,
-    cancel_key: CancelKey,
+    key_slot: SessionKeySlot,
     scanner: Option<KeyScanner>,
 }
 
 impl KeyRecorder {
-    pub(crate) fn new(stream: Box<dyn Stream>) -> (Self, CancelKey) {
-        let cancel_key = CancelKey::default();
-        (Self { stream, cancel_key: cancel_key.clone(), scanner: Some(KeyScanner::default()) }, cancel_key)
+    pub(crate) fn new(stream: Box<dyn Stream>) -> (Self, SessionKeySlot) {
+        let key_slot = SessionKeySlot::default();
+        (Self { stream, key_slot: key_slot.clone(), scanner: Some(KeyScanner::default()) }, key_slot)
     }
 }
 
 /// Scans the server's messages for the session key. Each message has a type, a length and a body.
 #[derive(Default)]
 struct KeyScanner {
+    /// The bytes read so far of the current message's header, followed by the key if the message has one.
     head: Vec<u8>,
     /// How many bytes of the current message remain to be skipped.
     skip: usize,
@@ -316,7 +317,7 @@ impl AsyncRead for KeyRecorder {
             && let Some(scanned) = scanner.scan(&mut buffer.filled_mut()[before..])
         {
             if let ScanResult::Key(key) = scanned {
-                *self.cancel_key.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
+                *self.key_slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
             }
             self.scanner = None;
         }

@@ -69,7 +69,7 @@ fn openssl(directory: &Path, arguments: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_that_libpq_accepts_are_accepted() {
+async fn unusual_server_certificates_are_accepted_or_refused_as_documented() {
     let mut server = Cluster::start_with(Encryption::Required, &[]).unwrap();
     let files = server.certificates().unwrap();
     let directory = server.directory().join("made");
@@ -121,7 +121,7 @@ async fn certificates_that_libpq_accepts_are_accepted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn error_in_another_encoding_is_reported() {
     let fields = b"SFATAL\0C28P01\0MPasswort f\xFCr Benutzer falsch\0\0";
-    let port = answering([&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields].concat());
+    let port = start_server_with_reply([&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields].concat());
     let error = locks(options_for_port(port).tls(TlsMode::Disable)).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["Passwort f?r Benutzer"]);
 }
@@ -252,7 +252,7 @@ async fn rejected_client_certificate_is_a_misconfiguration() {
 
 /// `localhost` often has an IPv6 address on which nothing listens. That error must not hide a refused login.
 #[tokio::test]
-async fn unused_address_does_not_make_a_refusal_retryable() {
+async fn address_without_a_listener_does_not_make_a_refused_login_retryable() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let results = [Error::unavailable("nothing listens"), Error::misconfigured("wrong password")].map(Err::<(), _>);
     let error =
@@ -301,7 +301,7 @@ async fn read_write_target_skips_a_read_only_primary() {
 }
 
 /// Starts a server that answers the first request of each connection with `reply`, and returns its port.
-fn answering(reply: Vec<u8>) -> u16 {
+fn start_server_with_reply(reply: Vec<u8>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -315,7 +315,8 @@ fn answering(reply: Vec<u8>) -> u16 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_cannot_fork_is_unavailable() {
-    let port = answering(b"Ecould not fork new process for connection: Cannot allocate memory\n\0".to_vec());
+    let port =
+        start_server_with_reply(b"Ecould not fork new process for connection: Cannot allocate memory\n\0".to_vec());
     for mode in [TlsMode::Require, TlsMode::Prefer, TlsMode::Disable] {
         let error = locks(options_for_port(port).tls(mode)).check().await.unwrap_err();
         assert_error(&error, ErrorKind::Unavailable, &[]);
@@ -323,7 +324,7 @@ async fn server_that_cannot_fork_is_unavailable() {
     }
 }
 
-/// PgBouncer sends all these with the same SQLSTATE.
+/// PgBouncer sends all these errors with the same SQLSTATE.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
     for (message, kind, words) in [
@@ -336,7 +337,8 @@ async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
         ("no more connections allowed (max_client_conn)", ErrorKind::Unavailable, "at the moment"),
     ] {
         let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
-        let port = answering([&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields.as_bytes()].concat());
+        let port =
+            start_server_with_reply([&b"E"[..], &(fields.len() as u32 + 4).to_be_bytes(), fields.as_bytes()].concat());
         assert_error(&locks(options_for_port(port).tls(TlsMode::Disable)).check().await.unwrap_err(), kind, &[words]);
     }
 }
@@ -344,7 +346,7 @@ async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
 #[tokio::test(flavor = "multi_thread")]
 async fn login_that_can_never_succeed_is_a_misconfiguration() {
     let server = Server::get();
-    let oauth = answering([&b"R\0\0\0\x15\0\0\0\x0a"[..], b"OAUTHBEARER\0\0"].concat());
+    let oauth = start_server_with_reply([&b"R\0\0\0\x15\0\0\0\x0a"[..], b"OAUTHBEARER\0\0"].concat());
     let (role, key) = (unique("iterations"), "A".repeat(43));
     let sql = format!("create role \"{role}\" login password 'SCRAM-SHA-256$200000:c2FsdA==${key}=:{key}='");
     server.admin().await.batch_execute(&sql).await.unwrap();

@@ -29,11 +29,11 @@ async fn findings_appear_and_vanish_with_their_causes() {
         ("select 1", "vanished clients", Severity::Fine, "notices"),
         ("select 1", "failover", Severity::Note, "stop the old primary"),
         ("revoke create on schema public from public", "tokens", Severity::Note, "create sequence"),
-        ("select 1", "records", Severity::Note, "may not create"),
+        ("select 1", "records", Severity::Note, "lacks permission to create"),
         ("grant create on schema public to plain", "tokens", Severity::Fine, "may create"),
         ("select 1", "records", Severity::Fine, "may create"),
         ("create table pilotman_record()", "records", Severity::Note, "grant select, insert, update"),
-        ("grant select, insert on pilotman_record to plain", "records", Severity::Note, "may not use"),
+        ("grant select, insert on pilotman_record to plain", "records", Severity::Note, "lacks permission to use"),
         ("grant update on pilotman_record to plain", "records", Severity::Fine, "may use"),
         ("create sequence pilotman_fencing_token", "tokens", Severity::Warning, "will fail"),
         ("grant usage on sequence pilotman_fencing_token to plain", "tokens", Severity::Warning, "not raise"),
@@ -105,10 +105,10 @@ async fn server_checks_for_vanished_clients_from_version_14() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_user_is_postgres_with_a_warning() {
+async fn user_defaults_to_postgres_with_a_warning() {
     if std::env::var_os("USER").is_some() {
         let mut test = std::process::Command::new(std::env::current_exe().unwrap());
-        let output = test.arg("missing_user_is_postgres").env_remove("USER").env("LOGNAME", "other").output().unwrap();
+        let output = test.arg("user_defaults_to_postgres").env_remove("USER").env("LOGNAME", "other").output().unwrap();
         assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
         return;
     }

@@ -91,7 +91,8 @@ async fn short_stall_loses_nothing() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
-/// After a pause of this process, the answer has arrived but is still unread.
+/// When this process resumes, the ping's timeout has passed. But the answer has arrived too, and is only waiting to be
+/// read.
 #[test]
 fn pause_of_the_process_loses_nothing() {
     let server = Server::get();
@@ -201,7 +202,7 @@ async fn waiter_gets_the_permit_of_a_killed_session() {
 
 /// Clients with different numbers of permits count each other's holds. Each compares the total with its own limit.
 #[tokio::test(flavor = "multi_thread")]
-async fn caller_gets_no_permit_while_its_own_number_is_held() {
+async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     let (server, name) = (Server::get(), unique("numbers"));
     let locks = locks(server.options("numbers"));
     let mut five = Vec::new();

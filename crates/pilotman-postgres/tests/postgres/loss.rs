@@ -59,7 +59,7 @@ async fn server_exit_is_reported_within_a_second() {
     }
 }
 
-#[ignore = "long: measures what frozen_server_is_reported_within_twice_the_heartbeat shows"]
+#[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
     let mut server = Cluster::start(&[]).unwrap();
@@ -75,7 +75,7 @@ async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
     mostly_within("a frozen server, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-#[ignore = "long: measures what frozen_server_is_reported_within_twice_the_heartbeat shows"]
+#[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_network_is_reported_within_two_heartbeats() {
     let server = Server::get();

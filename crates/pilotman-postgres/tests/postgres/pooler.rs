@@ -161,13 +161,13 @@ async fn sequence_ahead_of_the_clock_needs_no_setval() {
     server.sql("create sequence pilotman_fencing_token start 8000000000000000").unwrap();
     let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-    // `setval` resets this count.
+    // `setval` would have reset `log_cnt` to 0.
     assert_ne!(server.sql("select log_cnt from pilotman_fencing_token").unwrap().trim(), "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: starts its own server"]
-async fn session_checks_share_their_entries_in_the_statistics() {
+async fn pooler_checks_create_few_pg_stat_statements_entries() {
     let server = Cluster::start(&["shared_preload_libraries=pg_stat_statements"]).unwrap();
     server.sql("create extension pg_stat_statements").unwrap();
     let pool = PgBouncer::start(Pooling::Session, &server).unwrap();
@@ -220,7 +220,7 @@ async fn switch_server(pool: &PgBouncer, port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn record_that_reaches_a_standby_is_unavailable() {
+async fn record_write_that_reaches_a_standby_fails_as_unavailable() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &primary).unwrap();

@@ -187,8 +187,8 @@ async fn lost_session_closes_its_connection() {
     let port = value(&admin, &format!("select client_port from pg_stat_activity where pid={holder}")).await.unwrap();
     let _stopped = StoppedProcess::new(holder);
     within("the loss is reported", TIMEOUT, guard.lost()).await;
-    // In the kernel's table, addresses end with the port in hexadecimal digits; 01 is a connection that is open.
-    // Another connection may have the same local port, to another server.
+    // In the kernel's table, addresses end with the port in hexadecimal, and the state 01 means an open connection.
+    // Compare both ports, because a connection to another server may have the same local port.
     let hexadecimal = |port: u16| format!(":{port:04X}");
     let (ours, theirs) = (hexadecimal(port.parse().unwrap()), hexadecimal(server.port()));
     let is_open = || {
@@ -222,7 +222,7 @@ async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
 
 /// After one thread has chosen a session, another thread may take that session first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn holds_never_share_a_transaction_on_a_runtime_with_threads() {
+async fn holds_never_share_a_transaction_on_a_multi_threaded_runtime() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let options = options_for_port(server.port())
@@ -277,7 +277,7 @@ async fn force_release_of_a_prepared_transaction_names_the_remedy() {
     assert_error(&error, ErrorKind::Unsupported, &["ROLLBACK PREPARED"]);
 }
 
-/// An attempt shares the keys of some permits for a moment, to check whether they are free.
+/// An attempt briefly locks some permits in shared mode, to check whether they are free.
 #[tokio::test(flavor = "multi_thread")]
 async fn session_that_checks_a_permit_is_not_its_holder() {
     let (server, name) = (Server::get(), unique("checked"));

@@ -16,7 +16,7 @@ async fn token(locks: &Locks, name: &str) -> u64 {
     token
 }
 
-/// The server doesn't flush a sequence before the transaction ends.
+/// The server doesn't flush a sequence's value to disk before the transaction ends, so a crash can lose the value.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_server_crashes() {
     let mut server = Cluster::start(&[]).unwrap();
@@ -69,7 +69,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
 
 /// An earlier version (commit 83581d7) required only `USAGE` on the sequence.
 #[tokio::test(flavor = "multi_thread")]
-async fn role_that_may_only_use_the_sequence_gets_tokens_until_it_goes_back() {
+async fn role_with_only_usage_gets_tokens_until_the_sequence_goes_back() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let sql = "create role plain login password 'x';create sequence pilotman_fencing_token;\
@@ -102,8 +102,8 @@ async fn tokens_increase_across_mixed_client_versions() {
     }
 }
 
-/// Replaces `setval` with one that waits for the advisory lock 1. It first moves the sequence close to the new value, as
-/// other clients would during a long stall.
+/// Replaces `setval` with a function that waits for the advisory lock with key 1. That function first moves the
+/// sequence close to the new value, as other clients would during a long stall.
 const STALLING_SETVAL: &str = "alter function pg_catalog.setval(regclass,int8) rename to real_setval;\
     create function pg_catalog.setval(regclass,int8) returns int8 language sql as \
     'select real_setval($1,$2-1);select pg_advisory_xact_lock_shared(1);select real_setval($1,$2)'";

@@ -67,7 +67,7 @@ async fn index_is_created_concurrently_while_others_wait() {
 }
 
 /// Starts waits one after the other, each with its own client.
-async fn start(server: &Server, name: &str, count: usize, pause: Duration) -> Vec<JoinHandle<Guard>> {
+async fn start_waits(server: &Server, name: &str, count: usize, pause: Duration) -> Vec<JoinHandle<Guard>> {
     let mut waits = Vec::new();
     for _ in 0..count {
         let locks = locks(server.options(name));
@@ -89,7 +89,7 @@ async fn long_waits_are_served_in_order() {
     // A busy machine may delay a waiter before it joins the queue.
     for _ in 0..3 {
         let guard = holder.mutex(&name).acquire().await.unwrap();
-        let waits = start(&server, &name, 5, ms(300)).await;
+        let waits = start_waits(&server, &name, 5, ms(300)).await;
         guard.release().await.unwrap();
         let served = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
         let tasks = waits.into_iter().enumerate().map(|(nth, wait)| {
@@ -116,7 +116,7 @@ async fn long_waits_are_served_in_order() {
 /// The server lets readers in as soon as the writer leaves the server's queue. A waiting writer does so within a
 /// second, to drop its snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn reader_does_not_pass_writer_that_waits_for_seconds() {
+async fn reader_does_not_overtake_a_long_waiting_writer() {
     let server = Server::get();
     // Use a separate application name, because other tests count locks by that name.
     let [holder, writer, reader, other] = [(); 4].map(|()| locks(server.options("passes")));
@@ -207,7 +207,7 @@ async fn long_waits_are_listed_as_waiters() {
         let listed = holder.list().await.unwrap();
         let mutex = listed.iter().find(|lock| lock.name.as_deref() == Some("m")).unwrap();
         assert_eq!((mutex.holders.len(), mutex.waiters), (1, Some(2)), "{mutex:?}");
-        // The three are the mutex, the permit, and the lock at which the semaphore's waiters queue.
+        // The three listed locks are the mutex, the permit, and the lock at which the semaphore's waiters queue.
         assert_eq!(listed.len(), 3, "{listed:?}");
     }
 }
@@ -229,7 +229,7 @@ async fn batches_create_few_pg_stat_statements_entries() {
     assert!(entries <= 16, "{entries}");
 }
 
-/// `VACUUM FULL` would wait for such a lock, and all logins would wait for `VACUUM FULL`.
+/// `VACUUM FULL` would wait for a lock on a shared catalog, and all logins would wait for `VACUUM FULL`.
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_in_a_transaction_locks_no_shared_catalog() {
     let (server, application) = (Server::get(), unique("catalog"));
@@ -246,13 +246,14 @@ async fn hold_in_a_transaction_locks_no_shared_catalog() {
     assert_eq!(value(&server.admin().await, &sql).await.unwrap(), "0");
 }
 
-/// Replaces `statement_timestamp` with a clock that the table `shift` moves.
+/// Replaces `statement_timestamp` with a clock that runs ahead by the number of days in the table `shift`.
 const SHIFTED_CLOCK: &str = "create table shift as select 0 as days;\
     alter function pg_catalog.statement_timestamp() rename to real_timestamp;\
     create function pg_catalog.statement_timestamp() returns timestamptz language sql stable as \
     'select real_timestamp()+days*interval ''1 day'' from public.shift'";
 
-/// The start times wrap around after 49.7 days, so each of these waiters first sees another one ahead of itself.
+/// The start times of waits wrap around after 49.7 days. These waiters arrive 17 days apart, so at first each of them
+/// sees another one ahead of itself.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a wait checks the age of its place every 18 s"]
 async fn waiters_that_arrived_weeks_apart_all_get_the_lock() {
