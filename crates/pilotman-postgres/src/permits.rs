@@ -2,7 +2,7 @@
 //!
 //! An attempt that doesn't wait takes the gate in shared mode. The first waiter holds the gate exclusively, so nobody
 //! overtakes it. A release notifies that waiter on a channel. The waiter also polls, to pick up a dead process's permit
-//! within a second.
+//! within about a second.
 //!
 //! Clients may configure different limits for the same semaphore. A caller gets a permit only while the number of
 //! holders is below its own limit.
