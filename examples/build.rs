@@ -39,12 +39,12 @@ fn test_source(block: &blocks::Block) -> String {
     // Like rustdoc, compile the hidden lines that start with `#`.
     let unhide = |line: &str| line.strip_prefix("# ").unwrap_or(if line == "#" { "" } else { line }).to_owned() + "\n";
     let code: String = block.code.lines().map(unhide).collect();
-    let runs = !block.is("no_run");
+    let should_run = !block.is("no_run");
     if code.contains("fn main()") {
-        let test = if runs { "#[test]\nfn runs() -> impl std::process::Termination {\nmain()\n}\n" } else { "" };
+        let test = if should_run { "#[test]\nfn runs() -> impl std::process::Termination {\nmain()\n}\n" } else { "" };
         return format!("{code}{test}");
     }
-    let test = if runs { "#[tokio::test]\n" } else { "" };
+    let test = if should_run { "#[tokio::test]\n" } else { "" };
     let server = ["postgres", "redis"].into_iter().find(|server| block.is(server));
     let url =
         server.map(|server| format!("let url = super::{}.as_str();\n", server.to_uppercase())).unwrap_or_default();

@@ -134,8 +134,8 @@ impl AzureBlob {
         Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::with_location(location) })
     }
 
-    /// Uses a container with a connection string from the portal:
-    /// `DefaultEndpointsProtocol=https;AccountName=…;AccountKey=…`, one with `SharedAccessSignature=…`, or
+    /// Uses a container of the account that a connection string names. The string is one from the Azure portal, with a
+    /// key (`DefaultEndpointsProtocol=https;AccountName=…;AccountKey=…`) or with `SharedAccessSignature=…`, or it is
     /// `UseDevelopmentStorage=true`. The last form can include a `BlobEndpoint` for an emulator at another address.
     ///
     /// # Errors
@@ -190,8 +190,8 @@ impl AzureBlob {
     /// minute, but this crate cancels each request after the operation timeout of 2 s.
     ///
     /// Prefer a client with `RetryOptions::none()`. After a lost response, the SDK's retry can make a successful
-    /// release report a lost hold. A force release takes 3 s with any supplied client, to protect the next holder from
-    /// such a retry; that protection ends early if the holder releases.
+    /// release report a lost hold. With any supplied client, a force release keeps the lock unavailable for 3 s, so
+    /// that a retried request can't break the next holder's lease. This period ends early if the old holder releases.
     pub fn container_client(client: BlobContainerClient) -> Self {
         Self::with_location(BlobLocation::Container(Arc::new(client)))
     }
@@ -216,8 +216,8 @@ impl AzureBlob {
         }
     }
 
-    /// Sets the name of the account if the endpoint doesn't contain it, such as with a custom domain. Only shared keys
-    /// need it.
+    /// Sets the name of the account if the endpoint doesn't contain it, such as with a custom domain. The name is
+    /// needed only to sign requests with an [account key](Self::account_key).
     pub fn account_name(mut self, name: &str) -> Self {
         if let BlobLocation::Endpoint { account, .. } = &mut self.location {
             name.clone_into(account);
@@ -307,7 +307,7 @@ impl AzureBlob {
         Ok(self)
     }
 
-    /// Sets the default lease duration: 15 s to 60 s. The service gets it rounded up to whole seconds. Default: 30 s.
+    /// Sets the default lease duration: 15 s to 60 s. Requests to Azure round it up to whole seconds. Default: 30 s.
     ///
     /// # Errors
     ///

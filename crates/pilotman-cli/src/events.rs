@@ -85,11 +85,11 @@ impl Event<'_> {
                 ("exit", exit)
             }
         };
-        let mut all = json!({ "event": event, "name": name });
-        if let (Value::Object(all), Value::Object(details)) = (&mut all, details) {
-            all.extend(details);
+        let mut object = json!({ "event": event, "name": name });
+        if let (Value::Object(fields), Value::Object(details)) = (&mut object, details) {
+            fields.extend(details);
         }
-        all
+        object
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn render(table: &Table) -> String {
     table.lines().map(|line| line.trim().to_owned() + "\n").collect()
 }
 
-/// Renders one line for each holder or free lock.
+/// Renders one line for each holder, and one for each free lock.
 pub(crate) fn render_locks(inspections: &[Inspection]) -> String {
     let mut table = with_header(&["NAME", "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"]);
     for inspection in inspections {

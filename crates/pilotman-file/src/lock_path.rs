@@ -16,7 +16,8 @@ pub(crate) struct LockPath {
     pub(crate) raw: CString,
     /// Whether the user chose the path. Then the file may be a program or contain data, so it is never changed.
     pub(crate) is_user_chosen: bool,
-    /// Whether the path is, or derives from, one that the user chose. Then an existing file may be another program's.
+    /// Whether a file at this path might belong to another program. True if the user chose this path, or the path
+    /// from which it is derived.
     pub(crate) may_be_foreign: bool,
 }
 
@@ -48,7 +49,7 @@ impl LockPath {
 }
 
 fn key(name: &OsStr) -> u64 {
-    // FNV-1a: processes of different builds must agree, and the standard library's hash may change.
+    // Use FNV-1a: all builds must compute the same key, and the standard library's hash can change between versions.
     let hash = name
         .as_bytes()
         .iter()

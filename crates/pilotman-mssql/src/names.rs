@@ -18,7 +18,7 @@ const DOTNET_PREFIX_LENGTH: usize = 12;
 const DOTNET_SEMAPHORE_SUFFIX: &str = "semaphore";
 /// Marks a truncated resource name.
 const ELLIPSIS: char = '…';
-/// How much of a resource name the server's views show. This backend's hashed names fit within it.
+/// How many UTF-16 units of a resource name the server's views show. This backend's hashed names are never longer.
 pub(crate) const VISIBLE_UNITS: usize = 32;
 /// The maximum number of digits in a permit number.
 const MAX_PERMIT_DIGITS: usize = 10;
@@ -37,7 +37,7 @@ pub(crate) struct Resource {
 pub(crate) struct Naming {
     pub(crate) rule: NameRule,
     pub(crate) prefix: String,
-    /// Whether reader-writer locks use the .NET library's resources, which are those of its mutexes.
+    /// Whether a reader-writer lock uses the same resource as the mutex of the same name, as in the .NET library.
     pub(crate) dotnet_rw: bool,
 }
 
@@ -176,6 +176,7 @@ fn exact(name: &str) -> Result<String> {
     }
 }
 
+/// Returns the length of `name` in UTF-16 units.
 fn units(name: &str) -> usize {
     name.encode_utf16().count()
 }

@@ -56,7 +56,7 @@ impl OracleBackend {
         self.sessions.open_sessions()
     }
 
-    /// Kills the sessions that hold `target`. If `only` is set, spares the holders that it doesn't list.
+    /// Kills the sessions that hold `target`. If `only` is set, kills only the sessions of the listed holders.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let name = self.request(target, false)?.name;
         self.sessions

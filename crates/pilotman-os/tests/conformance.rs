@@ -14,7 +14,7 @@ fn main() -> std::process::ExitCode {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 eprintln!("can't remove {}: {error}", directory(namespace).display());
             }
-            // The first lock creates the directory, and a filter may have selected no case that takes one.
+            // The directory is missing if a filter selected only cases that take no lock: the first lock creates it.
             _ => {}
         }
     })])
@@ -22,7 +22,7 @@ fn main() -> std::process::ExitCode {
 
 #[cfg(windows)]
 fn main() -> std::process::ExitCode {
-    // Names are unique for each case, and objects disappear when no process has them open: nothing to clean up.
+    // Names are unique for each case, and kernel objects disappear when no process has them open: nothing to clean up.
     let connect = |_: &str| OsBackend::new(OsOptions::new()).expect("the defaults are valid");
     pilotman_conformance::main_all([UnderTest::new("os", connect)])
 }

@@ -43,11 +43,11 @@ fn members(zookeeper: &ZooKeeper) -> String {
 /// Opens a session. The caller must enforce the connect timeout.
 pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environment) -> Result<Arc<Session>> {
     let clock = &environment.clock;
-    // Limit each DNS lookup to half of the timeout, so that one that hangs leaves time to connect to the other members.
+    // Limit each DNS lookup to half of the timeout. If a lookup hangs, there is still time to connect to other members.
     let fallback = |host| tcp::fallback_address(clock, tcp::addresses(host), zookeeper.connect_timeout / 2);
     let fallback_addresses = join_all(zookeeper.hosts.iter().map(fallback)).await;
-    // The driver verifies certificates against the host it connects to, so TLS with another server name or a specific
-    // IP address needs the tunnel, a TLS proxy on a loopback port.
+    // The driver verifies certificates against the host it connects to. That fails if the options set another server
+    // name, or if a fallback address replaces the host name. Then use the tunnel, a TLS proxy on a loopback port.
     let mut rules = match &zookeeper.tls {
         Some(tls) if tls.server_name.is_some() || fallback_addresses.iter().any(Option::is_some) => {
             CertificateRules::Tunnel
@@ -66,16 +66,16 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
                 addresses = tunnel.addresses.iter().copied().map(Some).collect();
             }
         }
-        let with_login = with_credentials(zookeeper, connector.clone())?;
+        let connector_with_login = with_credentials(zookeeper, connector.clone())?;
         tasks::ensure_driver_can_start()?;
-        let (connection_string, opened) = (connection_string(zookeeper, &addresses), clock.now());
-        match tasks::on_this_runtime(connect(zookeeper, &with_login, &connection_string, clock)).await {
+        let (connection_string, connect_started) = (connection_string(zookeeper, &addresses), clock.now());
+        match tasks::on_this_runtime(connect(zookeeper, &connector_with_login, &connection_string, clock)).await {
             Ok(client) => {
-                // Servers reveal that they require a login only by rejecting a session without one.
+                // The only way to learn whether the servers require a login is to connect again without one.
                 let may_require_sasl = zookeeper.sasl.is_some()
                     && tasks::on_this_runtime(connect(zookeeper, &connector, &connection_string, clock)).await.is_err();
                 let watches = WatchBudget::new(client.path(), may_require_sasl);
-                return init_session(zookeeper, environment, client, tunnel, watches, opened).await;
+                return init_session(zookeeper, environment, client, tunnel, watches, connect_started).await;
             }
             Err(DriverError::AuthFailed) => {
                 let advice = match zookeeper.sasl {
@@ -117,9 +117,9 @@ async fn connect(
     clock: &Arc<dyn Clock>,
 ) -> Result<Client, DriverError> {
     let count = if zookeeper.hosts.len() > 1 { MAX_ATTEMPTS } else { 1 };
-    let attempts = (0..count).map(|earlier| {
+    let attempts = (0..count).map(|index| {
         Box::pin(async move {
-            Sleep::new(clock.clone(), HEAD_START * earlier).await;
+            Sleep::new(clock.clone(), HEAD_START * index).await;
             match zookeeper.tls.is_some() {
                 true => connector.clone().secure_connect(connection_string).await,
                 false => connector.clone().connect(connection_string).await,
@@ -156,23 +156,23 @@ fn with_credentials(zookeeper: &ZooKeeper, mut connector: Connector) -> Result<C
     Ok(connector)
 }
 
-/// Fails if a retry can't help, because each member is unreachable or fails the TLS handshake.
+/// Checks whether a retry can help. Fails if every member is unreachable or fails the TLS handshake.
 async fn probe(zookeeper: &ZooKeeper, rules: CertificateRules, clock: &Arc<dyn Clock>) -> Result<()> {
     let mut probes: FuturesUnordered<_> =
         zookeeper.hosts.iter().map(|host| probe_member(zookeeper, rules, host, clock)).collect();
-    let (mut config_error, mut why) = (None, Vec::new());
+    let (mut config_error, mut reasons) = (None, Vec::new());
     while let Some(answer) = probes.next().await {
         match answer {
             // One usable member is enough, and another one may never answer.
             Ok(None) => return Ok(()),
             Ok(error) => config_error = error,
-            Err(reason) => why.push(reason),
+            Err(reason) => reasons.push(reason),
         }
     }
     if let Some(config_error) = config_error {
         return Err(config_error);
     }
-    Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", why.join("; ")))
+    Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", reasons.join("; ")))
         .with_advice("check the hosts and ports, and that the servers are running")
         .no_effect(true))
 }
@@ -209,7 +209,7 @@ async fn init_session(
     client: Client,
     tunnel: Option<Tunnel>,
     watches: WatchBudget,
-    opened: Time,
+    connect_started: Time,
 ) -> Result<Arc<Session>> {
     let (requested, granted) = (zookeeper.session_timeout, client.session_timeout());
     if granted < requested {
@@ -238,5 +238,5 @@ async fn init_session(
         }
     }
     // Rely only on the requested timeout, even if the servers granted more.
-    Ok(Session::new(client, tunnel, lacks_multi_read, watches, requested, environment.clone(), opened))
+    Ok(Session::new(client, tunnel, lacks_multi_read, watches, requested, environment.clone(), connect_started))
 }

@@ -24,8 +24,8 @@ impl Interrupt {
     /// Fails if a handler can't be registered.
     pub(super) fn catch() -> Result<Self> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
-        // When a script runs this process in the background, some of these signals are ignored, and children would
-        // inherit that. Installing a handler prevents it, because `exec` resets a handled signal to its default action.
+        // If a script runs this process in the background, the process starts with some of these signals ignored.
+        // Without a handler, its children would ignore them too. With one, `exec` restores the default action.
         #[cfg(unix)]
         for signal in {
             use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -52,19 +52,20 @@ impl Interrupt {
         Ok(())
     }
 
-    /// Waits for a child to exit. Asks the child to exit if a signal arrives, and kills it after `limit`.
+    /// Waits for a child to exit, and kills it if the wait exceeds `limit`. If a signal arrives, asks the child to
+    /// exit.
     ///
     /// # Errors
     ///
     /// Fails if a system call fails.
     pub(super) fn wait(&self, child: &mut Child, limit: Option<Duration>) -> std::io::Result<ExitStatus> {
-        let (start, mut is_signalled) = (Instant::now(), false);
+        let (start, mut was_asked_to_exit) = (Instant::now(), false);
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(status);
             }
-            if !is_signalled && self.is_interrupted.load(Ordering::SeqCst) {
-                is_signalled = true;
+            if !was_asked_to_exit && self.is_interrupted.load(Ordering::SeqCst) {
+                was_asked_to_exit = true;
                 terminate(child)?;
             }
             if limit.is_some_and(|limit| start.elapsed() > limit) {

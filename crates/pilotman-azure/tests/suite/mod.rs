@@ -87,14 +87,15 @@ pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Opt
             let shared = shared("azurite").expect("azurite");
             let endpoint =
                 Url::parse(endpoint_of(shared.url()).expect("the URL contains the endpoint")).expect("a valid URL");
-            let run = azure_core::Uuid::new_v4().simple().to_string();
-            let namespace = format!("p{}-{}", endpoint.port().expect("the URL has a port"), &run[..12]);
+            let random = azure_core::Uuid::new_v4().simple().to_string();
+            let namespace = format!("p{}-{}", endpoint.port().expect("the URL has a port"), &random[..12]);
             let admin = Admin::new(&namespace);
             admin.runtime.block_on(admin.container.create(None)).expect("a container");
             (namespace, Box::new(()) as Box<dyn Any>)
         })
         .short_lease(AzureBackend::SHORTEST_LEASE)
-        // Azurite serves one request at a time, and each can take tens of milliseconds on a busy machine.
+        // Scale down the load test, and give waiters more time to queue: Azurite serves one request at a time, and each
+        // can take tens of milliseconds on a busy machine.
         .names(40)
         .waiters(300)
         .settle(Duration::from_millis(300))
@@ -131,11 +132,11 @@ fn check_leftovers(namespace: &str) {
         leased || !has_metadata("pilotman_token") && !has_metadata("record")
     };
     loop {
-        let left: Vec<_> = admin.blobs().into_iter().filter(is_leftover).filter_map(|blob| blob.name).collect();
-        if left.is_empty() {
+        let leftovers: Vec<_> = admin.blobs().into_iter().filter(is_leftover).filter_map(|blob| blob.name).collect();
+        if leftovers.is_empty() {
             return;
         }
-        assert!(start.elapsed() < Duration::from_secs(20), "left behind: {left:?}");
+        assert!(start.elapsed() < Duration::from_secs(20), "left behind: {leftovers:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

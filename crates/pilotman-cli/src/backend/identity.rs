@@ -1,11 +1,12 @@
-//! Reduces a URL to the parts that name its servers, so that nested calls can compare their URLs.
+//! Reduces a URL to the parts that name its servers, so that nested `pilotman` commands can tell whether they use the
+//! same servers.
 
 use super::namespace;
 use super::secret::decoded;
 
-/// The options that can select different locks without changing the physical name. (A quorum reports only its first
-/// node's physical name, so even `prefix` on another node has that effect.) [`namespace::options`] handles the
-/// remaining such options.
+/// Options that can select different locks without changing the physical name. [`namespace::options`] handles the
+/// others. `prefix` is listed because the *redlock* backend reports only the physical name on its first node, which
+/// doesn't show another node's prefix.
 const SELECTING_OPTIONS: [&str; 7] = ["key-format", "layout", "prefix", "rw", "semaphore", "server-name", "wallet"];
 
 /// The options of a StackExchange.Redis connection string that select a server or database.

@@ -29,6 +29,7 @@ pub(crate) struct Reporter {
     skip_if_held: bool,
     /// Standard error, opened lazily.
     stderr_sink: Option<Sink>,
+    /// The status descriptor (`--status-fd`), if the user gave one and its reader is still there.
     status: Option<Sink>,
 }
 

@@ -120,8 +120,9 @@ fn killed_process_group_ends_whole_tree_before_next_holder() {
 fn killed_guardian_ends_whole_tree() {
     let jobs = jobs_on_files();
     let holder = jobs.start_tree(&[]);
-    let job = std::fs::read_to_string(format!("/proc/{}/stat", holder.child_pid())).unwrap();
-    let guardian: i32 = job.rsplit_once(") ").unwrap().1.split(' ').nth(1).unwrap().parse().unwrap();
+    let job_stat = std::fs::read_to_string(format!("/proc/{}/stat", holder.child_pid())).unwrap();
+    // The guardian is the job's parent, whose pid is the second field after the command's name.
+    let guardian: i32 = job_stat.rsplit_once(") ").unwrap().1.split(' ').nth(1).unwrap().parse().unwrap();
     assert_ne!(guardian, holder.wrapper_pid());
     jobs.assert_next_runs_alone(|| signal(guardian, Signal::SIGKILL));
     assert!(!holder.finish().0.success());
@@ -137,7 +138,7 @@ fn time_limit_ends_whole_tree_before_next_holder() {
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[test]
-fn broken_lock_ends_whole_tree_within_grace() {
+fn force_release_ends_whole_tree_within_grace() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=broken-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&["--grace", "500ms"]);
@@ -218,7 +219,7 @@ fn orphans_of_a_running_job_are_reaped() {
 /// Without `/proc`, processes outside the job's group can't be found. So the lock is kept until they end.
 #[cfg(target_os = "linux")]
 #[test]
-fn without_proc_lock_outlives_hidden_descendants() {
+fn lock_outlives_hidden_descendants_if_proc_is_not_mounted() {
     let scratch = Scratch::new();
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
@@ -312,6 +313,8 @@ fn killed_wrapper_ends_job_that_changed_its_credentials() {
     jobs.assert_next_runs_alone(|| signal(holder.wrapper_pid(), Signal::SIGKILL));
 }
 
+/// A shell starts a sidecar and then runs `exec pilotman`. The sidecar becomes the wrapper's child, but is not part of
+/// the job, so the wrapper must not kill it when the guardian dies.
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_guardian_spares_processes_started_before_exec() {

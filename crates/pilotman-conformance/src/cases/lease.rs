@@ -115,16 +115,17 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
     assert!(ctx.lose(&lock, &hold));
     let next = other.mutex(&name).take();
     hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("a notification or a renewal should reveal the loss");
-    let before = faults.calls(Operation::Renew);
+    let renewals_before = faults.calls(Operation::Renew);
     // If renewals continued, two would fall due during this sleep. Allow for one that had started before the loss.
     std::thread::sleep(ctx.lease() * 3 / 4);
-    assert!(faults.calls(Operation::Renew) <= before + 1, "a lost hold must not be renewed");
+    assert!(faults.calls(Operation::Renew) <= renewals_before + 1, "a lost hold must not be renewed");
     assert_eq!(next.state(), HoldState::Held);
     drop(hold);
     next.release();
     other.mutex(&name).take().release();
 }
 
+/// A renewal that reaches the server after the release doesn't re-create the hold.
 fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
     let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
     let hold = client.mutex(&name).lease(ctx.lease()).take();

@@ -128,6 +128,7 @@ fn contention_is_no_outage(ctx: &Ctx) {
     hold.release();
 }
 
+/// A non-waiting acquire fails in time if the server hangs.
 fn a_hung_server_does_not_hang_one_attempt(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
     faults.hang(Operation::TryAcquire);
@@ -161,10 +162,12 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
     let start = Instant::now();
     client.close();
     let took = start.elapsed();
+    // `close` takes at most 4 s. Allow one more second for a busy machine.
     assert!(took < Duration::from_secs(5), "closing took {took:?}, but the limit is 4 s");
     faults.heal();
 }
 
+/// If the server rejects the request, every kind of acquire fails at once instead of waiting.
 fn a_refusal_is_an_error(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
     let refusal = || Error::unavailable("rejected by the test").no_effect(true);
@@ -206,11 +209,11 @@ fn a_lost_answer_leaves_nothing(ctx: &Ctx) {
 
 fn a_failed_release_is_repeated(ctx: &Ctx) {
     let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
-    for dropped in [true, false] {
+    for drops_hold in [true, false] {
         let hold = client.mutex(&name).take();
         faults.clear_log();
         faults.fail_times(Operation::Release, 2, Error::unavailable("rejected by the test"));
-        if dropped {
+        if drops_hold {
             drop(hold);
         } else {
             match hold.try_release() {

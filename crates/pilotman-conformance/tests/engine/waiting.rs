@@ -37,8 +37,8 @@ fn a_dropped_acquire_is_abandoned() {
         assert_eq!(enqueued.len(), usize::from(polled));
         assert_eq!(abandoned, enqueued, "each attempt must be abandoned exactly once");
     }
-    let found = world.run(world.locks.inspect("a", Primitive::Mutex)).unwrap();
-    assert_eq!((found.holders.len(), found.waiters), (1, Some(0)));
+    let inspection = world.run(world.locks.inspect("a", Primitive::Mutex)).unwrap();
+    assert_eq!((inspection.holders.len(), inspection.waiters), (1, Some(0)));
     drop(guard);
     world.assert_no_locks_left();
 }
@@ -73,6 +73,7 @@ fn abandon_is_retried_until_it_succeeds() {
     assert_eq!((error.kind(), error.has_no_effect()), (ErrorKind::Unavailable, false));
     assert_eq!(world.holders("a"), 1, "the server granted it, but the reply was lost");
     world.advance(SECOND);
+    // The attempt times out after 2000 ms. The two retries of the abandon follow after 50 ms and another 100 ms.
     assert_eq!(world.times(Operation::Abandon), [2000, 2050, 2150]);
     world.assert_no_locks_left();
 }
@@ -122,6 +123,7 @@ fn several_locks_share_one_timeout() {
     drop(first);
     world.advance(99 * MILLI);
     assert!(!acquire.is_finished(), "the acquire should wait for the second lock");
+    // The last millisecond of the timeout, plus the 20 ms that the engine allows for a late reply.
     world.advance(21 * MILLI);
     assert!(acquire.is_finished());
     assert!(!world.run(acquire).unwrap().unwrap());
@@ -135,6 +137,7 @@ fn close_does_not_wait_for_a_hung_server() {
     world.faults.hang_all();
     let locks = world.locks.clone();
     let closed = world.spawn(async move { locks.close().await });
+    // `close` waits up to 2 s for pending releases, and then up to 2 s for the backend to close.
     world.advance(2 * SECOND - MILLI);
     assert!(!closed.is_finished(), "the server may just be slow");
     world.advance(2 * SECOND + MILLI);
@@ -389,7 +392,7 @@ fn try_acquire_succeeds_right_after_an_acquire() {
     }
 }
 
-/// A needless second attempt would take a permit, and block others until the engine abandons it.
+/// A needless second attempt would take a permit, and block others until the engine abandons that attempt.
 #[test]
 fn each_acquire_makes_one_attempt() {
     let backend = Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue);

@@ -8,7 +8,8 @@ use crate::LossReason;
 use crate::clock::Time;
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
-/// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a mutex.
+/// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a
+/// `std::sync::Mutex` or a similar in-memory lock.
 #[derive(Clone)]
 pub struct Events {
     sink: Weak<dyn Sink>,

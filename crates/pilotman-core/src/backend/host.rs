@@ -3,7 +3,7 @@
 const MAX_LENGTH: usize = 64;
 
 /// Returns the host name in a form that is safe in keys, paths and headers. Keeps up to 64 ASCII letters, digits and
-/// `-._`, and falls back to `host` if nothing is left.
+/// `-._`, and returns the literal `"host"` if nothing is left.
 pub fn host_name() -> String {
     sanitized(&system_name())
 }

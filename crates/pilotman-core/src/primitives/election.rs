@@ -40,7 +40,7 @@ type HealthCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 /// `pilotman status` therefore shows the leader, and holding the plain mutex blocks all candidates.
 ///
 /// **Two processes may briefly both believe that they lead**: a paused or partitioned leader may not know yet that its
-/// term is over. Only writes fenced with the term's [token](Term::token) are safe from this.
+/// term is over. A write is safe from this only if it is fenced with the term's [token](Term::token).
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -113,7 +113,7 @@ impl Election {
         self.mutex.engine().random.next()
     }
 
-    /// Waits until this process is the leader, and publishes `value`, which must be non-empty and at most 2 KiB.
+    /// Waits until this process is the leader, and proclaims `value`, which must be non-empty and at most 2 KiB.
     ///
     /// # Errors
     ///
@@ -128,9 +128,9 @@ impl Election {
         leadership.ok_or_else(|| Error::new(ErrorKind::Internal, "a campaign with no timeout ended without a result"))
     }
 
-    /// Campaigns for up to `limit`. Returns `None` on timeout. Zero makes one attempt.
+    /// Campaigns for up to `limit`. Returns `None` on timeout. A `limit` of zero makes one attempt.
     ///
-    /// The limit covers the wait for the mutex. Publishing `value` afterwards has its own timeout of 2 s.
+    /// The limit covers the wait for the mutex. Proclaiming `value` afterwards has its own timeout of 2 s.
     pub async fn try_campaign_for(
         &self,
         value: impl Into<String> + Send,
@@ -160,7 +160,8 @@ impl Election {
         match self.begin(&guard, records, value).await {
             Ok(term) => Ok(Some(Leadership { guard, term })),
             Err(error) => {
-                // Release first, because the caller may exit on the error. No work ran, so a loss doesn't matter.
+                // Release before returning, because the caller might exit when it gets the error. No work ran, so a
+                // loss doesn't matter.
                 let time_left = if limit.is_zero() { Duration::MAX } else { deadline.since(self.clock().now()) };
                 let _ = within(self.clock(), time_left, guard.into_guard().release_after_work()).await;
                 Err(error)

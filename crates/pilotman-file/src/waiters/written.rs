@@ -19,7 +19,7 @@ impl FileTable {
         Self(fd)
     }
 
-    /// Returns the offset of a key's bucket, and its entries. Entries beyond the end of the file are free.
+    /// Returns the offset and the entries of a key's bucket. Entries beyond the end of the file are free.
     fn bucket(&self, key: u64) -> (u64, [u64; BUCKET_ENTRIES]) {
         let start = ((key >> 32) as usize % BUCKETS * BUCKET_ENTRIES * ENTRY_BYTES) as u64;
         let mut bytes = [0; BUCKET_ENTRIES * ENTRY_BYTES];
@@ -42,12 +42,13 @@ impl FileTable {
     pub(super) fn mark(&self, key: u64) {
         let (start, bucket) = self.bucket(key);
         if !bucket.contains(&key) {
-            // If the bucket is full, evict an entry. Its waiter falls back on its timer.
+            // If the bucket is full, evict an entry. The waiters of the evicted lock fall back on their timers.
             let free = bucket.iter().position(|entry| *entry == 0);
             self.write(start, free.unwrap_or(key as usize % BUCKET_ENTRIES), key);
         }
     }
 
+    /// Returns whether the lock with this key is marked as having waiters.
     pub(super) fn has(&self, key: u64) -> bool {
         self.bucket(key).1.contains(&key)
     }

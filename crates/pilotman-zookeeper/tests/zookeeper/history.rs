@@ -23,12 +23,13 @@ struct HoldInterval {
 /// Acquires the lock repeatedly, and keeps it for a while or until it is lost.
 async fn contend(client: usize, locks: Locks, name: String, end: Instant, history: Arc<Mutex<Vec<HoldInterval>>>) {
     let mutex = locks.mutex(&name);
-    let mut pause = client as u64;
+    let mut random = client as u64;
     while Instant::now() < end {
         let Ok(Some(guard)) = mutex.try_acquire_for(ms(1000)).await else { continue };
         let (from, token) = (Instant::now(), guard.token().unwrap());
-        pause = (pause * 31 + 17) % 97;
-        let hold_time = ms(if pause.is_multiple_of(7) { 2500 } else { pause });
+        random = (random * 31 + 17) % 97;
+        // About one hold in seven outlasts the session timeout. The others last less than 100 ms.
+        let hold_time = ms(if random.is_multiple_of(7) { 2500 } else { random });
         let mut until = from;
         loop {
             // Read the clock first: the hold may be lost right after the check.

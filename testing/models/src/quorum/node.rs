@@ -66,7 +66,7 @@ impl Script<'_> {
         &mut self.state.nodes[self.node].lock
     }
 
-    /// Returns the key if this client owns it.
+    /// Returns the lock's key on this node if `client` owns it.
     fn lock_owned_by(&mut self, client: usize) -> Option<&mut Lock> {
         self.lock().as_mut().filter(|lock| usize::from(lock.owner) == client)
     }
@@ -97,7 +97,7 @@ impl Script<'_> {
         *self.entry(client) = Some(Entry { ticket, entry_id, left: INITIAL_LEASE });
     }
 
-    /// Hands the lock to the first waiter.
+    /// Hands the lock to the first waiter, if the lock is free.
     fn hand_off(&mut self) {
         if self.lock().is_some() {
             return;
@@ -111,8 +111,8 @@ impl Script<'_> {
         *self.lock() = Some(Lock { owner: client as u8, left: INITIAL_LEASE, ticket });
     }
 
-    /// Acquires or enqueues. `yield_offer` holds the remaining ticks of the client's offer to give its grant up to an
-    /// earlier waiter.
+    /// Grants the lock to the client, or adds the client to the queue. `yield_offer` is set if the client offers to
+    /// pass its grant to an earlier waiter, and is the number of ticks until that offer expires.
     fn ask(&mut self, client: usize, seq: u8, yield_offer: Option<u8>) -> Reply {
         let waits = self.state.get(client).plan == Plan::Wait;
         let granted_lease = if waits { INITIAL_LEASE } else { LEASE };

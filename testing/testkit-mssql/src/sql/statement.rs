@@ -31,6 +31,7 @@ impl Parser {
         self.simple_statement()
     }
 
+    /// Parses the rest of `RAISERROR(text, 0, 1) WITH NOWAIT`. Only severity 0 and state 1 are supported.
     fn raiserror(&mut self) -> Parsed<Statement> {
         self.expect_symbol("(")?;
         let text = self.expression()?;
@@ -159,6 +160,7 @@ impl Parser {
         if values.is_empty() { Err(self.unexpected()) } else { Ok(Statement::Option(option, values)) }
     }
 
+    /// Parses the rest of `EXEC [@result =] procedure [arguments]`.
     fn call(&mut self) -> Parsed<Statement> {
         let result = if matches!(self.peek(), Some(Token::Variable(_))) {
             let name = self.variable()?;
@@ -176,9 +178,9 @@ impl Parser {
     fn arguments(&mut self) -> Parsed<Vec<Argument>> {
         let mut arguments = Vec::new();
         loop {
-            let named = matches!(self.peek(), Some(Token::Variable(_))) && self.is_symbol(1, "=");
-            let name = if named { self.variable()? } else { String::new() };
-            if named {
+            let is_named = matches!(self.peek(), Some(Token::Variable(_))) && self.is_symbol(1, "=");
+            let name = if is_named { self.variable()? } else { String::new() };
+            if is_named {
                 self.expect_symbol("=")?;
             }
             // `EXEC` treats an unquoted word as a string.

@@ -76,6 +76,7 @@ impl Client {
         Ok(String::from_utf8(bytes).unwrap())
     }
 
+    /// Sends a line, and asserts that the server's reply arrives.
     #[track_caller]
     fn request(&mut self, line: &str) {
         self.send(&format!("{line}\n"));
@@ -250,6 +251,7 @@ fn refuse_affects_only_new_connections() {
 fn lose_reply_drops_one_reply_and_its_connection() {
     let (server, proxy) = server_and_proxy();
     let (mut client, mut other) = (Client::connect(&proxy), Client::connect(&proxy));
+    // Skip one request that contains "acquire", and lose the reply to the next one.
     proxy.lose_reply("acquire", 1);
     client.request("acquire first");
     client.request("renew");

@@ -30,6 +30,7 @@ pub(super) struct Programs {
 }
 
 impl Programs {
+    /// Finds the programs. `is_oldest` selects MySQL 5.7, the oldest tested version, and has no effect on MariaDB.
     pub(super) fn new(
         flavour: Flavour,
         is_oldest: bool,
@@ -72,7 +73,7 @@ impl Programs {
         })
     }
 
-    /// Returns the server command, without its options.
+    /// Returns the server command, with only the options that every start needs.
     pub(super) fn server(&self, directory: &Path) -> Command {
         let mut command = Command::new(&self.server);
         user::drop_privileges(&mut command, directory);
