@@ -50,16 +50,17 @@ mod unix {
     fn measure(runtime: &Runtime, name: &str, url: &str, mut poller: PlainLock) -> Result<(), Failure> {
         // Warm up: a new quorum takes a moment to agree on its members.
         runtime.block_on(contend(url, RUN_DURATION / 24))?;
-        let without_option = runtime.block_on(contend(url, RUN_DURATION / 4))?;
+        let period_without_option = runtime.block_on(contend(url, RUN_DURATION / 4))?;
         let polling = runtime.spawn_blocking(move || poller.poll(RUN_DURATION, || {}));
-        let with_option = runtime.block_on(contend(&format!("{url}leave-free=20%"), RUN_DURATION))?;
+        let period_with_option = runtime.block_on(contend(&format!("{url}leave-free=20%"), RUN_DURATION))?;
         let poller_holds = runtime.block_on(polling)??;
         figure(&format!("{name}-poller"), RUN_DURATION.as_secs_f64() / poller_holds.max(1) as f64, "s");
-        figure(&format!("{name}-ours"), with_option / without_option, "×");
+        figure(&format!("{name}-ours"), period_with_option / period_without_option, "×");
         Ok(())
     }
 
-    /// Runs the contending clients, each with its own backend. Returns the mean seconds per hold.
+    /// Runs the contending clients, each with its own backend. Returns the period: the mean seconds
+    /// from one hold to the next.
     async fn contend(url: &str, time: Duration) -> Result<f64, Failure> {
         let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {

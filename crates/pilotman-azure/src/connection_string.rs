@@ -15,13 +15,12 @@ pub(crate) struct ConnectionString {
     pub(crate) blob_endpoint: Option<String>,
     protocol: Option<String>,
     suffix: Option<String>,
-    /// `UseDevelopmentStorage=true`.
+    /// Whether the string contains `UseDevelopmentStorage=true`, which selects the storage emulator.
     pub(crate) emulator: bool,
 }
 
 impl ConnectionString {
-    /// Parses `Name=value;Name=value`. The text is secret, so errors quote nothing from it but well-known setting
-    /// names.
+    /// Parses `Name=value;Name=value`. The text is secret, so errors mention only the names of well-known settings.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut parsed = Self::default();
         let mut seen_names = Vec::new();
@@ -46,7 +45,7 @@ impl ConnectionString {
                     return Err(invalid("has a proxy for the emulator, which is not supported")
                         .with_advice("set the address of the emulator with BlobEndpoint"));
                 }
-                // Ignore other services of the account and secondary endpoints.
+                // Ignore secondary endpoints, and the settings of the account's other services.
                 _ => {}
             }
             seen_names.push(name);

@@ -27,7 +27,7 @@ pub(crate) fn config(endpoint: &Url, ca: Option<Source<Vec<u8>>>) -> Result<Clie
         })?;
     let roots = match (endpoint.scheme(), ca) {
         ("https", Some(source)) => {
-            let verifier = Verifier { last: Mutex::new(Authorities::read(&source)?), source, algorithms };
+            let verifier = Verifier { last_valid: Mutex::new(Authorities::read(&source)?), source, algorithms };
             let mut config =
                 builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
             // A resumed session would skip the check against the current authorities.
@@ -67,9 +67,9 @@ impl Authorities {
 
 struct Verifier {
     source: Source<Vec<u8>>,
-    /// The last valid result of `source`. It stays in use if a reload fails, so that replacing the CA file can't make a
-    /// lease renewal fail.
-    last: Mutex<Authorities>,
+    /// The authorities last read from `source`. They stay in use if a reload fails, so that a half-replaced CA file
+    /// can't make a lease renewal fail.
+    last_valid: Mutex<Authorities>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -85,7 +85,7 @@ impl ServerCertVerifier for Verifier {
         let current = Authorities::read(&self.source).inspect_err(|error| {
             tracing::warn!(%error, lock.backend = "azure", "can't reload the authorities; keeping the old ones");
         });
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_valid.lock().unwrap_or_else(PoisonError::into_inner);
         if let Ok(current) = current {
             *last = current;
         }
@@ -133,13 +133,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_is_checked_and_unreadable_file_keeps_the_old_authorities() {
+    fn server_name_is_checked_and_old_authorities_survive_a_failed_reload() {
         let directory = tempfile::tempdir().unwrap();
         let files = Certificates::make(directory.path()).unwrap();
         let ca = files.ca.clone();
         let source: Source<Vec<u8>> = Arc::new(move || Ok(std::fs::read(&ca).unwrap()));
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
-        let verifier = Verifier { last: Mutex::new(Authorities::read(&source).unwrap()), source, algorithms };
+        let verifier = Verifier { last_valid: Mutex::new(Authorities::read(&source).unwrap()), source, algorithms };
         let certificate = CertificateDer::from_pem_file(&files.server).unwrap();
         let accepts = |name: &str| {
             verifier.verify_server_cert(&certificate, &[], &name.try_into().unwrap(), &[], UnixTime::now()).is_ok()

@@ -1,4 +1,4 @@
-//! `pilotman backends`: lists all backends, with the capabilities of those in this build.
+//! `pilotman backends`: lists all backends, and shows the capabilities of the ones that this build includes.
 
 use pilotman::address::{LOCK_OPTIONS, UrlFormat, UrlOption};
 use pilotman::{BackendInfo, Capabilities, Fencing, Waiting};

@@ -73,7 +73,7 @@ pub struct Capabilities {
     pub fifo: bool,
     /// When the backend issues fencing tokens.
     pub fencing: Fencing,
-    /// A sentence for the docs, saying under which conditions (such as a restart) tokens keep increasing.
+    /// A sentence for the docs that says when tokens keep increasing, for example across a restart.
     pub fencing_scope: &'static str,
     /// How the backend waits for a lock.
     pub waiting: Waiting,
@@ -96,9 +96,9 @@ pub struct Capabilities {
     pub records: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
-    /// Physical names that differ only in case may refer to the same lock, so sorting them doesn't rule out a deadlock.
-    /// If one of its physical names has upper-case letters, [`Locks::acquire_all`](crate::Locks::acquire_all) therefore
-    /// holds no lock while it waits.
+    /// Physical names that differ only in case might refer to the same lock, so acquiring locks in sorted order doesn't
+    /// rule out a deadlock. [`Locks::acquire_all`](crate::Locks::acquire_all) therefore holds no lock while it waits if
+    /// any of the physical names has upper-case letters.
     pub may_ignore_case: bool,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,

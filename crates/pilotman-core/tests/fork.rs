@@ -28,8 +28,8 @@ fn forked_child_is_independent_of_its_parent() {
     a_child_cannot_resign_the_leadership_of_its_parent();
 }
 
-/// A backend whose requests run in the caller's own task. It grants the first attempt, and never answers later attempts
-/// or direct releases.
+/// A backend whose requests run in the caller's own task. It grants the first attempt. Later attempts never get an
+/// answer, and neither do releases from the caller's task.
 #[derive(Debug, Default)]
 struct SilentBackend {
     is_held: AtomicBool,

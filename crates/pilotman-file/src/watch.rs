@@ -1,4 +1,4 @@
-//! Waits until a lock may be free.
+//! Waits until a lock might be free.
 
 use std::os::fd::AsFd;
 use std::pin::Pin;
@@ -18,8 +18,8 @@ use crate::shared::{Shared, lock};
 use crate::slot::{FileSlot, Files};
 use crate::waiters::Waiters;
 
-/// The retry delays after a close event. A dying process's close events arrive just before its locks are freed, so an
-/// immediate attempt may come too early.
+/// The retry delays after a file-close event. When a process dies, these events arrive just before its locks are freed,
+/// so an immediate attempt can come too early.
 const CLOSE_RETRY_DELAYS: [Duration; 6] = [
     Duration::from_micros(50),
     Duration::from_micros(150),
@@ -71,7 +71,7 @@ pub(crate) struct FileWatch {
     slot: Arc<FileSlot>,
     id: AttemptId,
     /// The longest pause, if the caller set one.
-    retry: Option<Duration>,
+    max_pause: Option<Duration>,
     signal: Arc<Signal>,
     watched: Option<WatchedFile>,
     /// Reports that another waiter has left the queue.
@@ -103,7 +103,7 @@ impl FileWatch {
             shared: shared.clone(),
             slot,
             id: attempt.id,
-            retry: attempt.spec.options.retry,
+            max_pause: attempt.spec.options.retry,
             signal: Arc::default(),
             watched: None,
             queue_events: None,
@@ -160,8 +160,8 @@ impl FileWatch {
             watched.waiters = waiters;
             return false;
         }
-        // Searching a large semaphore for a free permit opens and closes files. Those close events must not make other
-        // waiters search again.
+        // A search for a free permit of a large semaphore opens and closes files. The resulting events must not make
+        // other waiters search again.
         let wakes_on_close = !matches!(&self.slot.files, Files::Permit(permits) if !permits.is_small());
         let signal = self.signal.clone();
         let is_behind = self.ticket.as_ref().map(|ticket| ticket.is_behind.clone()).unwrap_or_default();
@@ -220,7 +220,7 @@ impl FileWatch {
             let half = pause / 2;
             half + Duration::from_nanos(self.shared.random() % (half.as_nanos() as u64).max(1))
         };
-        self.retry.map_or(pause, |retry| pause.min(retry))
+        self.max_pause.map_or(pause, |max_pause| pause.min(max_pause))
     }
 
     async fn wait(&mut self) {
@@ -234,18 +234,19 @@ impl FileWatch {
             // The next attempt reports this error.
             Err(error) => tracing::debug!(%error, "can't watch the lock file"),
         }
-        let before = self.close_retries;
+        let close_retries_before = self.close_retries;
         let mut sleep = Sleep::new(self.shared.clock(), self.next_pause());
         let signal = self.signal.clone();
-        // Count this pause only when it ends, so that it is repeated if the future is dropped.
-        let after = std::mem::replace(&mut self.close_retries, before);
+        // `next_pause` has already counted this pause. Undo that until the pause ends, so that the pause is repeated if
+        // the future is dropped.
+        let close_retries_after = std::mem::replace(&mut self.close_retries, close_retries_before);
         let event = std::future::poll_fn(|cx| match signal.poll(cx) {
             Poll::Ready(events) => Poll::Ready(Some(events)),
             Poll::Pending => Pin::new(&mut sleep).poll(cx).map(|()| None),
         })
         .await;
         self.close_retries = match event {
-            None => after,
+            None => close_retries_after,
             Some(events) if events & CLOSED_EVENT != 0 => 0,
             Some(_) => CLOSE_RETRY_DELAYS.len(),
         };

@@ -13,7 +13,7 @@
 // - `driver`: the driver interface and its two implementations
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: acquire, wait and release operations for the session pool
-// - `control`: ends unreachable sessions
+// - `control`: kills unreachable sessions from a separate connection
 // - `tokens`: fencing tokens
 // - `statements`: the PL/SQL, and functions that read its results
 // - `failure`: error conversion

@@ -1,6 +1,7 @@
 //! Orders sequential nodes. Their numbers are signed 32-bit integers that wrap around.
 
-/// The numbers form a circle. A gap this large on it can only lie between the newest node and the oldest.
+/// The 2³² numbers form a circle. If two neighbouring nodes are at least this far apart on the circle, they must be the
+/// newest node and the oldest.
 const WRAPAROUND_GAP: u32 = 4_000_000_000;
 
 /// Parses a sequence number in the server's format, `%010d`.
@@ -19,7 +20,7 @@ pub(crate) fn sort<T>(nodes: &mut [T], number: impl Fn(&T) -> i32) -> bool {
     if nodes.len() < 2 {
         return true;
     }
-    // After the highest number, old servers wrap around and newer ones repeat it.
+    // After the highest number, old servers wrap around, but newer servers keep issuing that number.
     if nodes.iter().any(|node| number(node) == i32::MAX) {
         return false;
     }
@@ -91,7 +92,7 @@ mod tests {
             vec![4, 2, 0, MAX - 1, MAX - 3, MAX - 5],
             vec![-300, -301, -302, MIN, MIN + 10, MIN + 100],
             vec![MIN, 2_000_000],
-            // Newer servers repeat the highest number, even after the lowest one.
+            // Newer servers issue the highest number again, even after they have issued the lowest.
             vec![MAX, MAX],
             vec![MAX, MIN],
             vec![MAX - 1, MAX],

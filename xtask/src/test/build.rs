@@ -64,8 +64,8 @@ pub(super) fn build(packages: &[String], sender: &Sender<Program>, interrupt: &I
                     let _ = sender.send(program);
                 }
             }
-            // Cargo never links the main binary of a package that has only unit tests, so those tests are still held
-            // back. Send them now.
+            // `ready` holds tests back until their package's main binary is linked. Cargo never links that binary if
+            // the package has only unit tests, so send the remaining tests now.
             for program in ready.held_back {
                 let _ = sender.send(program);
             }

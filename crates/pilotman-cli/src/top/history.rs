@@ -107,11 +107,12 @@ impl Lock {
         let estimated_leases: Vec<_> = holders.iter().map(estimated_lease).collect();
         if let Some(elapsed) = elapsed {
             let new_holders = holders.iter().filter(|holder| old_index(holder).is_none()).count();
-            let gone = |(holder, _): &(&Holder, _)| !holders.iter().any(|other| is_same(holder, other));
-            let gone: Vec<_> = before.holders.iter().zip(&self.estimated_leases).filter(gone).collect();
-            // A lease only gets this close to expiry if its renewals have stopped.
+            let is_gone = |(holder, _): &(&Holder, _)| !holders.iter().any(|other| is_same(holder, other));
+            let gone: Vec<_> = before.holders.iter().zip(&self.estimated_leases).filter(is_gone).collect();
+            // A holder that is gone counts as expired if its lease ran out between the snapshots and its renewal was
+            // already overdue.
             let has_expired = |holder: &Holder, estimated_lease: Option<Duration>| {
-                holder.remaining.is_some_and(|left| left <= elapsed && is_at_risk(left, estimated_lease))
+                holder.remaining.is_some_and(|remaining| remaining <= elapsed && is_at_risk(remaining, estimated_lease))
             };
             self.losses += gone.iter().filter(|(holder, lease)| has_expired(holder, **lease)).count() as u64;
             self.hand_offs.extend(std::iter::repeat_n(now, new_holders.min(gone.len())));
@@ -136,15 +137,15 @@ impl Lock {
 
     /// Returns whether the holder at this index has missed a renewal.
     #[cfg(feature = "top")]
-    pub(super) fn is_at_risk(&self, holder: usize, left: Duration) -> bool {
-        is_at_risk(left, self.estimated_leases.get(holder).copied().flatten())
+    pub(super) fn is_at_risk(&self, holder_index: usize, remaining: Duration) -> bool {
+        is_at_risk(remaining, self.estimated_leases.get(holder_index).copied().flatten())
     }
 }
 
-/// Returns whether a renewal is overdue: less than half of the lease is left, although holders renew with two thirds
-/// left.
-fn is_at_risk(left: Duration, estimated_lease: Option<Duration>) -> bool {
-    estimated_lease.is_some_and(|estimated_lease| left < estimated_lease / 2)
+/// Returns whether a renewal is overdue, which means that less than half of the lease is left. Holders normally renew
+/// when two thirds are left.
+fn is_at_risk(remaining: Duration, estimated_lease: Option<Duration>) -> bool {
+    estimated_lease.is_some_and(|estimated_lease| remaining < estimated_lease / 2)
 }
 
 /// Returns whether two holders from different snapshots have the same hold.

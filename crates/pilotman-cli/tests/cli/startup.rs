@@ -1,5 +1,5 @@
-//! Tests that signals and `-w` work while `pilotman` opens the backend, and while it records the start of a scheduled
-//! job or a leader's term.
+//! Tests that signals and the wait limit (`-w`) work while `pilotman` opens the backend, and while it records the start
+//! of a scheduled job or of a leader's term.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -42,6 +42,7 @@ fn start_with_hung_password(arguments: &str) -> (Child, Option<File>) {
     (child, writer)
 }
 
+/// Expects exit status 69, which means that the backend is unavailable.
 fn assert_open_times_out(arguments: &str) {
     let (child, _writer) = start_with_hung_password(arguments);
     let output = finish(child);

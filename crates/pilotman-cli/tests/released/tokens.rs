@@ -6,19 +6,19 @@ use crate::command::{Version, both_versions};
 
 const TURNS: usize = 3;
 
-/// Lets the two versions take turns with a lock, and returns their tokens. Calls `between` after each hold.
+/// Lets the two versions take turns with a lock, and returns their tokens. Calls `after_hold` after each hold.
 pub(crate) fn collect_alternating(
     versions: [&Version; 2],
     url: &str,
-    lock: &[&str],
-    mut between: impl FnMut(),
+    lock_arguments: &[&str],
+    mut after_hold: impl FnMut(),
 ) -> Vec<u64> {
     let script = ["--", "sh", "-c", "echo $PILOTMAN_TOKEN"];
     let turns = std::iter::repeat_n(versions, TURNS).flatten();
     turns
         .map(|version| {
-            let printed = version.run(url, &[&["run", "--token"], lock, &script].concat()).expect(0);
-            between();
+            let printed = version.run(url, &[&["run", "--token"], lock_arguments, &script].concat()).expect(0);
+            after_hold();
             printed.trim().parse().unwrap_or_else(|_| panic!("the {} command gave no token", version.name))
         })
         .collect()
@@ -40,8 +40,9 @@ fn token_check_detects_deleted_counter() {
     let [released, current] = both_versions();
     let lock_file = released.run(&url, &["name", "x"]).expect(0);
     let counter = format!("{}.token", lock_file.trim_end());
-    let kept = collect_alternating([&released, &current], &url, &["x"], || ());
-    assert!(is_rising(&kept), "{kept:?}");
-    let lost = collect_alternating([&released, &current], &url, &["x"], || fs::remove_file(&counter).unwrap());
-    assert!(!is_rising(&lost), "{lost:?}");
+    let with_counter = collect_alternating([&released, &current], &url, &["x"], || ());
+    assert!(is_rising(&with_counter), "{with_counter:?}");
+    let without_counter =
+        collect_alternating([&released, &current], &url, &["x"], || fs::remove_file(&counter).unwrap());
+    assert!(!is_rising(&without_counter), "{without_counter:?}");
 }

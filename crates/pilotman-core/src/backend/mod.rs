@@ -53,8 +53,8 @@ pub use self::{Holding as BackendHold, Inspection as LockInfo, Outcome as Acquir
 /// The boxed future that the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A backend's state for one target (a name and a primitive) and its options, such as the physical name. Created by
-/// [`Backend::prepare`].
+/// What [`Backend::prepare`] derives from one target (a name and a primitive) and its options, for example the physical
+/// name.
 pub type Prepared = Arc<dyn Any + Send + Sync>;
 
 /// The identity of one attempt and of the hold that it leads to.
@@ -148,7 +148,7 @@ pub struct Grant {
     /// the lock taken: the lease can't have started earlier.
     pub valid_from: Option<Time>,
     /// The initial lease, if it is shorter than the requested one. A server that hands a lock off to a waiter should
-    /// grant only a short lease, because the waiter may have died. The engine renews such a hold promptly.
+    /// grant only a short lease, because the waiter might be dead. The engine renews such a hold promptly.
     pub lease: Option<Duration>,
     /// Backend-specific state, passed back in each later call about this hold.
     pub state: Option<Box<dyn Any + Send + Sync>>,
@@ -319,8 +319,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Returns the physical name, for display and for interoperating with other libraries.
     fn physical_name(&self, target: &Target) -> Result<String>;
 
-    /// Does any setup needed before an attempt, such as connecting, or returns `None` if there is none. The future must
-    /// enforce its own timeout, because the attempt's timeout doesn't apply.
+    /// Returns a future that does the setup before an attempt, such as connecting, or `None` if no setup is needed. The
+    /// future must enforce its own timeout, because the attempt's timeout doesn't apply.
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
         None
     }
@@ -390,9 +390,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend can't break a lock")) })
     }
 
-    /// Ends only the given holds, which come from [`Self::inspect`]. Later holders should keep the lock. The default
-    /// implementation inspects the lock again, and force-releases it only if all its holders are among the given ones.
-    /// These are two separate steps, so a holder that arrives between them loses the lock too.
+    /// Ends only the holds of `holders`, which come from [`Self::inspect`]. A holder that acquired the lock after that
+    /// inspection should keep it. The default implementation inspects the lock again, and force-releases it only if all
+    /// its holders are in `holders`. These are two separate steps, so a holder that arrives between them loses the lock
+    /// too.
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let current = self.inspect(target).await?.holders;
@@ -403,8 +404,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         })
     }
 
-    /// Checks that the backend is configured safely, without changing anything. A check that can't run yields a note,
-    /// not an error. The default implementation only calls [`Self::check`].
+    /// Checks that the backend is configured safely, without changing anything. A check that can't run is reported as a
+    /// note, not as an error. The default implementation only calls [`Self::check`].
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async {
             self.check().await?;
@@ -427,8 +428,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns `Some` while attempts and releases can run on any thread without a runtime. The engine then polls them
-    /// in the caller's own task, which is faster. Called before each request, so it can return `None` while
-    /// disconnected.
+    /// in the caller's own task, which is faster. The engine calls this before each request, so a backend can return
+    /// `None` while it is disconnected.
     fn direct(&self) -> Option<&dyn DirectBackend> {
         None
     }
@@ -439,8 +440,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns whether the lock is in a [free turn](FreeTurns), an interval in which it is left to programs that poll.
-    /// The engine then skips local hand-offs and lets non-waiting attempts overtake waiters. Must not block.
+    /// Returns whether the lock is in a [free turn](FreeTurns): an interval in which waiters leave the lock free, so
+    /// that programs that poll can get it. The engine then skips local hand-offs and lets non-waiting attempts overtake
+    /// waiters. Must not block.
     fn is_left_free(&self, spec: &Spec) -> bool {
         let _ = spec;
         false
@@ -453,7 +455,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Starts watching a hold because a task is waiting for its loss. Report the loss through [`Environment::events`].
+    /// Starts watching a hold, because a task wants to be told if the hold is lost. Report a loss through
+    /// [`Environment::events`].
     fn observe(&self, hold: &Arc<Holding>) {
         let _ = hold;
     }
@@ -483,7 +486,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns the server's lease id, if other requests can be made conditional on it.
+    /// Returns the server's lease id, if the server lets other requests require that lease.
     fn lease_id(&self, hold: &Holding) -> Option<String> {
         let _ = hold;
         None

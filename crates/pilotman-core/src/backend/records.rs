@@ -50,8 +50,8 @@ pub struct Record {
     pub version: RecordVersion,
     /// Its text.
     pub value: String,
-    /// The time since the holder with the version's token first wrote the record, on the server's clock. That holder's
-    /// later revisions don't reset it.
+    /// The time since this version's author first wrote the record, on the server's clock. Later revisions with the
+    /// same token don't reset the age.
     pub age: Duration,
 }
 

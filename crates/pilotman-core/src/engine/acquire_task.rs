@@ -17,8 +17,7 @@ use crate::{Error, ErrorKind, Result, Waiting};
 
 /// The initial pause between attempts when polling.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest outage, such as a server restart, that a wait survives once it is established; see
-/// [`ESTABLISHED_AFTER`].
+/// How long an [established](ESTABLISHED_AFTER) wait survives an outage, such as a server restart.
 const SHORT_OUTAGE: Duration = Duration::from_secs(5);
 /// A wait counts as established once it has run this long and has found the lock taken.
 const ESTABLISHED_AFTER: Duration = Duration::from_millis(100);
@@ -118,8 +117,8 @@ impl AcquireTask {
                 Sleep::until(clock.clone(), until).await;
             }
             let round_began = clock.now();
-            // Unless the round ends in a grant, the guard abandons the attempt. That removes whatever the attempt has
-            // left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
+            // Unless the round ends in a grant, the `AttemptGuard` abandons the attempt. That removes whatever the
+            // attempt has left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
                 Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|_| attempt.restart_timeout()),
@@ -170,13 +169,14 @@ impl AcquireTask {
 
     /// Abandons the attempt, then sends `error` to the waiters. Waiters that arrived while the attempt was already
     /// failing stay queued and get a new attempt.
-    async fn fail(&self, attempt: AttemptGuard, error: &Error, began: Time) {
+    async fn fail(&self, attempt: AttemptGuard, error: &Error, round_began: Time) {
         let engine = &self.lock_queue.engine;
-        let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(began);
+        // Assume that the failing request was sent one request timeout ago, but not before the round began.
+        let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
-            // The attempt got no hold, but may still have a queue entry or a helper lock at the backend. Dropping it
-            // removes those in the background.
+            // The attempt got no hold, but might still have a queue entry or a helper lock at the backend. Dropping the
+            // attempt removes those in the background.
             true => drop(attempt),
             false => attempt.abandon(error).await,
         }
@@ -193,7 +193,7 @@ impl AcquireTask {
         }
     }
 
-    /// Returns whether a task is still waiting and this process has room for another hold.
+    /// Returns whether a waiter is left and this process has room for another hold.
     fn needs_grant(&self) -> bool {
         self.lock_queue.queue().needs_grant()
     }
@@ -221,14 +221,14 @@ impl AcquireTask {
         // once before paying for a watch.
         let mut watch = if engine.is_local { self.watch(attempt.get()).await? } else { None };
         let can_watch = engine.capabilities.waiting == Waiting::Watch;
-        let mut is_logged = engine.is_local;
+        let mut is_wait_logged = engine.is_local;
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             let retry_after = match attempt.try_once().await? {
                 (Outcome::Granted(grant), sent) => return Ok(Round::Granted(grant, sent)),
                 (Outcome::Contended { retry_after }, _) => retry_after,
             };
-            if !std::mem::replace(&mut is_logged, true) {
+            if !std::mem::replace(&mut is_wait_logged, true) {
                 lock_queue.log_waiting();
             }
             // A new watch misses earlier changes, so try again right after creating it.

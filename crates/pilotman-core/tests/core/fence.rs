@@ -1,5 +1,5 @@
-//! Tests of the format and order of fences (fencing tokens with their lock and source), and of `FenceGate`, which
-//! rejects stale ones.
+//! Tests the format and order of fences, and `FenceGate`, which rejects stale fences. A fence is a fencing token with
+//! its lock and its source (such as `redis/mutex`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +10,7 @@ fn fence(token: u64) -> Fence {
 }
 
 #[test]
-fn guard_fence_has_lock_source_and_token() {
+fn fence_of_a_guard_has_its_lock_and_source_and_token() {
     pollster::block_on(async {
         let locks = Locks::memory();
         let guard = locks.mutex("invoice:42").fenced().unwrap().acquire().await.unwrap();
@@ -32,14 +32,14 @@ fn guard_fence_has_lock_source_and_token() {
 }
 
 #[test]
-fn text_is_header_safe_and_round_trips() {
+fn text_form_is_safe_in_headers_and_round_trips() {
     for lock in ["invoice:42", "a b", "a+b&c=d%;,\"\\", "Größe/東京\n\u{1b}", "%41"] {
         let fence = Fence::new(lock, "my locks/x", u64::MAX).unwrap().with_epoch(u32::MAX);
         let text = fence.to_string();
         assert!(text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\,;+".contains(&byte)), "{text}");
         assert_eq!(text.parse::<Fence>().unwrap(), fence, "{text}");
     }
-    // Other encoders and later versions may reorder the fields, escape them differently, or add new ones.
+    // Other encoders and later versions might reorder the fields, escape them differently, or add new ones.
     let other = " token=7&lock=a+b%3a&source=redis%2Fmutex&later=x ";
     assert_eq!(other.parse::<Fence>().unwrap(), Fence::new("a b:", "redis/mutex", 7).unwrap());
 }
@@ -123,7 +123,7 @@ fn gate_rejects_stale_fences_across_threads() {
 }
 
 #[test]
-fn fenced_overrides_without_token() {
+fn calling_fenced_undoes_an_earlier_without_token_call() {
     let locks = pilotman_core::blocking::Locks::from(Locks::memory());
     let mutex = locks.mutex("m").without_token();
     assert_eq!(mutex.acquire().unwrap().token(), None);

@@ -1,4 +1,4 @@
-//! Tests that a failed acquire cleans up before it returns, because its caller may exit immediately.
+//! Tests that a failed acquire cleans up before it returns, because its caller might exit immediately.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tests physical names: compatibility with the .NET library, and locking other programs' files.
+//! Tests physical names: that they match those of the .NET library, and that they can name other programs' files.
 
 use std::fs::File;
 
@@ -61,8 +61,8 @@ fn foreign_file_named_like_a_lock_file_is_left_alone() {
     assert_eq!(path.metadata().unwrap().permissions(), permissions);
 
     let _guard = block_on(ordinary.mutex("a").acquire()).unwrap();
-    let own = ordinary.physical_name("a", Primitive::Mutex).unwrap();
-    assert_eq!(block_on(physical.force_release(&own, Primitive::Mutex)).unwrap().len(), 1);
+    let own_lock_file = ordinary.physical_name("a", Primitive::Mutex).unwrap();
+    assert_eq!(block_on(physical.force_release(&own_lock_file, Primitive::Mutex)).unwrap().len(), 1);
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn lock_does_not_conflict_with_itself_through_the_fallback() {
     }
 }
 
-/// Another caller may request the same locks by their ordinary names, which can sort in a different order. Holding one
-/// lock while waiting for the next could then deadlock.
+/// Another caller might request the same locks by their ordinary names, which can sort in a different order. Holding
+/// one lock while waiting for the next could then deadlock.
 #[test]
 fn acquire_all_of_physical_names_holds_nothing_while_waiting() {
     let directory = tempfile::tempdir().unwrap();

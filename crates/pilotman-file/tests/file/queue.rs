@@ -9,7 +9,8 @@ use pilotman_core::{Locks, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// After this time without an attempt, a waiter may be skipped. A busy machine can stall a test for that long.
+/// The queue skips a waiter that has made no attempt for this long. A busy machine can stall a test for just as long,
+/// so assertions about the order also pass once this time has elapsed.
 const WAITER_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Waiter {
@@ -48,7 +49,7 @@ fn waiters_acquire_in_order_of_arrival() {
 }
 
 #[test]
-fn new_wait_queues_but_single_attempt_does_not() {
+fn new_waiter_respects_the_queue_but_single_attempt_does_not() {
     let (directory, start) = (tempfile::tempdir().unwrap(), Instant::now());
     let _first = Waiter::new(directory.path(), Primitive::Mutex);
     let newcomer = lock(directory.path(), "a", Primitive::Mutex);
@@ -106,8 +107,8 @@ fn waiter_that_cannot_open_a_permit_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = [(); 2].map(|()| Waiter::new(directory.path(), permits(2)));
     let holder = lock(directory.path(), "a", permits(2));
-    // A directory replaces the permit's file only while the first waiter tries. This simulates a file that only the
-    // second waiter has permission to open.
+    // A directory takes the place of the permit's file during the first waiter's attempts, and is then removed. This
+    // simulates a file that only the second waiter has permission to open.
     let obstacle = Path::new(&holder.backend.physical_name(&holder.spec.target).unwrap()).join("1");
     std::fs::create_dir(&obstacle).unwrap();
     let _held = holder.take();

@@ -1,5 +1,5 @@
 //! Tests of the thin driver over a socket, with a stand-in that speaks Oracle's protocol: killed sessions, frozen
-//! servers, and responses that are cut or stall.
+//! servers, and responses that break off or stall.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -142,7 +142,7 @@ async fn lost_response_leaves_no_lock() {
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();
     for bytes in (0..60).step_by(3) {
         stand_in.inject(Reply::Execute, Fault::Cut(bytes));
-        // The attempt may succeed with another session, or fail.
+        // The attempt either succeeds with another session, or fails.
         let guard = with_timeout("the acquire ends", locks.mutex("m").acquire()).await;
         drop(guard);
         until("nothing is held", || stand_in.locks().is_empty()).await;
@@ -161,8 +161,8 @@ async fn lost_response_leaves_no_lock() {
     assert_eq!(stand_in.protocol_errors(), Vec::<String>::new());
 }
 
-/// Forwards the traffic between client and stand-in. It replaces one response by a packet that is
-/// shorter than its own header, which makes the driver panic.
+/// Forwards the traffic between client and stand-in, but replaces one response with a packet that is shorter than a
+/// packet header. That packet makes the driver panic.
 struct Relay {
     port: u16,
     /// Which of the coming responses to replace: 1 is the next, and 0 is none.
@@ -238,21 +238,21 @@ async fn driver_panic_in_a_query_is_an_error() {
     let mut sessions = pilotman_oracle::SessionOptions::default();
     (sessions.max_sessions, sessions.heartbeat) = (1, TEST_TIMEOUT);
     // The first response answers a ping. The second opens the cursor of the version query, and the third has its rows.
-    for response in [2, 3] {
+    for nth_response in [2, 3] {
         let locks = Locks::new(OracleBackend::new(oracle.clone().sessions(sessions.clone())).unwrap());
         // The second run uses cached statements.
         for _ in 0..2 {
             let findings = locks.diagnose().await.unwrap();
             assert!(findings.iter().any(|finding| finding.what == "Oracle Database 19.0.0.0.0"), "{findings:?}");
         }
-        relay.countdown.store(response, Ordering::SeqCst);
+        relay.countdown.store(nth_response, Ordering::SeqCst);
         assert_eq!(locks.diagnose().await.unwrap_err().kind(), ErrorKind::Unavailable);
-        until("the connection is closed", || relay.closed.load(Ordering::SeqCst) == response - 1).await;
+        until("the connection is closed", || relay.closed.load(Ordering::SeqCst) == nth_response - 1).await;
     }
 }
 
 #[tokio::test]
-async fn descriptor_may_span_lines() {
+async fn connect_descriptor_can_span_lines() {
     let stand_in = StandIn::start().unwrap();
     let address = format!("(ADDRESS=(PROTOCOL=TCP)(HOST=127.0.0.1)(PORT={}))", stand_in.address().port());
     let oracle =
@@ -284,6 +284,7 @@ async fn refused_tls_handshake_is_a_misconfiguration() {
             format!("(ADDRESS=(PROTOCOL=TCPS)(HOST=127.0.0.1)(PORT={}))", listener.local_addr().unwrap().port());
         std::thread::spawn(move || {
             let (mut stream, _) = listener.accept()?;
+            // A TLS 1.2 record that contains a fatal alert.
             stream.write_all(&[21, 3, 3, 0, 2, 2, alert])?;
             std::io::copy(&mut stream, &mut std::io::sink())
         });

@@ -31,8 +31,8 @@ pub(crate) struct Process {
     pub(crate) owner: u64,
     /// The value of [`fork::generation`] when this membership was created. A forked child sees a different value.
     fork_generation: u32,
-    /// Where the search for a free table entry starts. The mutex also limits this process to one bucket lock (*latch*)
-    /// at a time, because the robust list can name only one pending futex.
+    /// Where the search for a free table entry starts. This field's mutex also ensures that the process holds only
+    /// one bucket lock (*latch*) at a time, because the kernel's robust list can name only one pending futex.
     pub(super) next_free: Mutex<usize>,
     pub(super) waits: Mutex<HashMap<AttemptId, Arc<Wait>>>,
     /// The holds that are watched for loss, each with the index of its entry.
@@ -42,7 +42,7 @@ pub(crate) struct Process {
     /// When the path of the table was last checked, in milliseconds since 1970.
     last_check: AtomicU64,
     pub(super) stalled_owners: StalledOwners,
-    /// Failed releases: the lock, the attempt, and whether it was a hold rather than a wait.
+    /// Failed releases, to be retried. Each has the lock, the attempt, and `true` for a hold or `false` for a wait.
     pub(super) pending: Mutex<Vec<(LockId, AttemptId, bool)>>,
 }
 
@@ -65,6 +65,7 @@ impl Process {
             index,
             owner: u64::from(generation) << 32 | u64::from(index + 1),
             fork_generation: fork::generation(),
+            // Processes start their searches 16 entries apart.
             next_free: Mutex::new(index as usize * 16 % ENTRIES),
             waits: Mutex::default(),
             observed: Mutex::default(),
@@ -117,7 +118,7 @@ impl Process {
         }
     }
 
-    /// Returns the member that owns an entry, or `None` if another process has reused the slot.
+    /// Returns the member that an [`Entry::owner`] value names, or `None` if another process has reused its slot.
     pub(super) fn member_of(&self, owner: u64) -> Option<&Member> {
         let index = (owner as u32).checked_sub(1)?;
         let member = self.table.members.get(index as usize)?;
@@ -136,14 +137,14 @@ impl Process {
         }
     }
 
-    /// Returns whether all threads of all dead processes have stopped.
+    /// Returns whether all threads of all dead processes have ended.
     pub(super) fn dead_members_have_stopped(&self) -> bool {
         let members = self.table.members.iter();
         members.filter(|member| is_dead(member.word.load(Ordering::SeqCst))).all(has_stopped)
     }
 
-    /// Marks ended processes as dead if the kernel did not. That happens if the kernel has already reclaimed a
-    /// process's memory, and so can't read its robust list.
+    /// Marks ended processes as dead where the kernel failed to. The kernel misses a death if it has already reclaimed
+    /// the process's memory, and so can't read the robust list.
     pub(super) fn mark_dead(&self, owners: impl Iterator<Item = u64>) {
         for owner in owners {
             let Some(member) = self.member_of(owner) else { continue };
@@ -180,7 +181,7 @@ impl Drop for Process {
             // In a forked child, the member, the thread and the mapping belong to the parent.
             return;
         }
-        // The lock thread sees that this value is gone, and leaves the table.
+        // Once woken, the lock thread sees that this `Process` is gone, and leaves the table.
         self.wake(self.member());
     }
 }
@@ -189,16 +190,17 @@ pub(super) fn is_dead(word: u32) -> bool {
     word & DIED != 0 && word & TID == 0
 }
 
+/// Returns whether all threads of a dead member have ended. This has nothing to do with `SIGSTOP`.
 pub(super) fn has_stopped(member: &Member) -> bool {
     dying::has_stopped(member.pid.load(Ordering::SeqCst), member.start.load(Ordering::SeqCst))
 }
 
-/// Frees a member whose futex word is `word`. Returns whether this call freed it (another process may do so first).
+/// Frees a member whose futex word is `word`. Returns whether this call freed it (another process might be first).
 pub(super) fn free_member(member: &Member, word: u32) -> bool {
     let claimed = member.claimed.load(Ordering::SeqCst);
     let vacated = member.word.compare_exchange(word, 0, Ordering::SeqCst, Ordering::SeqCst).is_ok();
     if vacated {
-        // Fails if another process has claimed it already.
+        // This exchange fails if another process has claimed the member in the meantime.
         let _ = member.claimed.compare_exchange(claimed, 0, Ordering::SeqCst, Ordering::SeqCst);
     }
     vacated

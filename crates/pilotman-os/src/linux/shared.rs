@@ -81,18 +81,18 @@ impl Shared {
         Ok(process)
     }
 
-    /// Calls `work` with each table that may contain holds, newest first, until it returns a value.
+    /// Calls `work` with each table that might contain holds, newest first, until `work` returns `Some`.
     pub(crate) fn find_in_tables<T>(&self, mut work: impl FnMut(&Process) -> Result<Option<T>>) -> Result<Option<T>> {
-        let (last, others) = {
+        let (newest, older) = {
             let joined = lock(&self.joined);
             let mut not_inherited = joined.iter().rev().filter(|process| process.is_this_process());
-            let last = not_inherited.next().cloned();
+            let newest = not_inherited.next().cloned();
             // Usually there is no other table, and so no allocation.
-            (last, not_inherited.cloned().collect::<Vec<_>>())
+            (newest, not_inherited.cloned().collect::<Vec<_>>())
         };
         // An error with one table must not hide what is in another.
         let mut first_error = None;
-        for process in last.into_iter().chain(others) {
+        for process in newest.into_iter().chain(older) {
             match work(&process) {
                 Ok(None) => {}
                 Ok(found) => return Ok(found),

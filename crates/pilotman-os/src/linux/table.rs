@@ -22,7 +22,7 @@ use super::layout::{Header, Layout, MAGIC};
 const SIZE: usize = size_of::<Layout>();
 /// How many times to retry opening while other processes replace the table.
 const MAX_OPEN_ATTEMPTS: usize = 64;
-/// How long another process may take to reset the table. This allows for a slow disk just after boot.
+/// How long to wait while another process resets the table. This allows for a slow disk just after boot.
 const RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The path of a table.
@@ -91,13 +91,13 @@ impl Table {
     pub(crate) fn open(location: &TablePath) -> Result<Self> {
         let context =
             PidContext::current().map_err(|errno| failed("can't open the lock table", &location.path, errno))?;
-        Self::open_from(location, &context)
+        Self::open_in_context(location, &context)
     }
 
-    fn open_from(location: &TablePath, context: &PidContext) -> Result<Self> {
+    fn open_in_context(location: &TablePath, context: &PidContext) -> Result<Self> {
         let directory = directory::open(&location.directory, location.shared)?;
         let fail = |errno| failed("can't open the lock table", &location.path, errno);
-        let since = Instant::now();
+        let start = Instant::now();
         let mut attempts = 0;
         while attempts < MAX_OPEN_ATTEMPTS {
             attempts += 1;
@@ -119,10 +119,11 @@ impl Table {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
                 Ok(()) => {}
                 Err(Errno::WOULDBLOCK) => {
-                    if since.elapsed() >= RESET_TIMEOUT {
+                    if start.elapsed() >= RESET_TIMEOUT {
                         let message = format!("another process is resetting {}", location.path.display());
                         return Err(Error::unavailable(message).no_effect(true));
                     }
+                    // Waiting for a reset doesn't count as an attempt.
                     attempts -= 1;
                     std::thread::sleep(Duration::from_millis(1));
                     continue;
@@ -154,7 +155,7 @@ impl Table {
                         return Err(other_namespace(location));
                     }
                     Err(Errno::WOULDBLOCK) => {
-                        // Other processes may try the same and block each other, so stagger the retries.
+                        // Other processes might try the same and block each other, so stagger the retries.
                         drop(table);
                         std::thread::sleep(Duration::from_micros(500 + u64::from(std::process::id()) % 16 * 200));
                     }
@@ -176,18 +177,18 @@ impl Table {
         Ok(Self { layout, location: location.clone(), _file: file, id })
     }
 
-    /// Resets the table, which no other process uses. If this is interrupted, the table's boot id is wrong, so the next
-    /// process repeats the reset.
+    /// Resets the table, which no other process uses. An interrupted reset leaves a wrong boot id in the table,
+    /// so the next process repeats the reset.
     fn reset(&self, context: &PidContext) {
         // Store a wrong boot id until the reset is complete.
         self.header.boot.store(!context.boot, Ordering::SeqCst);
         const WORD: usize = size_of::<AtomicU64>();
-        let (all, header) = (SIZE / WORD, size_of::<Header>() / WORD);
+        let (all_words, header_words) = (SIZE / WORD, size_of::<Header>() / WORD);
         // SAFETY: the whole mapping, which is aligned to a page and consists of atomics, for which any bits are a valid
         // value.
         #[allow(unsafe_code)]
-        let words = unsafe { std::slice::from_raw_parts(self.layout.as_ptr().cast::<AtomicU64>(), all) };
-        words[header..].iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        let words = unsafe { std::slice::from_raw_parts(self.layout.as_ptr().cast::<AtomicU64>(), all_words) };
+        words[header_words..].iter().for_each(|word| word.store(0, Ordering::Relaxed));
         self.header.last_queue_position.0.store(0, Ordering::Relaxed);
         self.header.first_unused.0.store(0, Ordering::Relaxed);
         // A token far beyond any clock value can only be corrupt, so ignore it.
@@ -197,16 +198,16 @@ impl Table {
         self.header.boot.store(context.boot, Ordering::SeqCst);
     }
 
-    /// Adopts a table when either its boot id or the current one is unknown. If others are using the table, its
-    /// contents are from the current boot and are kept. Otherwise it is reset. Returns `false` if another process won
-    /// the race.
+    /// Starts using a table although its boot id or this process's boot id is unknown. If others are using the table,
+    /// its contents are from the current boot and are kept. Otherwise the table is reset. Returns `false` if another
+    /// process has replaced, locked or reset the table in the meantime, so that the caller must open it again.
     fn adopt(&self, context: &PidContext) -> Result<bool, Errno> {
         match rustix::fs::flock(&self._file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) if self.is_replaced() => return Ok(false),
             Ok(()) => self.reset(context),
             Err(Errno::WOULDBLOCK) => {
-                // If the table has no boot id, store this process's. Other processes, including those of older
-                // versions, can then match it against their own and join.
+                // If the table has no boot id, store the current one. Other processes, including those of older
+                // versions, then find their own boot id in the table and can join.
                 let _ =
                     self.header.boot.compare_exchange(UNKNOWN_BOOT, context.boot, Ordering::SeqCst, Ordering::SeqCst);
             }
@@ -223,12 +224,12 @@ impl Table {
 
     fn compare_context(&self, context: &PidContext) -> ContextMatch {
         let boot = self.header.boot.load(Ordering::Relaxed);
-        let known = boot != UNKNOWN_BOOT && context.boot != UNKNOWN_BOOT;
-        if known && boot != context.boot {
+        let are_boot_ids_known = boot != UNKNOWN_BOOT && context.boot != UNKNOWN_BOOT;
+        if are_boot_ids_known && boot != context.boot {
             ContextMatch::OtherBoot
         } else if self.header.pid_namespace.load(Ordering::Relaxed) != context.pid_namespace {
             ContextMatch::OtherNamespace
-        } else if known {
+        } else if are_boot_ids_known {
             ContextMatch::Match
         } else {
             ContextMatch::UnknownBoot
@@ -382,12 +383,12 @@ fn first_token() -> u64 {
 }
 
 /// Returns whether the file system keeps shared mappings coherent and normally overwrites allocated blocks in place.
-/// Two of the supported ones sometimes copy a block instead: see [`copies_blocks`].
+/// xfs and overlayfs are supported although they sometimes copy a block instead: see [`copies_blocks`].
 fn is_supported(file: &OwnedFd) -> Result<bool, Errno> {
     Ok([EXT, XFS, TMPFS, OVERLAY].contains(&file_system(file)?))
 }
 
-/// Returns whether the file system may copy blocks on write. If so, a full disk kills the processes that touch the
+/// Returns whether the file system might copy blocks on write. If so, a full disk kills the processes that touch the
 /// table.
 pub(super) fn copies_blocks(directory: &Path) -> bool {
     let opened = rustix::fs::open(directory, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
@@ -416,9 +417,9 @@ mod tests {
         let known = PidContext::current().unwrap();
         let hidden = PidContext { boot: UNKNOWN_BOOT, ..known };
         for (first, second) in [(known, hidden), (hidden, known), (hidden, hidden)] {
-            let one = Table::open_from(&location, &first).unwrap();
+            let one = Table::open_in_context(&location, &first).unwrap();
             one.header.last_queue_position.0.store(4711, Ordering::SeqCst);
-            let two = Table::open_from(&location, &second).unwrap();
+            let two = Table::open_in_context(&location, &second).unwrap();
             assert_eq!(
                 (one.id, two.header.last_queue_position.0.load(Ordering::SeqCst)),
                 (two.id, 4711),
@@ -426,13 +427,16 @@ mod tests {
             );
             drop((one, two));
             // A table that nobody uses may be from an earlier boot, so it is reset.
-            let token = Table::open_from(&location, &hidden).unwrap().header.token.0.load(Ordering::SeqCst);
-            let reset = Table::open_from(&location, &hidden).unwrap();
+            let token = Table::open_in_context(&location, &hidden).unwrap().header.token.0.load(Ordering::SeqCst);
+            let reset = Table::open_in_context(&location, &hidden).unwrap();
             assert_eq!(reset.header.last_queue_position.0.load(Ordering::SeqCst), 0);
             assert!(reset.header.token.0.load(Ordering::SeqCst) >= token);
         }
         let other = PidContext { boot: !known.boot, ..known };
-        let _used = Table::open_from(&location, &known).unwrap();
-        assert!(Table::open_from(&location, &other).is_err(), "a table in use with another boot id must be refused");
+        let _used = Table::open_in_context(&location, &known).unwrap();
+        assert!(
+            Table::open_in_context(&location, &other).is_err(),
+            "a table in use with another boot id must be refused"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Tests that when user code panics on the *lock thread* (the background thread that keeps the holds alive), holds
-//! survive and other waiters are still notified.
+//! Tests panics of user code on the *lock thread*, the background thread that keeps the holds alive. Holds must
+//! survive such a panic, and other waiters must still be notified.
 
 use std::path::{Path, PathBuf};
 #[cfg(windows)]
@@ -48,7 +48,7 @@ fn attempt(backend: &OsBackend, name: &str, number: u128, waits: bool) -> Attemp
     Attempt { id, spec: Arc::new(Spec { target, options, lease: None, prepared }), waits }
 }
 
-fn take(backend: &OsBackend, attempt: &Attempt) -> Option<Holding> {
+fn try_take(backend: &OsBackend, attempt: &Attempt) -> Option<Holding> {
     match LocalBackend::try_acquire(backend, attempt).unwrap() {
         Outcome::Granted(grant) => Some(Holding { attempt: attempt.clone(), state: grant.state }),
         Outcome::Contended { .. } => None,
@@ -100,6 +100,7 @@ fn another_process_can_acquire(test: &str, directory: &Path, name: &str) -> bool
 }
 
 /// In the child of `another_process_can_acquire`, tries the lock and exits with the result. Otherwise does nothing.
+/// The exit status is 7 if it got the lock, and 8 if not.
 fn try_lock_and_exit_if_child() {
     let Ok(name) = std::env::var(LOCK_NAME_ENV_VAR) else { return };
     let directory = PathBuf::from(std::env::var_os("PILOTMAN_OS_TEST_DIRECTORY").unwrap());
@@ -115,19 +116,19 @@ fn panicking_waker_ends_no_hold_and_no_wait() {
     let directory = directory.path();
     let backend = backend(directory);
     let (contended, kept) = (name(directory, "contended"), name(directory, "kept"));
-    let first = take(&backend, &attempt(&backend, &contended, 1, false)).unwrap();
-    let held = take(&backend, &attempt(&backend, &kept, 2, false)).unwrap();
-    let second = attempt(&backend, &contended, 3, true);
+    let first_hold = try_take(&backend, &attempt(&backend, &contended, 1, false)).unwrap();
+    let kept_hold = try_take(&backend, &attempt(&backend, &kept, 2, false)).unwrap();
+    let second_attempt = attempt(&backend, &contended, 3, true);
     let waker_state = Arc::new(PanickingWaker::default());
     let waker = Waker::from(waker_state.clone());
 
     #[cfg(target_os = "linux")]
     {
-        let mut watch = pollster::block_on(backend.watch(&second)).unwrap();
-        assert!(take(&backend, &second).is_none());
+        let mut watch = pollster::block_on(backend.watch(&second_attempt)).unwrap();
+        assert!(try_take(&backend, &second_attempt).is_none());
         let mut changed = watch.changed();
         assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        LocalBackend::release(&backend, &first).unwrap();
+        LocalBackend::release(&backend, &first_hold).unwrap();
         eventually("the waiter is woken", || waker_state.was_woken());
         // The change was recorded before the wake.
         let notified = changed.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -135,9 +136,9 @@ fn panicking_waker_ends_no_hold_and_no_wait() {
     }
     #[cfg(windows)]
     {
-        let mut granted = pin!(backend.enqueue(&second));
+        let mut granted = pin!(backend.enqueue(&second_attempt));
         assert!(granted.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        LocalBackend::release(&backend, &first).unwrap();
+        LocalBackend::release(&backend, &first_hold).unwrap();
         eventually("the waiter is woken", || waker_state.was_woken());
         let granted = granted.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(matches!(granted, Poll::Ready(Ok(_))));
@@ -165,7 +166,7 @@ fn panicking_waker_ends_no_hold_and_no_wait() {
         assert!(guard.lost_within(TIMEOUT).is_some(), "only the lock thread reports the loss");
         assert_eq!(breaking.join().unwrap(), 1);
     }
-    LocalBackend::release(&backend, &held).unwrap();
+    LocalBackend::release(&backend, &kept_hold).unwrap();
     assert!(another_process_can_acquire(TEST, directory, &kept));
 }
 

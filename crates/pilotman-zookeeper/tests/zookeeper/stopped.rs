@@ -25,7 +25,7 @@ fn signal(child: &Child, signal: &str) {
     assert!(Command::new("kill").args([signal, &child.id().to_string()]).status().unwrap().success());
 }
 
-/// The child process of the next test. It does nothing when run alone.
+/// The child process of the next test. It does nothing unless that test starts it.
 #[tokio::test(flavor = "multi_thread")]
 async fn child_process() {
     let (Ok(name), Ok(port)) = (std::env::var(NAME_VARIABLE), std::env::var(PORT_VARIABLE)) else { return };

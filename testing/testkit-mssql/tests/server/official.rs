@@ -1,4 +1,4 @@
-//! Tests the stand-in with tedious, the Node.js driver that Microsoft documents.
+//! Tests the stand-in with `tedious`, the Node.js driver that Microsoft documents.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,7 +17,8 @@ fn tedious() -> PathBuf {
     prefix.join("node_modules")
 }
 
-/// Logs in, takes locks, waits, cancels and releases, and compares each answer with that of SQL Server 2025.
+/// Runs a script that logs in, takes locks, waits, cancels and releases. The script compares each of the stand-in's
+/// answers with one recorded from SQL Server 2025.
 #[test]
 #[ignore = "long: installs a driver from npm, and waits for timeouts"]
 fn replies_match_those_recorded_from_sql_server() {
