@@ -18,7 +18,8 @@ use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The benchmarks to run (default: all). `peers` compares with other lock libraries, and must be run on its own.
+    /// The benchmarks to run (default: all). `peers` compares with other lock libraries. It must come first, and any
+    /// names after it select groups of that comparison: local, redis, postgres, mariadb, command.
     #[arg(value_name = "WHAT")]
     rows: Vec<String>,
     /// Fail if a result exceeds its ceiling in budgets.toml.
@@ -59,8 +60,10 @@ const MAX_RUNS: usize = 3;
 const PEERS: &str = "peers";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    if options.rows == [PEERS] {
-        return run_peers(options);
+    if let Some((first, groups)) = options.rows.split_first()
+        && first == PEERS
+    {
+        return run_peers(options, groups);
     }
     let rows = select_rows(&options.rows)?;
     let budgets = Budgets::read(&workspace::root().join("budgets.toml"))?;
@@ -102,13 +105,16 @@ fn build(programs: &[&str]) -> Result<()> {
     shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(programs))
 }
 
-fn run_peers(options: &Options) -> Result<()> {
+fn run_peers(options: &Options, groups: &[String]) -> Result<()> {
     build(&["--bin", "pilotman"])?;
     let mut run = shell::cargo();
     run.args([if options.no_run { "build" } else { "run" }, "--release", "--locked", "--manifest-path"]);
     run.arg(workspace::root().join("benches/peers/Cargo.toml"));
     run.arg("--target-dir").arg(workspace::metadata()?.target_directory).arg("--");
     run.args(options.check.then_some("--check")).args(options.record.then_some("--record"));
+    if !options.no_run {
+        run.args(groups);
+    }
     shell::run(&mut run)
 }
 
