@@ -119,8 +119,16 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
     }
     let sql = format!("select query from pg_stat_activity where application_name='{name}' and query like '%$1%'");
     assert!(value(&admin, &sql).await.is_some(), "the release did not use a prepared statement");
-    futures_util::future::join_all((0..60).map(&check)).await;
-    assert_eq!(count_locks(&admin, &name).await, 0);
+    // A session sends its first batches as text, and prepares the later ones.
+    let sql = format!("{sql} and query like '%unnest%'");
+    for round in 0.. {
+        futures_util::future::join_all((0..60).map(&check)).await;
+        assert_eq!(count_locks(&admin, &name).await, 0);
+        if round >= 4 && value(&admin, &sql).await.is_some() {
+            break;
+        }
+        assert!(round < 200, "no batch used a prepared statement");
+    }
 }
 
 #[test]
