@@ -199,6 +199,7 @@ async fn examine(node: &Arc<Node>, role: Role) -> Result<Examination> {
 
 async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Finding>, Server)> {
     let connection = &primary.connection;
+    connection.ensure_reachable(setup.spec).await?;
     let (server_info, clock, rights, default_user, ips) = tokio::join!(
         server_info::ask(connection),
         clock::measure(connection),

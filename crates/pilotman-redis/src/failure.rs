@@ -242,7 +242,7 @@ pub(crate) fn not_released(error: Error, lease: Duration) -> Error {
 
 /// Attaches the cause unless it may contain a secret. A server echoes the arguments of an unknown command, including a
 /// password.
-fn with_source(error: Error, cause: RedisError) -> Error {
+pub(crate) fn with_source(error: Error, cause: RedisError) -> Error {
     if echoes_arguments(&cause) { error } else { error.with_source(cause) }
 }
 

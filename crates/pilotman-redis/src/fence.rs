@@ -85,6 +85,8 @@ pub async fn set(
 
 /// Runs any command whose only key is its first argument, unless a newer holder of the lock has written before.
 ///
+/// The command runs in Lua, which limits it to just under 8,000 arguments, and rounds integer replies beyond 2^53.
+///
 /// # Errors
 ///
 /// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written. `Misconfigured` if the key belongs to a
@@ -158,10 +160,15 @@ fn convert_error(error: RedisError, command: &str) -> Error {
         )
     } else if matches!(failure::code(&error), Some("WRONGTYPE")) {
         ("the key holds a different type than the command needs", "check the key with TYPE")
-    } else if matches!(failure::code(&error), Some("ERR")) {
-        return Error::misconfigured(format!("Redis rejected the command {command}"))
-            .with_advice("check its name and arguments")
+    } else if matches!(failure::code(&error), Some("NOPERM")) {
+        return Error::misconfigured(format!("the Redis user lacks a permission that a fenced {command} needs"))
+            .with_advice(
+                "allow it the command and its key, and ~pilotman:fence:* +@scripting +get +set +type +getrange",
+            )
             .with_source(error);
+    } else if matches!(failure::code(&error), Some("ERR" | "NOCOMMAND")) {
+        let rejected = Error::misconfigured(format!("Redis rejected the command {command}"));
+        return failure::with_source(rejected.with_advice("check its name and arguments"), error);
     } else {
         return failure::failed(error);
     };

@@ -227,7 +227,8 @@ async fn inspect_string_key(node: &Arc<Node>, key: &str, name: String) -> Result
         // The key belongs to another program.
         _ => return Ok(None),
     }
-    let target = Target { name: Name::new(name.as_str())?, primitive: Primitive::Mutex };
+    // A key that consists of the prefix alone has only a physical name.
+    let target = Target { name: Name::new(name).or_else(|_| Name::physical(key))?, primitive: Primitive::Mutex };
     let lock = RedisLock::new(&node.spec, &target)?;
     match with_admin_timeout(node, inspect(node, lock, &target)).await {
         // The value has our prefix but isn't a lock.

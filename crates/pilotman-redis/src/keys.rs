@@ -64,6 +64,11 @@ impl KeyFormat {
         }
     }
 
+    /// Returns the text before the placeholder.
+    pub(crate) fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
     /// Returns the full prefix of internal keys and channels.
     pub(crate) fn internal_prefix(&self) -> String {
         format!("{}{INTERNAL}", self.prefix)

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
-use pilotman_core::{Primitive, Result};
+use pilotman_core::{Primitive, Result, Target};
 use redis::Value;
 
 use crate::backend::RedisBackend;
@@ -24,21 +24,25 @@ static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
 });
 
+/// The longest expiry of a record, in ms. The server refuses one that overflows its clock.
+const LONGEST_EXPIRY: u64 = 1 << 62;
+
 /// Returns `(record key, observers key, the lock's keys)` for this node. Observers are clients that wait for a change.
-fn record_keys(node: &Node, key: &RecordKey) -> (String, String, Keys) {
+fn record_keys(node: &Node, key: &RecordKey) -> Result<(String, String, Keys)> {
     let (format, kind) = (&node.spec.key_format, key.kind.as_str());
-    let keys = Keys::new(format, node.spec.is_clustered(), key.name.as_str(), Primitive::Mutex);
-    (keys.record(format, kind), keys.record(format, &format!("{kind}-observers")), keys)
+    let target = Target { name: key.name.clone(), primitive: Primitive::Mutex };
+    let keys = Keys::for_target(format, node.spec.is_clustered(), false, &target)?;
+    Ok((keys.record(format, kind), keys.record(format, &format!("{kind}-observers")), keys))
 }
 
 pub(crate) async fn read(node: &Arc<Node>, key: &RecordKey) -> Result<Option<Record>> {
-    let (key, _, lock_keys) = record_keys(node, key);
+    let (key, _, lock_keys) = record_keys(node, key)?;
     parse_reply(node.run(&READ, lock_keys.slot, &[&key], &[]).await?.value)
 }
 
 /// Waits until this node has a later record than `seen`.
 pub(crate) async fn changed(node: &Arc<Node>, key: &RecordKey, seen: Option<RecordVersion>) -> Result<()> {
-    let (key, observers, lock_keys) = record_keys(node, key);
+    let (key, observers, lock_keys) = record_keys(node, key)?;
     let id = AttemptId(node.random().into());
     let registered = node.pushes.register(id);
     let observer = format!("{} {}{}", format_id(id), lock_keys.channels, node.process());
@@ -76,9 +80,9 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
 }
 
 pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-    let (key, observers, lock_keys) = record_keys(node, key);
+    let (key, observers, lock_keys) = record_keys(node, key)?;
     let NewRecord { version: RecordVersion { token, revision }, value, keep } = record;
-    let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).to_string()];
+    let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).min(LONGEST_EXPIRY).to_string()];
     let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish_command()];
     let answer = node.run(&WRITE, lock_keys.slot, &[&key, &observers], &arguments).await?;
     node.confirm(&answer.live).await?;

@@ -193,8 +193,7 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
         found.push((*need, permission));
     }
     let user = primary.login.as_ref().and_then(|login| login.user.as_deref()).unwrap_or("default");
-    let internal_prefix = spec.key_format.internal_prefix();
-    let prefix = internal_prefix.trim_end_matches("pilotman:");
+    let prefix = spec.key_format.prefix();
     let mut findings = report(&found, prefix, user);
     // The probe key is an internal one. A rule that covers it need not cover the keys of mutexes.
     if found.iter().all(|(_, permission)| *permission != Permission::KeyDenied)

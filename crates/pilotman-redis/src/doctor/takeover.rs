@@ -20,10 +20,12 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
 async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
     let mut info = redis::cmd("INFO");
     info.arg("replication");
-    // If the server refuses the command, leave it to the other checks to report that.
-    let Ok(Some(info)) = with_admin_timeout(node, async { unless_refused(primary.ask(&info).await) }).await else {
-        return Vec::new();
+    let query = async {
+        primary.ensure_reachable(&node.spec).await?;
+        unless_refused(primary.ask(&info).await)
     };
+    // If the server doesn't answer or refuses the command, leave it to the other checks to report that.
+    let Ok(Some(info)) = with_admin_timeout(node, query).await else { return Vec::new() };
     let info = text(&info).map(|text| lines(&text)).unwrap_or_default();
     let replicas = replication::addresses(|field| info.get(field).map(String::as_str));
     let Ok(Some(primary_offset)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };

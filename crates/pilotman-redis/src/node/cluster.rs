@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::Result;
 use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
-use redis::{Cmd, PushInfo, PushKind, RedisResult, Value};
+use redis::{Cmd, PushInfo, PushKind, RedisError, RedisResult, Value};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
@@ -23,6 +23,7 @@ use super::router::{Dialer, Router};
 use super::silence::{PROBE_TIMEOUT, Silence};
 use super::{CHECK_INTERVAL, Conn, Live, Node, lock};
 use crate::failure::{self, connect_error, failed};
+use crate::options::RedisNode;
 use crate::slots;
 
 /// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one
@@ -131,8 +132,7 @@ impl Node {
     ) -> RedisResult<Value> {
         let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
         let answer = live.send(slot, cmd, None).await;
-        // `MOVED` counts as unanswered: the driver falls back to another node when it can't reach the right one.
-        guard.is_answered = !answer.as_ref().is_err_and(|error| matches!(failure::code(error), None | Some("MOVED")));
+        guard.is_answered = !answer.as_ref().is_err_and(is_unanswered);
         drop(guard);
         answer
     }
@@ -143,8 +143,7 @@ impl Node {
         if *old.is_replaced.borrow() {
             return;
         }
-        let mut probe = redis::cmd("EXISTS");
-        probe.arg(format!("{}token:{{{}}}", self.spec.key_format.internal_prefix(), slots::tag(slot)));
+        let probe = slot_probe(&self.spec, slot);
         let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
             let new = self.open_cluster().await?;
@@ -229,6 +228,16 @@ impl Node {
         self.spawn(follow_reconnects(Arc::downgrade(self), Arc::downgrade(&live), disconnections));
         Ok(live)
     }
+}
+
+/// Returns a command that changes nothing, and that only the slot's primary answers.
+pub(super) fn slot_probe(spec: &RedisNode, slot: u16) -> Cmd {
+    Cmd::exists(format!("{}token:{{{}}}", spec.key_format.internal_prefix(), slots::tag(slot)))
+}
+
+/// `MOVED` counts as unanswered: the driver falls back to another node when it can't reach the right one.
+pub(super) fn is_unanswered(error: &RedisError) -> bool {
+    matches!(failure::code(error), None | Some("MOVED"))
 }
 
 /// Renews all holds and records the new connections' `CLIENT INFO`, once the driver has had time to reconnect.

@@ -9,11 +9,12 @@ use redis::aio::MultiplexedConnection;
 use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 use redis::{Cmd, ConnectionAddr, RedisResult, Value};
 
+use super::cluster::{is_unanswered, slot_probe};
 use super::connect::with_timeout;
 use super::router::Router;
 use super::{Conn, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
-use crate::options::Topology;
+use crate::options::{RedisNode, Topology};
 
 /// A diagnostic connection to one server.
 pub(crate) struct ServerConnection {
@@ -46,6 +47,16 @@ pub(crate) struct Login {
 }
 
 impl ServerConnection {
+    /// Fails if the server is a cluster node that can't be reached. Call this first: the driver would send commands
+    /// without a key to another node instead.
+    pub(crate) async fn ensure_reachable(&self, spec: &RedisNode) -> Result<()> {
+        let Transport::Slot(_, slot) = self.transport else { return Ok(()) };
+        match self.ask(&slot_probe(spec, slot)).await {
+            Err(error) if is_unanswered(&error) => Err(Error::unavailable("it can't be reached").with_source(error)),
+            _ => Ok(()),
+        }
+    }
+
     /// Sends one command and returns its reply.
     pub(crate) async fn ask(&self, cmd: &Cmd) -> RedisResult<Value> {
         match &self.transport {

@@ -295,6 +295,27 @@ async fn sentinels_must_have_a_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn advice_grants_only_the_keys_with_the_prefix() {
+    let node = Node::start(&[]).unwrap();
+    let findings = diagnosed(user(&node, &["+@all", "&*"]).key_format("pilotman:{}").unwrap()).await;
+    let rights = findings.iter().find(|finding| finding.severity == Problem).unwrap();
+    assert!(rights.advice.as_ref().unwrap().ends_with(" ~pilotman:*"), "{rights}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_primary_that_is_down_is_a_problem() {
+    // The other nodes don't notice the failure during the test.
+    let mut cluster = Cluster::start(&["--cluster-node-timeout", "120000"]).unwrap();
+    let down = format!("127.0.0.1:{}", cluster.nodes[0].port());
+    cluster.nodes[0].kill().unwrap();
+    let findings = diagnosed(RedisNode::cluster([format!("127.0.0.1:{}", cluster.nodes[1].port())]).unwrap()).await;
+    assert_eq!(problems(&findings), ["answer"]);
+    let about_it: Vec<_> = findings.iter().filter(|finding| finding.node.as_ref() == Some(&down)).collect();
+    assert_eq!(about_it, [finding_by_code(&findings, "answer")]);
+    assert_eq!(findings.iter().filter(|finding| finding.about == "version").count(), 2, "the others are checked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_cluster_primary_is_checked() {
     let mut cluster = Cluster::start(&[]).unwrap();
     cluster.add_replica(0).unwrap();

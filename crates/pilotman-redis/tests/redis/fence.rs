@@ -48,10 +48,31 @@ async fn any_command_with_one_key_can_be_fenced() {
     assert_error(&error, ErrorKind::Misconfigured, &["a different type"]);
     let error = fence::query::<()>(&mut connection, &newer, redis::cmd("HSET").arg("totals").arg(1)).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["rejected the command HSET"]);
+    let error = fence::query::<()>(&mut connection, &newer, redis::cmd("HSTE").arg("totals")).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["rejected the command HSTE"]);
     let error = fence::query::<i64>(&mut connection, &newer, &redis::cmd("PING")).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["has no key"]);
     let error = fence::query::<i64>(&mut connection, &newer, redis::cmd("HGETALL").arg("totals")).await.unwrap_err();
     assert!(error.to_string().contains("a different type than the program expects"), "{error}");
+}
+
+#[tokio::test]
+async fn error_names_the_rights_that_a_fenced_write_needs() {
+    let node = Node::start(&[]).unwrap();
+    let allow = |rules: &str| {
+        node.cli(&["ACL", "SETUSER", "job"].into_iter().chain(rules.split(' ')).collect::<Vec<_>>()).unwrap()
+    };
+    allow("on >job-secret ~app:* +@connection +@scripting +incr");
+    let client = redis::Client::open(format!("redis://job:job-secret@127.0.0.1:{}", node.port())).unwrap();
+    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+    let (fence, count) = (Fence::new("m", "redis/mutex", 1).unwrap(), redis::cmd("INCR").arg("app:count").clone());
+    let error = fence::query::<i64>(&mut connection, &fence, &count).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["a fenced INCR"]);
+    let advice = error.advice().unwrap();
+    allow(&advice[advice.find('~').unwrap()..]);
+    for expected in [1, 2] {
+        assert_eq!(fence::query::<i64>(&mut connection, &fence, &count).await.unwrap(), expected);
+    }
 }
 
 #[tokio::test]

@@ -1,5 +1,8 @@
 //! Tests lock keys that hold data or the locks of other programs.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
 use pilotman_core::{Error, ErrorKind, Primitive};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
@@ -119,6 +122,42 @@ async fn lock_of_another_program_is_named_by_its_key() {
     let set = node.cli(&["SET", "job-lock:nightly", FOREIGN_LOCK_VALUES[0], "NX", "PX", "60000"]).unwrap();
     assert_eq!(set, Reply::Nil, "our hold must exclude the other program");
     guard.release().await.unwrap();
+}
+
+/// Starts a job that runs at most once in this interval, and returns whether it ran.
+async fn job_runs(locks: &pilotman_core::Locks, name: &str, interval: Duration) -> bool {
+    let has_run = AtomicBool::new(false);
+    let work = |_| {
+        has_run.store(true, Ordering::SeqCst);
+        async { Ok::<_, std::io::Error>(()) }
+    };
+    let _ = locks.mutex(name).job().at_least(interval).run(work).await.unwrap();
+    has_run.into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn record_belongs_to_the_key_of_its_lock() {
+    let node = Node::start(&[]).unwrap();
+    let (ours, hour) = (locks(at(node.port()).key_format("app:{}").unwrap()), Duration::from_secs(3600));
+    assert!(job_runs(&ours, "j", hour).await);
+    assert!(job_runs(&ours.with_physical_names(), "j", hour).await, "the key `j` is another lock");
+    assert!(!job_runs(&ours.with_physical_names(), "app:j", hour).await, "the key `app:j` is the same lock");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn record_is_kept_for_the_longest_interval() {
+    let node = Node::start(&[]).unwrap();
+    for runs in [true, false] {
+        assert_eq!(job_runs(&locks_at(node.port()), "once", Duration::MAX).await, runs);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_whose_key_is_the_prefix_is_listed() {
+    let node = Node::start(&[]).unwrap();
+    let ours = locks(at(node.port()).key_format("app{}").unwrap());
+    let _guard = ours.with_physical_names().mutex("app").acquire().await.unwrap();
+    assert_eq!(ours.list().await.unwrap().into_iter().map(|lock| lock.physical).collect::<Vec<_>>(), ["app"]);
 }
 
 /// The .NET layouts use the keys `NAME`, `NAME.readers` and `NAME.writer`, which may already hold other data.
