@@ -104,7 +104,7 @@ impl Backend for MySqlBackend {
     }
 
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        inspect::unsupported(primitive).map(|why| {
+        inspect::unsupported_reason(primitive).map(|why| {
             Error::unsupported(format!("MySQL and MariaDB don't support {primitive} locks: {why}"))
                 .with_advice("use a mutex, or a backend that supports them (postgres, redis)")
         })

@@ -11,7 +11,7 @@ use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 
 use crate::failure::{self, catch_panic};
-use crate::login::Transport;
+use crate::login::{Transport, log_out};
 use crate::options::MySql;
 use crate::statements::{is_on, number, text};
 
@@ -119,6 +119,7 @@ impl Connector {
         let is_mariadb = version.to_ascii_lowercase().contains("mariadb");
         self.check_version(host, &version, is_mariadb)?;
         if is_on(&row, 2) || is_on(&row, 3) {
+            log_out(conn).await;
             return Err(failure::read_only_error(&host.to_string()));
         }
         // The handshake contains only the low 32 bits of the connection id.

@@ -12,6 +12,7 @@ use pilotman_core::{Error, Result};
 
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
 use crate::failure::{self, catch_panic};
+use crate::login::log_out;
 use crate::statements::text;
 
 /// The minimum number of attempts to end a session. Further attempts are made only while the backend exists.
@@ -52,10 +53,10 @@ impl ControlConnection {
     /// Kills the session's current statement. Once this returns `Ok`, the `KILL` has run and can't hit a later
     /// statement.
     pub(crate) async fn end_statement(self, identity: &Identity) -> Result<()> {
-        let gone = || {
-            Err(Error::unavailable("the session doesn't exist: another server may have answered under the same name"))
-        };
-        self.kill("QUERY", identity).await?.then_some(()).map_or_else(gone, Ok)
+        if self.kill("QUERY", identity).await? {
+            return Ok(());
+        }
+        Err(Error::unavailable("the session doesn't exist: another server may have answered under the same name"))
     }
 
     /// Ends a session if it still exists.
@@ -69,7 +70,12 @@ impl ControlConnection {
                            WHERE USER=(SELECT USER FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
         let connector = self.connector.clone();
         let timeout_error = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
-        let rows = connector.environment.within(OPERATION_LIMIT, self.rows(SQL), timeout_error).await?;
+        let work = async move {
+            let rows = self.rows(SQL).await?;
+            log_out(self.conn).await;
+            Ok(rows)
+        };
+        let rows = connector.environment.within(OPERATION_LIMIT, work, timeout_error).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -94,12 +100,13 @@ impl ControlConnection {
         let timeout_error =
             || Error::unavailable(format!("the server didn't run KILL {kill_kind} within {OPERATION_LIMIT:?}"));
         let id = identity.id;
-        let work = async {
-            if !self.exists(identity).await? {
-                return Ok(false);
+        let work = async move {
+            let exists = self.exists(identity).await?;
+            if exists {
+                self.rows(&format!("KILL {kill_kind} {id}")).await?;
             }
-            self.rows(&format!("KILL {kill_kind} {id}")).await?;
-            Ok(true)
+            log_out(self.conn).await;
+            Ok(exists)
         };
         connector.environment.within(OPERATION_LIMIT, work, timeout_error).await
     }

@@ -91,7 +91,8 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
             .with_advice("set the database that contains the token and record tables"),
         // A switchover may be in progress.
         1290 | 1836 => Error::unavailable(with_cause("the server is read-only")).with_advice("connect to the primary"),
-        1792 => Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary"),
+        1792 => Error::misconfigured(with_cause("the transaction is read-only"))
+            .with_advice("use a read-write transaction on the primary, and turn off transaction_read_only"),
         // The database is missing; a column is missing, too small or required; the table is a read-only view; its
         // engine can't be used.
         UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1288 | 1471 | 1286 | 1665 | 3161 => {

@@ -143,8 +143,8 @@ pub(crate) async fn check(session: &mut MySqlSession) -> Result<()> {
     session.rows("SELECT 1").await.map(drop).map_err(failure::statement_error)
 }
 
-/// Returns why a primitive is not supported.
-pub(crate) fn unsupported(primitive: Primitive) -> Option<&'static str> {
+/// Returns why a primitive is not supported, or `None` if it is.
+pub(crate) fn unsupported_reason(primitive: Primitive) -> Option<&'static str> {
     match primitive {
         Primitive::Mutex => None,
         Primitive::Read | Primitive::Write | Primitive::UpgradeableRead => Some(

@@ -13,6 +13,7 @@ use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
 use crate::control;
 use crate::failure::{self, catch_panic};
+use crate::login::log_out;
 use crate::request::MySqlRequest;
 use crate::session::{LockStatement, MySqlSession};
 use crate::statements::{self, ALREADY_HELD, IS_READ_ONLY, READ_ONLY, text};
@@ -57,11 +58,12 @@ impl MySqlSession {
             }
         }
         self.set_idle_timeout(IDLE_TIMEOUT_SECONDS as u64).await?;
-        if granted? { self.with_token(request).await.map(Some) } else { Ok(None) }
+        if granted? { self.complete_grant(request).await.map(Some) } else { Ok(None) }
     }
 
-    /// Returns whether the only host refuses a new session, as it does while it leads to a read-only server. Queries
-    /// then stay on this session, so that the remaining holds can still be inspected and ended.
+    /// Returns whether there is only one host, and no new session can be opened on it. That is the case while its name
+    /// points to a read-only server. Queries then stay on this session, so that users can still inspect and end the
+    /// remaining holds.
     async fn is_irreplaceable(&mut self) -> Result<bool> {
         if self.mysql().hosts.len() > 1 {
             return Ok(false);
@@ -75,15 +77,15 @@ impl MySqlSession {
         Ok(matches!(within(&clock, limit, Box::pin(probe)).await, Some(Err(_))))
     }
 
-    /// Gives up the session after a step of a wait has timed out.
-    fn timed_out(&mut self) -> Error {
+    /// Marks the session as lost after a step of a wait has timed out, and returns the error to report.
+    fn give_up_after_timeout(&mut self) -> Error {
         self.mark_lost();
         Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
     }
 
     /// Checks that no proxy has moved the connection to another session, and adds the requested fencing token. If
     /// either fails, releases the hold.
-    async fn with_token(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
+    async fn complete_grant(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
         if let Err(error) = self.check_proxy().await {
             self.release_if_held(self.physical_name(request)).await;
             return Err(error);
@@ -120,7 +122,7 @@ impl Session for MySqlSession {
             }
         };
         match answer.as_deref() {
-            Some("1") => self.with_token(request).await.map(Attempted::Granted),
+            Some("1") => self.complete_grant(request).await.map(Attempted::Granted),
             Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
             // A new session reaches the primary, or reports the problem. This one keeps its holds.
             Some(READ_ONLY) => Ok(Attempted::Elsewhere),
@@ -138,10 +140,10 @@ impl Session for MySqlSession {
         // which has no other holds.
         let seconds = self.mysql().sessions.claim_seconds();
         let timeout_set = within(&clock, limit, self.set_idle_timeout(seconds)).await;
-        timeout_set.ok_or_else(|| self.timed_out())??;
+        timeout_set.ok_or_else(|| self.give_up_after_timeout())??;
         let granted = self.wait(self.physical_name(request), &mut stop).await;
         let finished = within(&clock, limit, Box::pin(self.finish_wait(request, granted))).await;
-        finished.ok_or_else(|| self.timed_out())?
+        finished.ok_or_else(|| self.give_up_after_timeout())?
     }
 
     async fn unlock(&mut self, holds: &[(MySqlRequest, ())]) -> Result<Vec<bool>> {
@@ -208,10 +210,8 @@ impl Session for MySqlSession {
     }
 
     async fn end(self) {
-        if self.is_usable()
-            && let Err(error) = catch_panic(self.conn.disconnect()).await
-        {
-            tracing::debug!(%error, "a session didn't end cleanly");
+        if self.is_usable() {
+            log_out(self.conn).await;
         }
     }
 }

@@ -40,6 +40,14 @@ impl Transport {
     }
 }
 
+/// Logs out of a connection that is not running a statement. If a connection is only dropped, the server counts it as
+/// aborted, and MariaDB logs a warning.
+pub(crate) async fn log_out(conn: Conn) {
+    if let Err(error) = catch_panic(conn.disconnect()).await {
+        tracing::debug!(%error, "a session didn't end cleanly");
+    }
+}
+
 impl Connector {
     /// Opens a connection without checking what kind of server answers.
     pub(crate) async fn log_in(&self, server: &Server) -> Result<Conn> {

@@ -124,7 +124,7 @@ impl MySql {
     }
 
     option_setters! {
-        /// Sets the user. Default: the user name of the operating system.
+        /// Sets the user. Default: the environment variable `USER` or `LOGNAME`, or `root` if neither is set.
         user,
         /// Sets the database that contains the fencing token table. Locks don't depend on it: they belong to the whole
         /// server. Default: none.

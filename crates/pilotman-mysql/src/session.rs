@@ -210,7 +210,7 @@ impl MySqlSession {
                 Ok(Some(answer)) if answer == "0" && !was_cancelled => {}
                 Err(error) if !failure::is_interrupted(&error) => return Err(failure::statement_error(error)),
                 _ if was_cancelled => return Ok(false),
-                _ => return Err(self.interrupted()),
+                _ => return Err(self.give_up_after_kill()),
             }
             if stop.is_requested() {
                 return Ok(false);
@@ -225,8 +225,9 @@ impl MySqlSession {
         Error::unavailable(format!("{} has become read-only", self.server.host)).no_effect(true)
     }
 
-    /// Returns the error for a wait that somebody else ended. The wait continues in another session.
-    fn interrupted(&mut self) -> Error {
+    /// Marks the session as lost after somebody else has killed its wait, and returns the error to report. The wait
+    /// continues in another session.
+    fn give_up_after_kill(&mut self) -> Error {
         self.is_lost = true;
         Error::unavailable("the wait for the lock was cancelled on the server").no_effect(true)
     }

@@ -31,6 +31,9 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             created.map_err(|error| failure::statement_error(error).with_advice(create_table_advice(&table)))?;
             session.insert(&sql).await
         }
+        // If the table has an `AUTO_INCREMENT` column, the server returns that column instead of the token of a new
+        // row. The second run updates the row, and then the server returns the token.
+        Ok(Some(number)) if number / 1_000_000 < session.identity.began_seconds => session.insert(&sql).await,
         token => token,
     };
     match token.map_err(failure::statement_error)? {
@@ -68,6 +71,10 @@ pub(crate) async fn check_table(session: &mut MySqlSession) -> mysql_async::Resu
         }
     }
     if !exists {
+        // MariaDB reports a missing database as a missing table, and prepares `CREATE TABLE` without checking it.
+        if let Some((database, _)) = table.split_once('.') {
+            session.rows(&format!("SHOW TABLES FROM {database} LIKE 'pilotman'")).await?;
+        }
         // The server checks permissions when it prepares a statement, so there is no need to run it.
         session.rows(&format!("PREPARE pilotman FROM '{}'", create_table_sql(&table))).await?;
         return session.rows("DEALLOCATE PREPARE pilotman").await.map(|_| true);

@@ -18,7 +18,8 @@ use crate::common::{
 
 async fn expect_connect_error(mysql: MySql) -> Error {
     let locks = locks_with(mysql);
-    let error = with_timeout("an answer", locks.mutex("m").try_acquire()).await.expect_err("the server was accepted");
+    let error =
+        with_timeout("the call returns", locks.mutex("m").try_acquire()).await.expect_err("the server was accepted");
     assert!(error.has_no_effect(), "{error:?}");
     assert!(!error.to_string().contains("pw-") && !format!("{error:?}").contains("pw-"), "a secret in {error:?}");
     error
@@ -181,7 +182,7 @@ async fn refused_ed25519_signature_is_repeated() {
         let mut server = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
         tokio::io::copy_bidirectional(&mut client, &mut server).await
     });
-    with_timeout("a login", locks_with(options(port).tls(TlsMode::Disable)).check()).await.unwrap();
+    with_timeout("the login succeeds", locks_with(options(port).tls(TlsMode::Disable)).check()).await.unwrap();
 }
 
 /// MariaDB offers the next method of an account that is `IDENTIFIED VIA ed25519 OR mysql_native_password`.
@@ -249,12 +250,12 @@ async fn host_that_is_down_does_not_hide_a_wrong_password() {
 
 #[test]
 fn urls_of_other_clients_are_accepted() {
-    for (theirs, ours) in [
+    for (foreign, native) in [
         ("mysql://h/db?charset=utf8mb4&parseTime=true&sslMode=REQUIRED", "mysql://h/db?ssl-mode=required"),
         ("mysql://localhost/db?unix_socket=/run/m.sock", "mysql:///db?socket=/run/m.sock"),
     ] {
-        let [theirs, ours] = [theirs, ours].map(|url| format!("{:?}", MySql::from_url(url).unwrap()));
-        assert_eq!(theirs, ours);
+        let [foreign, native] = [foreign, native].map(|url| format!("{:?}", MySql::from_url(url).unwrap()));
+        assert_eq!(foreign, native);
     }
 }
 

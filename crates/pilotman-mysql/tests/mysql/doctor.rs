@@ -4,9 +4,9 @@ use pilotman_core::Locks;
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_mysql::MySql;
 use pilotman_testkit::findings::assert_all_findings_listed;
-use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server, PASSWORD};
+use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
 
-use crate::common::{flavours, locks, locks_with, mariadb, options};
+use crate::common::{flavours, locks, locks_with, mariadb, options, server_ports, unique};
 
 pub(crate) async fn finding(locks: &Locks, code: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
@@ -75,6 +75,18 @@ async fn missing_database_is_not_blamed_on_the_token_table() {
 }
 
 #[tokio::test]
+async fn token_table_in_a_missing_database_is_reported() {
+    for port in server_ports() {
+        for database in ["nowhere", DATABASE] {
+            let table = format!("{database}.{}", unique("missing"));
+            let admin = locks_with(options(port).user(ADMIN).password(ADMIN_PASSWORD).token_table(table).unwrap());
+            let found = finding(&admin, "tokens").await.to_string();
+            assert_eq!(found.contains("there are no fencing tokens"), database != DATABASE, "{found}");
+        }
+    }
+}
+
+#[tokio::test]
 #[ignore = "long: starts its own servers"]
 async fn findings_name_their_real_cause() {
     let mut mismatches = Vec::new();
@@ -120,7 +132,7 @@ async fn findings_name_their_real_cause() {
 /// Each finding, what triggers it, and what clears it. Some are covered by unit tests in `src/doctor.rs`.
 const TESTED_FINDINGS: [(&str, &str, &str); 10] = [
     ("connections", "max_connections=40", "200"),
-    ("failover", "Galera or several primaries (otherwise it is a note)", "never"),
+    ("failover", "Galera or several primaries", "a single primary, which leaves a note"),
     ("idle sessions", "a session whose settings a proxy has changed", "unchanged settings"),
     ("primary", "read_only=1; a running replica", "0; a stopped one"),
     ("proxy", "proxy=session", "without it"),

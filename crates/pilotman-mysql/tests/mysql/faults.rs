@@ -69,7 +69,12 @@ async fn cut_connection_loses_its_hold() {
         let guard = locks.mutex(&name).acquire().await.unwrap();
         proxy.cut(cut);
         assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-        with_timeout("a new session", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+        with_timeout("a new session gets the lock", locks.mutex(&name).acquire())
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
     }
 }
 
@@ -138,11 +143,10 @@ async fn sessions_that_ended_while_idle_are_replaced() {
     }
 }
 
-/// Sessions that ended while idle are skipped by a status check too.
 #[tokio::test]
 async fn status_check_skips_sessions_that_ended_while_idle() {
     let port = mariadb();
-    let (locks, name, mut admin) = (locks(port), unique("look"), SqlSession::admin(port).await);
+    let (locks, name, mut admin) = (locks(port), unique("status"), SqlSession::admin(port).await);
     for _ in 0..3 {
         locks.mutex(&name).acquire().await.unwrap().release().await.unwrap();
         let guard = locks.mutex(&name).acquire().await.unwrap();

@@ -7,7 +7,7 @@ use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder, TxOpts};
 use pilotman_testkit::servers::mysql::{DATABASE, LOCKER, PASSWORD};
 
-use crate::common::{mariadb, server_ports, unique};
+use crate::common::{assert_error, mariadb, server_ports, unique};
 
 fn fence_with_token(lock: &str, token: u64) -> Fence {
     Fence::new(lock, "redis/mutex", token).unwrap()
@@ -26,10 +26,14 @@ async fn repeated_and_maximum_tokens_pass_with_or_without_found_rows() {
         for counts_matched_rows in [false, true] {
             let (mut connection, lock) = (connect(port, counts_matched_rows).await, unique("counted"));
             fence::create_table(&mut connection).await.unwrap();
-            for (number, passes) in [(7, true), (7, true), (6, false), (u64::MAX, true), (u64::MAX, true)] {
+            for (number, is_admitted) in [(7, true), (7, true), (6, false), (u64::MAX, true), (u64::MAX, true)] {
                 let mut transaction = connection.start_transaction(TxOpts::default()).await.unwrap();
                 let admitted = fence::admit(&mut transaction, &fence_with_token(&lock, number)).await;
-                assert_eq!(admitted.err().map(|error| error.kind()), (!passes).then_some(ErrorKind::Stale), "{number}");
+                assert_eq!(
+                    admitted.err().map(|error| error.kind()),
+                    (!is_admitted).then_some(ErrorKind::Stale),
+                    "{number}"
+                );
                 transaction.commit().await.unwrap();
             }
         }
@@ -50,6 +54,18 @@ async fn snapshot_conflict_asks_for_a_new_transaction() {
     transaction.commit().await.unwrap();
     let error = fence::admit(&mut slow_transaction, &fence).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Deadlock, "{error}");
+}
+
+#[tokio::test]
+async fn read_only_transaction_is_not_blamed_on_the_server() {
+    for port in server_ports() {
+        let (mut connection, mut read_only) = (connect(port, false).await, TxOpts::default());
+        fence::create_table(&mut connection).await.unwrap();
+        read_only.with_readonly(true);
+        let mut transaction = connection.start_transaction(read_only).await.unwrap();
+        let error = fence::admit(&mut transaction, &fence_with_token(&unique("read-only"), 7)).await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, "the transaction is read-only");
+    }
 }
 
 /// With the default isolation, the first read fixes the snapshot. The comparison must still see newer fences.

@@ -79,7 +79,7 @@ async fn inspect_shows_waiters_and_other_locks_of_the_session() {
     use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD};
     let port = mariadb();
     let (admin, app, name) =
-        (locks_with(options(port).user(ADMIN).password(ADMIN_PASSWORD)), locks(port), unique("look"));
+        (locks_with(options(port).user(ADMIN).password(ADMIN_PASSWORD)), locks(port), unique("inspect"));
     let first = app.mutex(&name).try_acquire().await.unwrap().expect("the lock should be free");
     let second = app.mutex(format!("{name}-2")).try_acquire().await.unwrap().expect("the lock should be free");
     let found = admin.inspect(&name, Primitive::Mutex).await.unwrap();

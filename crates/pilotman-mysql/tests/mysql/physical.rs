@@ -2,7 +2,7 @@
 
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 
-use crate::common::{SqlSession, locks, locks_with, options, server_ports, unique, with_timeout};
+use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_ports, unique, with_timeout};
 
 /// The data file has the physical names that the .NET library produced for 511 lock names. Each line is
 /// `[name, physical name]`; the physical name is omitted if it equals the name.
@@ -40,11 +40,11 @@ async fn physical_name_selects_the_lock_of_a_migration_tool() {
 #[tokio::test]
 async fn server_checks_exact_names() {
     let longest = "x".repeat(192 - unique("").len());
-    for (nth, port) in server_ports().into_iter().enumerate() {
+    for port in server_ports() {
         let locks = locks(port).with_physical_names();
-        match (nth, locks.mutex(unique(&longest)).try_acquire().await) {
-            (0, guard) => assert!(guard.unwrap().is_some(), "MariaDB refused 192 bytes"),
-            (_, error) => {
+        match (port == mariadb(), locks.mutex(unique(&longest)).try_acquire().await) {
+            (true, guard) => assert!(guard.unwrap().is_some(), "MariaDB refused 192 bytes"),
+            (false, error) => {
                 assert_eq!(error.unwrap_err().kind(), ErrorKind::InvalidName, "MySQL accepted more than 64 characters")
             }
         }

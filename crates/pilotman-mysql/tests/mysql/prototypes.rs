@@ -84,10 +84,10 @@ async fn writers_that_acquire_many_names_deadlock() {
         done = one => vec![done.unwrap().0],
         done = two => vec![done.unwrap().0],
     };
-    let deadlock = |code| code == 1213 || code == 3058;
+    let is_deadlock = |code| code == 1213 || code == 3058;
     assert!(
         results.iter().any(|result| matches!(result,
-        Err(pilotman_mysql::mysql_async::Error::Server(error)) if deadlock(error.code))),
+        Err(pilotman_mysql::mysql_async::Error::Server(error)) if is_deadlock(error.code))),
         "{results:?}"
     );
 }

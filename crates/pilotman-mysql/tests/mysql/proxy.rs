@@ -71,7 +71,7 @@ async fn trusted_proxy_that_changes_the_session_is_detected() {
 async fn wait_is_refused_if_its_session_already_has_the_lock() {
     let server = Server::start(Flavour::MariaDb, &["--init-connect=DO GET_LOCK('m',0)"]).unwrap();
     let locks = locks_with(options(server.port()).trust_proxy(true));
-    let error = with_timeout("an answer", locks.mutex("m").acquire()).await.unwrap_err();
+    let error = with_timeout("the call returns", locks.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, "proxy");
 }
 

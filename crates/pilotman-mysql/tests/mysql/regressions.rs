@@ -114,7 +114,7 @@ async fn locked_token_table_loses_no_hold() {
         let mut sql_session = SqlSession::user(port).await;
         sql_session.value("SET autocommit=0").await;
         sql_session.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
-        let error = with_timeout("an answer", fenced.try_acquire()).await.unwrap_err();
+        let error = with_timeout("the call returns", fenced.try_acquire()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         // Longer than a heartbeat.
         tokio::time::sleep(Duration::from_secs(6)).await;
@@ -153,16 +153,17 @@ async fn concurrent_tokens_cause_no_deadlock() {
 async fn attempt_does_not_deadlock_with_another_program() {
     for port in server_ports() {
         let (locks, name) = (locks(port), unique("cross"));
-        let (ours, theirs) = (name.clone(), format!("{name}-theirs"));
-        let guard = locks.mutex(&ours).acquire().await.unwrap();
+        let other_name = format!("{name}-other");
+        let guard = locks.mutex(&name).acquire().await.unwrap();
         let mut sql_session = SqlSession::user(port).await;
-        sql_session.value(&format!("SELECT GET_LOCK('{theirs}',0)")).await;
-        let waiting = tokio::spawn(async move { sql_session.value(&format!("SELECT GET_LOCK('{ours}',20)")).await });
+        sql_session.value(&format!("SELECT GET_LOCK('{other_name}',0)")).await;
+        let sql = format!("SELECT GET_LOCK('{name}',20)");
+        let waiting = tokio::spawn(async move { sql_session.value(&sql).await });
         let mut admin = SqlSession::admin(port).await;
         while admin.count_lock_rows(&name, "PENDING").await == 0 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let result = locks.mutex(&theirs).try_acquire().await;
+        let result = locks.mutex(&other_name).try_acquire().await;
         assert!(result.unwrap().is_none());
         assert!(guard.ensure_held().is_ok());
         guard.release().await.unwrap();
@@ -177,32 +178,32 @@ async fn prefix_with_a_nul_is_refused() {
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
 }
 
-/// A proxy that can go dark: connections stay open at both ends but deliver nothing, as after a firewall has dropped
-/// them, and new ones are closed at once.
-async fn firewall(server: u16) -> (u16, watch::Sender<bool>) {
+/// Starts a proxy that acts like a firewall, and returns its port and a switch that blocks it. Once it is blocked,
+/// existing connections stay open but deliver nothing. While it is blocked, it closes new connections at once.
+async fn start_firewall(server: u16) -> (u16, watch::Sender<bool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (dark, is_dark) = watch::channel(false);
+    let (block, is_blocked) = watch::channel(false);
     tokio::spawn(async move {
         loop {
             let (mut client, _) = listener.accept().await.unwrap();
-            let mut is_dark = is_dark.clone();
-            if *is_dark.borrow() {
+            let mut is_blocked = is_blocked.clone();
+            if *is_blocked.borrow() {
                 continue;
             }
             tokio::spawn(async move {
                 let mut server = TcpStream::connect(("127.0.0.1", server)).await.unwrap();
-                let went_dark = tokio::select! {
+                let was_blocked = tokio::select! {
                     _ = tokio::io::copy_bidirectional(&mut client, &mut server) => false,
-                    changed = is_dark.wait_for(|dark| *dark) => changed.is_ok(),
+                    changed = is_blocked.wait_for(|is_blocked| *is_blocked) => changed.is_ok(),
                 };
-                if went_dark {
+                if was_blocked {
                     std::future::pending::<()>().await;
                 }
             });
         }
     });
-    (port, dark)
+    (port, block)
 }
 
 /// Regression: the client stopped trying to end the session after some seconds, and the server kept its locks until the
@@ -211,18 +212,18 @@ async fn firewall(server: u16) -> (u16, watch::Sender<bool>) {
 #[ignore = "long: many attempts to end a session fail first"]
 async fn disconnected_session_is_ended_when_the_server_is_reachable() {
     let port = mariadb();
-    let (firewall_port, dark) = firewall(port).await;
+    let (firewall_port, block) = start_firewall(port).await;
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_secs(1);
     let short_timeouts =
         options(firewall_port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
-    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("dark"));
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("blocked"));
     let guard = locks.mutex(&name).acquire().await.unwrap();
-    dark.send(true).unwrap();
+    block.send(true).unwrap();
     with_timeout("the loss is reported", guard.lost()).await;
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert!(other.mutex(&name).try_acquire().await.unwrap().is_none(), "the server has already released the lock");
-    dark.send(false).unwrap();
+    block.send(false).unwrap();
     with_timeout("the lock is free again", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -230,12 +231,12 @@ async fn disconnected_session_is_ended_when_the_server_is_reachable() {
 #[tokio::test]
 async fn disconnected_wait_continues_in_another_session() {
     let port = mariadb();
-    let (firewall_port, dark) = firewall(port).await;
+    let (firewall_port, block) = start_firewall(port).await;
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = Duration::from_millis(300);
     let short_timeouts =
         options(firewall_port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
-    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("dark-wait"));
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("blocked-wait"));
     let guard = other.mutex(&name).acquire().await.unwrap();
     let mutex = locks.mutex(&name);
     let waiting = tokio::spawn(async move { mutex.acquire().await });
@@ -243,9 +244,9 @@ async fn disconnected_wait_continues_in_another_session() {
     while admin.count_lock_rows(&name, "PENDING").await == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    dark.send(true).unwrap();
+    block.send(true).unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    dark.send(false).unwrap();
+    block.send(false).unwrap();
     guard.release().await.unwrap();
     with_timeout("the lock is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
 }

@@ -94,6 +94,19 @@ async fn counter_ahead_of_the_clock_increases_by_one() {
     }
 }
 
+/// Some administrators add such a key to each table.
+#[tokio::test]
+async fn auto_increment_key_is_not_returned_as_a_token() {
+    for port in server_ports() {
+        let (table, name, mut sql_session) = (unique("keyed"), unique("m"), SqlSession::user(port).await);
+        let columns = "id SERIAL PRIMARY KEY, name VARBINARY(256) NOT NULL UNIQUE, token BIGINT UNSIGNED NOT NULL";
+        sql_session.value(&format!("CREATE TABLE `{table}` ({columns})")).await;
+        let first = token(&locks_with(options(port).token_table(&table).unwrap()), &name).await;
+        assert_eq!(first, sql_session.number(&format!("SELECT token FROM `{table}`")).await);
+        sql_session.value(&format!("DROP TABLE `{table}`")).await;
+    }
+}
+
 #[tokio::test]
 async fn concurrent_clients_create_the_table_once() {
     for port in server_ports() {

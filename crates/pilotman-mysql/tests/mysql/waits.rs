@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::Locks;
-use pilotman_mysql::MySqlBackend;
+use pilotman_mysql::{MySqlBackend, SessionOptions};
+use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{
-    SqlSession, TIMEOUT, is_timeout, locks, mariadb, options, server_ports, unique, until, with_timeout,
+    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
 };
 
 #[tokio::test]
@@ -152,6 +153,34 @@ async fn wait_continues_after_a_kill() {
     }
 }
 
+/// MariaDB logs a warning for each connection that closes without a logout.
+#[tokio::test]
+async fn short_connections_log_out() {
+    async fn status(admin: &mut SqlSession, name: &str) -> u64 {
+        let sql = format!("SELECT VARIABLE_VALUE FROM information_schema.GLOBAL_STATUS WHERE VARIABLE_NAME='{name}'");
+        admin.number(&sql).await
+    }
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let (mut admin, mut sessions) = (SqlSession::admin(server.port()).await, SessionOptions::default());
+    sessions.heartbeat = Duration::from_secs(3);
+    let waiter = locks_with(options(server.port()).sessions(sessions));
+    admin.value("DO GET_LOCK('m',0)").await;
+    let aborted_before = status(&mut admin, "Aborted_clients").await;
+    let mutex = waiter.mutex("m");
+    let wait = tokio::spawn(async move { mutex.acquire().await });
+    until("it waits", async || admin.count_lock_rows("m", "PENDING").await == 1).await;
+    let checks = "SELECT COUNT(*) FROM performance_schema.events_statements_summary_by_digest \
+                  WHERE DIGEST_TEXT LIKE '%COMMAND%PROCESSLIST%'";
+    until("a second connection checks the wait", async || admin.number(checks).await > 0).await;
+    wait.abort();
+    until("a second connection ends the wait", async || status(&mut admin, "Com_kill").await > 0).await;
+    waiter.close().await;
+    admin.value("SET GLOBAL read_only=1").await;
+    locks(server.port()).check().await.expect_err("a read-only server was accepted");
+    until("all connections end", async || status(&mut admin, "Threads_connected").await == 1).await;
+    assert_eq!(status(&mut admin, "Aborted_clients").await, aborted_before);
+}
+
 /// A metadata lock other than the user-level lock itself would block changes to tables and settings.
 #[tokio::test]
 async fn holders_and_waiters_block_no_tables() {
@@ -168,7 +197,8 @@ async fn holders_and_waiters_block_no_tables() {
         );
         let other_locks = format!(
             "SELECT COUNT(*) FROM performance_schema.metadata_locks l JOIN performance_schema.threads t \
-             ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_TYPE<>'USER LEVEL LOCK' AND t.PROCESSLIST_ID IN ({sessions})"
+             ON t.THREAD_ID=l.OWNER_THREAD_ID WHERE l.OBJECT_TYPE<>'USER LEVEL LOCK' \
+             AND t.PROCESSLIST_ID IN ({sessions})"
         );
         assert_eq!(admin.number(&other_locks).await, 0, "the sessions have other locks");
         let transactions_query =
