@@ -129,8 +129,8 @@ mod tests {
 
     #[test]
     fn hold_serialization_round_trips() {
-        let read = Hold::parse(3, &hold(0, 1, 2, 3, 4).to_line()).unwrap();
-        assert_eq!((read.process, read.to_line()), (3, "1000000 2000000 3000000 4".to_owned()));
+        let parsed = Hold::parse(3, &hold(0, 1, 2, 3, 4).to_line()).unwrap();
+        assert_eq!((parsed.process, parsed.to_line()), (3, "1000000 2000000 3000000 4".to_owned()));
         assert!(Hold::parse(0, "1 2 3").is_err() && Hold::parse(0, "a b c d").is_err());
     }
 }

@@ -37,8 +37,8 @@ impl Client for NamedLock {
 pub(crate) async fn measure() -> Result<Vec<Row>> {
     let directory = tempfile::tempdir()?;
     let path = directory.path();
-    let mut files = Pilotman::contenders(&format!("file://{}/locks", path.display()), CONTENDERS).await?;
-    let mut os = Pilotman::contenders(&format!("os://?directory={}", path.display()), CONTENDERS).await?;
+    let mut file_clients = Pilotman::contenders(&format!("file://{}/locks", path.display()), CONTENDERS).await?;
+    let mut os_clients = Pilotman::contenders(&format!("os://?directory={}", path.display()), CONTENDERS).await?;
     let (mut bare, mut named) = (Vec::new(), Vec::new());
     for _ in 0..CONTENDERS {
         bare.push(File::create(path.join("bare"))?);
@@ -48,15 +48,15 @@ pub(crate) async fn measure() -> Result<Vec<Row>> {
     let mut latency_row = Row::new(Kind::Latency, "file", Goal::Multiple(3.0));
     for _ in 0..ROUNDS {
         latency_row.add(BARE, latency(&mut bare[0]).await?);
-        latency_row.add(PILOTMAN, latency(&mut files[0]).await?);
+        latency_row.add(PILOTMAN, latency(&mut file_clients[0]).await?);
         latency_row.add("named-lock", latency(&mut named[0]).await?);
     }
     let (mut file_fairness, mut os_fairness) = (Row::fairness("file"), Row::fairness("os"));
     for _ in 0..CONTENDED_ROUNDS {
         file_fairness.add(BARE, contend(&mut bare).await?.unfairness);
-        file_fairness.add(PILOTMAN, contend(&mut files).await?.unfairness);
+        file_fairness.add(PILOTMAN, contend(&mut file_clients).await?.unfairness);
         file_fairness.add("named-lock", contend(&mut named).await?.unfairness);
-        os_fairness.add(PILOTMAN, contend(&mut os).await?.unfairness);
+        os_fairness.add(PILOTMAN, contend(&mut os_clients).await?.unfairness);
     }
     Ok(vec![latency_row, file_fairness, os_fairness])
 }

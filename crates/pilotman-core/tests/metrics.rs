@@ -14,11 +14,12 @@ use metrics::{
 };
 use pilotman_core::{Locks, Primitive};
 
-/// A recorder that sums values by name and labels. For histograms, it counts the samples. The second field has the
-/// names of the metrics that were described.
+/// A recorder that sums values by name and labels. For histograms, it counts the samples. The first field has the sums,
+/// and the second has the names of the metrics that were described.
 #[derive(Clone, Default)]
 struct Sums(Arc<Mutex<BTreeMap<String, f64>>>, Arc<Mutex<BTreeSet<String>>>);
 
+/// One metric with one set of labels. The string is its key in [`Sums`]: `name{label=value,...}`.
 struct Series(Sums, String);
 
 impl Sums {
@@ -32,12 +33,12 @@ impl Sums {
         })
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, f64>> {
+    fn by_series(&self) -> MutexGuard<'_, BTreeMap<String, f64>> {
         self.0.lock().unwrap()
     }
 
     fn sum(&self, metric: &str) -> f64 {
-        self.all().get(metric).copied().unwrap_or_default()
+        self.by_series().get(metric).copied().unwrap_or_default()
     }
 
     fn series(&self, key: &Key) -> Arc<Series> {
@@ -54,7 +55,7 @@ impl Sums {
 
 impl Series {
     fn add(&self, value: f64) {
-        *self.0.all().entry(self.1.clone()).or_default() += value;
+        *self.0.by_series().entry(self.1.clone()).or_default() += value;
     }
 }
 
@@ -143,20 +144,21 @@ async fn every_metric_is_recorded_and_described() {
         "pilotman_losses_total{backend=memory,cause=gone,primitive=mutex}",
         "pilotman_queue_length{backend=memory,primitive=mutex}",
     ] {
-        assert!(sums.all().contains_key(metric), "{metric} is missing in {:#?}", sums.all());
+        assert!(sums.by_series().contains_key(metric), "{metric} is missing in {:#?}", sums.by_series());
     }
     let described = sums.1.lock().unwrap().clone();
-    for metric in sums.all().keys() {
+    for metric in sums.by_series().keys() {
         let name = metric.split('{').next().unwrap();
         assert!(described.contains(name), "{name} is not described");
     }
 }
 
-/// Checks the exact counts after each step. No other test may use the same `kind` and `primitive`.
-async fn assert_exact_counts(kind: &str, locks: Locks, primitive: Primitive) {
+/// Checks the exact counts after each step. All tests share the recorder, so the combination of `backend_kind` and
+/// `primitive` must be unique to the calling test.
+async fn assert_exact_counts(backend_kind: &str, locks: Locks, primitive: Primitive) {
     let sums = Sums::get();
     let metric = |name: &str, extra_label: &str| {
-        let mut labels = vec![format!("backend={kind}"), format!("primitive={primitive}")];
+        let mut labels = vec![format!("backend={backend_kind}"), format!("primitive={primitive}")];
         labels.extend((!extra_label.is_empty()).then(|| extra_label.to_owned()));
         labels.sort();
         sums.sum(&format!("{name}{{{}}}", labels.join(",")))
@@ -170,19 +172,19 @@ async fn assert_exact_counts(kind: &str, locks: Locks, primitive: Primitive) {
     assert!(lock.try_acquire_for(Duration::from_millis(10)).await.unwrap().is_none());
     lock.acquire_timeout(Duration::from_millis(10)).await.unwrap_err();
     assert_eq!(attempts("contended"), 3.0);
-    let waits = metric("pilotman_wait_seconds", "");
+    let wait_samples = metric("pilotman_wait_seconds", "");
     {
         let mut dropped = Box::pin(lock.acquire());
         assert!(poll_once(dropped.as_mut()).is_pending());
     }
-    assert_eq!((attempts("cancelled"), metric("pilotman_wait_seconds", "")), (1.0, waits + 1.0));
+    assert_eq!((attempts("cancelled"), metric("pilotman_wait_seconds", "")), (1.0, wait_samples + 1.0));
     // A hand-off.
     let mut next = Box::pin(lock.acquire_timeout(TIMEOUT));
     assert!(poll_once(next.as_mut()).is_pending());
     drop(guard);
     drop(with_timeout(next).await.unwrap());
     assert_eq!((attempts("acquired"), metric("pilotman_hand_off_seconds", "")), (2.0, 1.0));
-    assert_eq!(metric("pilotman_wait_seconds", ""), waits + 2.0);
+    assert_eq!(metric("pilotman_wait_seconds", ""), wait_samples + 2.0);
     assert_eq!((metric("pilotman_hold_seconds", ""), metric("pilotman_holds", "")), (2.0, 0.0));
     // A loss counts once, however often the guard is checked.
     let guard = lock.acquire_timeout(TIMEOUT).await.unwrap();

@@ -36,7 +36,7 @@ impl FileBackend {
     /// # Errors
     ///
     /// [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) if the directory's path is empty, contains a NUL, or
-    /// is relative without a working directory, or if `leave_free` is more than 90 %.
+    /// is relative while the process has no working directory. Also if `leave_free` is more than 90 %.
     pub fn new(mut options: FileOptions) -> Result<Self> {
         let refuse = |message: String| Error::misconfigured(message).with_backend("file");
         let absolute = std::path::absolute(&options.directory).map_err(|error| {
@@ -56,13 +56,13 @@ impl FileBackend {
         &self.shared.options
     }
 
-    /// Returns whether the directory exists. Fails if it is unsafe.
+    /// Returns whether the directory exists. Fails if it exists but is not safe to use for locks.
     pub(crate) fn check_exists(&self) -> Result<bool> {
         Ok(directory::open(&self.shared.options.directory, self.shared.trust)?.is_some())
     }
 
     /// Rolls back a hold in the fallback directory after the same lock couldn't be acquired in the main one. Wakes no
-    /// waiters, because they would fail in the main directory too.
+    /// waiters, because they couldn't acquire the lock in the main directory either.
     pub(crate) fn undo(&self, hold: &Holding) -> Result<()> {
         slot_of(hold).undo(&self.shared, hold)
     }
@@ -79,7 +79,7 @@ impl FileBackend {
 
     /// Implements [`Backend::watch`]. The waiter joins the lock's queue only if `joins_queue` is set.
     pub(crate) fn start_watch(&self, attempt: &Attempt, joins_queue: bool) -> Result<Box<dyn Watch>> {
-        let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec())?;
+        let slot = attempt.spec.prepared.clone().downcast::<FileSlot>().map_err(|_| foreign_spec_error())?;
         Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, joins_queue)?))
     }
 
@@ -254,6 +254,6 @@ fn slot_of(hold: &Holding) -> &FileSlot {
     hold.attempt.spec.prepared()
 }
 
-fn foreign_spec() -> Error {
+fn foreign_spec_error() -> Error {
     Error::new(pilotman_core::ErrorKind::Internal, "the backend got a spec that it did not prepare")
 }

@@ -17,7 +17,7 @@ use crate::shared::{Shared, lock};
 use crate::turns::Turns;
 use crate::waiters::{OtherWaiters, Waiters};
 
-/// An exclusive lock file. One open file description serves all attempts and holds.
+/// An exclusive lock file. All attempts and all holds share one open file description.
 #[derive(Debug)]
 pub(crate) struct ExclusiveFile {
     pub(crate) lock_path: LockPath,
@@ -36,8 +36,8 @@ pub(crate) struct ExclusiveFile {
 struct State {
     open: Option<OpenFile>,
     holder: Option<AttemptId>,
-    /// Whether the next attempt must check that the file is still at its path, even if that was just checked.
-    recheck: bool,
+    /// Whether the next attempt must check that the file is still at its path, even if the last check is recent.
+    must_check_path: bool,
     loss_subscription: Option<Subscription>,
 }
 
@@ -49,7 +49,7 @@ struct OpenFile {
 
 impl ExclusiveFile {
     pub(crate) fn new(lock_path: LockPath, note: Option<String>, turns: Option<Turns>) -> Self {
-        let state = State { open: None, holder: None, recheck: false, loss_subscription: None };
+        let state = State { open: None, holder: None, must_check_path: false, loss_subscription: None };
         // Only a mutex has free turns.
         let is_rw_lock = turns.is_none();
         Self { key: lock_path.key(), lock_path, note, is_rw_lock, turns, state: Mutex::new(state) }
@@ -85,13 +85,14 @@ impl ExclusiveFile {
                     return Err(fail(errno));
                 }
             };
-            let (now, recheck) = (shared.now(), !locked || std::mem::take(&mut state.recheck));
+            let (now, must_check_path) = (shared.now(), !locked || std::mem::take(&mut state.must_check_path));
             // Checking for a free turn costs a system call, so do it only when the path is checked too.
-            let should_check_free_turn = waits && locked && (recheck || file.is_path_check_due(now));
-            match file.is_in_place(&self.lock_path.raw, now, recheck) {
+            let should_check_free_turn = waits && locked && (must_check_path || file.is_path_check_due(now));
+            match file.is_in_place(&self.lock_path.raw, now, must_check_path) {
                 Ok(true) => {
+                    // If a free turn is in progress, unlock the file again.
                     if should_check_free_turn && self.turns.as_ref().is_some_and(Turns::refresh) {
-                        state.recheck = true;
+                        state.must_check_path = true;
                         return match file.unlock() {
                             Ok(()) => Ok(false),
                             Err(errno) => {
@@ -129,7 +130,7 @@ impl ExclusiveFile {
         let Some(open) = &state.open else { return Ok(Released::Gone(LossReason::Gone)) };
         let file = &*open.file;
         let now = shared.now();
-        let lost = if file.is_path_check_due(now) { file.loss(&self.lock_path.raw) } else { None };
+        let loss = if file.is_path_check_due(now) { file.loss(&self.lock_path.raw) } else { None };
         if let Some(turns) = &self.turns {
             turns.begin_if_due(shared, || open.waiters.peek(self.key) != OtherWaiters::Nobody);
         }
@@ -140,15 +141,15 @@ impl ExclusiveFile {
         }
         let others_wait = shared.wake_waiters(file, &open.waiters, self.key);
         // The next holder may start a free turn, so this process must check for one on its next attempt.
-        state.recheck |= others_wait;
+        state.must_check_path |= others_wait;
         if !file.is_private() {
-            // A child may have inherited this file description. It must not share the next hold.
+            // A child may have inherited this file description. That child must not share the next hold.
             state.open = None;
         } else if !open.waiters.is_current(now) {
             let (file, waiters) = (open.file.clone(), shared.waiters(&self.lock_path.directory));
             state.open = Some(OpenFile { file, waiters });
         }
-        Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))
+        Ok(loss.map_or(Released::Free { others_wait }, Released::Gone))
     }
 
     /// Ends the hold of this attempt without waking waiters.
@@ -178,8 +179,8 @@ impl ExclusiveFile {
     pub(crate) fn is_left_free(&self) -> bool {
         let Some(turns) = &self.turns else { return false };
         let is_held = lock(&self.state).holder.is_some();
-        // Only the first waiter in the queue makes attempts and so notices a free turn. Others must read the marker
-        // file.
+        // Only the first waiter in the queue makes attempts, so only that waiter notices a free turn by itself. The
+        // others must call `refresh`, which reads the file that marks the turn.
         turns.remaining().is_some() || if is_held { turns.schedule_if_due() } else { turns.refresh() }
     }
 
@@ -211,13 +212,13 @@ impl ExclusiveFile {
         };
         let waiters = shared.waiters(&self.lock_path.directory);
         state.open = Some(OpenFile { file: file.clone(), waiters: waiters.clone() });
-        state.recheck = true;
+        state.must_check_path = true;
         Ok((file, waiters))
     }
 
     /// Makes the next attempt check the path.
     pub(crate) fn recheck(&self) {
-        lock(&self.state).recheck = true;
+        lock(&self.state).must_check_path = true;
     }
 
     /// Wakes waiters after a writer has unlocked the *gate*, the file with which it kept new readers out.

@@ -1,4 +1,4 @@
-//! Checks whether a server is configured safely for locks. It changes nothing.
+//! Checks whether a server is configured safely for locks. The checks change nothing on the server.
 
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
@@ -12,13 +12,16 @@ use crate::{failure, inspect};
 /// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
 const AZURE_EDITIONS: [i64; 3] = [5, 8, 12];
 
-/// Returns the findings about a server. `max_sessions` and `max_waiting` are this client's limits.
+/// Returns the findings about a server. `max_sessions` and `max_waiting` are this client's limits on open sessions and
+/// on simultaneous waits.
 pub(crate) async fn diagnose(
     session: &mut MsSqlSession,
     (max_sessions, max_waiting): (usize, usize),
 ) -> Result<Vec<Finding>> {
     let rows = session.rows(SETTINGS, &[]).await.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
+    // The columns of `SETTINGS`: 0 and 1 are the permissions to acquire and release locks, 2 and 3 the permissions to
+    // end sessions. 4 is `IsHadrEnabled`, 5 is `Updateability`, 6 the connection limit, and 7 the login.
     let number = |column: usize| row.get(column).and_then(Value::number);
     let is_allowed = |column: usize| number(column) == Some(1);
     let text = |column: usize| row.get(column).and_then(Value::text).unwrap_or_default();

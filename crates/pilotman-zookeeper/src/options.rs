@@ -138,14 +138,14 @@ impl ZooKeeper {
         self
     }
 
-    /// Sets how long opening a session may take. Default: 5 s.
+    /// Sets the time limit for opening a session. Default: 5 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets how long an unused session stays open. It stays open for at least a tenth of the session timeout. After it
-    /// closes, the next acquire opens a new session. Default: 60 s.
+    /// Sets how long an unused session stays open. A value below a tenth of the session timeout is raised to that
+    /// tenth. After the session closes, the next acquire opens a new one. Default: 60 s.
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = timeout;
         self
@@ -175,7 +175,7 @@ impl ZooKeeper {
         self
     }
 
-    /// Authenticates with the scheme `digest`. It sends the password in plain text, so use TLS.
+    /// Authenticates with the scheme `digest`. This scheme sends the password in plain text, so use TLS.
     pub fn digest(self, user: &str, password: &str) -> Self {
         self.auth("digest", format!("{user}:{password}"))
     }
@@ -225,8 +225,8 @@ impl ZooKeeper {
         self
     }
 
-    /// Enables TLS, and trusts these PEM certificates instead of the system CAs. A server whose own certificate is
-    /// among them is accepted under any name.
+    /// Enables TLS, and trusts these PEM certificates instead of the system CAs. If a server's own certificate is
+    /// among them, its host name is not checked.
     pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
         self.tls.get_or_insert_default().certificates.authorities = Some(Source::given(pem.as_ref().to_vec()));
         self
@@ -257,8 +257,8 @@ impl ZooKeeper {
 
     /// Enables TLS, and verifies each member's certificate against this name instead of its host name.
     ///
-    /// The driver can verify a certificate only against the host that it connects to. So with this option, it connects
-    /// through a tunnel on a loopback port of this process.
+    /// The driver can verify a certificate only against the host that it connects to. So with this option, the driver
+    /// connects to a tunnel on a loopback port of this process, and the tunnel verifies the member's certificate.
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.tls.get_or_insert_default().server_name = Some(name.into());
         self

@@ -23,8 +23,8 @@ pub struct BackendInfo {
     pub url_format: Option<&'static UrlFormat>,
 }
 
-/// Builds a registry entry. It repeats the schemes of the backend's `UrlFormat`, so that a build without that backend
-/// can still recognize its URLs and name the missing feature.
+/// Builds a registry entry. The entry repeats the schemes of the backend's `UrlFormat`, so that a build without that
+/// backend can still recognize its URLs and name the missing feature.
 macro_rules! backend {
     ($kind:literal, $feature:literal, $format:path, $schemes:expr, $example:literal) => {
         BackendInfo {
@@ -99,9 +99,9 @@ pub fn backends() -> Vec<BackendInfo> {
 
 /// Returns a backend address without surrounding spaces and quotes. A known scheme is converted to lower case.
 ///
-/// `docker --env-file` and systemd's `EnvironmentFile=` may keep such quotes. All functions that take an address remove
-/// them, so you need this only to examine an address yourself. The result is empty if the text contains only spaces and
-/// quotes.
+/// `docker --env-file` and systemd's `EnvironmentFile=` can leave quotes in a value. All functions that take an address
+/// remove them, so you need this function only to examine an address yourself. The result is empty if the text contains
+/// only spaces and quotes.
 pub fn plain_url(text: &str) -> String {
     match split_scheme(text) {
         Some((scheme, rest)) if by_scheme(scheme).is_some() => format!("{}://{rest}", scheme.to_ascii_lowercase()),
@@ -120,7 +120,7 @@ pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
         }
     };
     let Some(backend) = by_scheme(scheme) else {
-        // The text before :// may be a misplaced password, so quote it only if it looks like a scheme.
+        // The text before :// may be a misplaced password, so show it only if it looks like a scheme.
         let is_scheme = scheme.len() <= 20 && scheme.bytes().all(|b| b.is_ascii_lowercase() || b"+-.".contains(&b));
         let scheme = if is_scheme { format!("the scheme {scheme}://") } else { "this scheme".into() };
         return Err(Error::misconfigured(format!(

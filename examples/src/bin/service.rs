@@ -1,4 +1,4 @@
-//! An HTTP service that writes one invoice at a time for each customer, however many instances of it run.
+//! An HTTP service that writes one invoice at a time for each customer, even if several instances are running.
 //!
 //! Run `cargo example service`, and `cargo example service 3001` in a second terminal. Then send requests to both:
 //!
@@ -24,7 +24,7 @@ use tokio::{fs, signal, time};
 #[derive(Clone)]
 struct Service {
     locks: Locks,
-    /// Holds one file per customer, containing the last invoice number.
+    /// A directory with one file per customer. The file contains the customer's last invoice number.
     ledger: PathBuf,
 }
 

@@ -71,7 +71,7 @@ fn run(page: &Path, script: &str) {
     assert!(status.success(), "{}: {status}\n{}", page.display(), fs::read_to_string(bash.log()).unwrap());
 }
 
-/// Returns a `PATH` that includes `pilotman`, which `cargo xtask guide` builds one directory above this binary.
+/// Returns a `PATH` that includes `pilotman`. `cargo xtask guide` puts it in the parent of this binary's directory.
 fn path_with_pilotman() -> std::ffi::OsString {
     let program = env::current_exe().unwrap();
     let directory = program.ancestors().nth(2).unwrap().to_owned();

@@ -1,8 +1,8 @@
-//! Checks that a quorum's tokens increase from holder to holder, and that the search catches each mutant (a deliberate
-//! defect).
+//! Checks that a quorum's tokens increase from holder to holder, and that the search of the model's states catches each
+//! mutant (a deliberate defect).
 //!
-//! A client sends a timestamp as its *proposal* for the token. It takes the largest token among its votes, and *raises*
-//! the other nodes' counters to it.
+//! A client sends a timestamp as its *proposal* for the token. Each node that grants the lock replies with a token. The
+//! client takes the largest of these, and *raises* the other nodes' counters to that value.
 
 use pilotman_models::explore::explore;
 use pilotman_models::tokens::{Mutant, Setup, Tokens};
@@ -21,6 +21,7 @@ const NO_DATA_LOSS: Setup = Setup {
 };
 /// A node loses its data, and all clients make the same proposal.
 const DATA_LOSS: Setup = Setup { tokens: 4, proposal_spread: 0, losses: 1, downtime: 1, ticks: 2, ..NO_DATA_LOSS };
+/// Part of the message that reports a token that did not increase.
 const TOKEN_NOT_LARGER: &str = "a holder has the token";
 
 #[track_caller]
@@ -44,7 +45,7 @@ fn assert_caught(mutant: Mutant, setup: Setup) {
 }
 
 #[test]
-fn tokens_increase_whatever_clients_propose() {
+fn tokens_increase_with_any_proposals() {
     assert_safe("any proposals", NO_DATA_LOSS);
 }
 
@@ -75,7 +76,7 @@ fn votes_that_expire_during_a_raise_do_not_count() {
 }
 
 #[test]
-fn local_hand_off_also_agrees_on_its_token() {
+fn local_hand_off_must_also_raise_the_counters() {
     assert_caught(Mutant::HandsOffLargest, Setup { tokens: 6, proposal_spread: 2, ..NO_DATA_LOSS });
 }
 
@@ -94,13 +95,13 @@ fn data_loss_is_safe_if_downtime_exceeds_proposal_spread() {
 
 /// A known limitation of the protocol.
 #[test]
-fn differing_proposals_may_lower_the_token_after_data_loss() {
+fn differing_proposals_can_lower_the_token_after_data_loss() {
     assert_violation("data loss, differing proposals", Setup { proposal_spread: 1, downtime: 1, ..DATA_LOSS });
 }
 
 /// A known limitation of the protocol.
 #[test]
-fn stale_proposals_may_lower_the_token_after_data_loss() {
+fn stale_proposals_can_lower_the_token_after_data_loss() {
     assert_violation("data loss, late proposals", Setup { late: true, ..DATA_LOSS });
 }
 

@@ -25,9 +25,9 @@ const EXTRA_COMBINATIONS: [&[&str]; 3] = [
 /// Fails if `cargo metadata` fails.
 pub(super) fn run(full: bool) -> Result<Vec<String>> {
     let mut failed = Vec::new();
-    let mut combinations = vec![owned(ALL_FEATURES)];
+    let mut combinations = vec![to_strings(ALL_FEATURES)];
     if full {
-        combinations.extend(EXTRA_COMBINATIONS.map(owned));
+        combinations.extend(EXTRA_COMBINATIONS.map(to_strings));
         combinations.extend(single_features(&workspace::metadata()?.packages));
     }
     for arguments in combinations {
@@ -40,34 +40,36 @@ pub(super) fn run(full: bool) -> Result<Vec<String>> {
 /// Returns one list of clippy arguments for each feature of the library or the command, with only that feature enabled.
 /// The features come from the manifests, so a new backend is checked as soon as it gets a feature.
 fn single_features(packages: &[Package]) -> Vec<Vec<String>> {
-    // The command forwards most features to the library, so checking the command checks both.
-    let mut owners = BTreeMap::new();
+    // The command forwards most features to the library, so checking such a feature on the command covers the
+    // library too. The command comes last here, so that its entries replace those of the library.
+    let mut package_by_feature = BTreeMap::new();
     for name in ["pilotman", "pilotman-cli"] {
         let features =
             packages.iter().filter(|package| package.name == name).flat_map(|package| package.features.keys());
-        owners.extend(features.map(|feature| (feature.as_str(), name)));
+        package_by_feature.extend(features.map(|feature| (feature.as_str(), name)));
     }
-    owners.retain(|feature, _| !matches!(*feature, "default" | "full"));
-    let backend_crate = |feature: &str| {
+    package_by_feature.retain(|feature, _| !matches!(*feature, "default" | "full"));
+    let backend_crate_argument = |feature: &str| {
         let name = format!("pilotman-{}", feature.split('-').next()?);
         packages.iter().any(|package| package.name == name).then(|| format!("--package={name}"))
     };
-    let backend_crates: BTreeSet<String> = owners.keys().copied().filter_map(backend_crate).collect();
-    let arguments = |(feature, owner): (&str, &str)| {
-        let mut arguments = owned(&["--package", owner, "--no-default-features"]);
-        arguments.push(format!("--features={owner}/{feature}"));
+    let all_backend_crate_arguments: BTreeSet<String> =
+        package_by_feature.keys().copied().filter_map(backend_crate_argument).collect();
+    let arguments = |(feature, package): (&str, &str)| {
+        let mut arguments = to_strings(&["--package", package, "--no-default-features"]);
+        arguments.push(format!("--features={package}/{feature}"));
         // Select all backend crates, so that the dependencies have the same features in each run and are checked only
         // once. This could hide a feature that one crate forgets to enable, but `.ci/packages publish` builds each
         // backend crate on its own.
-        if backend_crate(feature).is_some() {
-            arguments.extend(backend_crates.iter().cloned());
+        if backend_crate_argument(feature).is_some() {
+            arguments.extend(all_backend_crate_arguments.iter().cloned());
         }
         arguments
     };
-    owners.into_iter().map(arguments).collect()
+    package_by_feature.into_iter().map(arguments).collect()
 }
 
-fn owned(words: &[&str]) -> Vec<String> {
+fn to_strings(words: &[&str]) -> Vec<String> {
     words.iter().map(ToString::to_string).collect()
 }
 

@@ -4,7 +4,8 @@
 //! job's status. Its child, the **guardian**, holds the lock and runs the job. If the wrapper is killed, the guardian
 //! keeps the lock until the job's whole tree is dead. If the guardian is killed, the wrapper kills that tree.
 //!
-//! The guardian has its own process group, because `timeout -k` and `kill %1` kill whole groups.
+//! The guardian has its own process group, because `timeout -k` and `kill %1` kill whole groups, and would otherwise
+//! kill both processes at once.
 
 use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
@@ -25,9 +26,9 @@ use crate::exit::{Code, Ending, Failure};
 #[cfg(target_os = "linux")]
 pub(super) const GUARDIAN: &std::ffi::CStr = c"pilotman-guard";
 
-/// The interval between `SIGCONT`s to a stopped wrapper, and their maximum number. The limit is needed because a frozen
-/// wrapper never answers.
+/// The interval between `SIGCONT`s to a stopped wrapper.
 const RESUME_INTERVAL_MS: u8 = 10;
+/// The maximum number of those signals. Without a limit, the guardian would wait for ever for a frozen wrapper.
 const RESUME_ATTEMPTS: usize = 200;
 
 /// The processes that a stop request suspends.
@@ -48,7 +49,7 @@ pub(crate) struct Wrapper {
     group: Pid,
     blocked: BlockedSignals,
     link: Link,
-    /// The wrapper was asked to stop, and has not yet reported that it continues.
+    /// The wrapper was asked to stop, and has not yet reported that it has resumed.
     is_stopped: Cell<bool>,
 }
 
@@ -61,7 +62,7 @@ enum Link {
     Guarded { stream: UnixStream, is_open: Cell<bool> },
 }
 
-/// Which of the two processes this is.
+/// Which of the two processes this is. Each variant carries its connection to the other process.
 pub(crate) enum Role {
     Wrapper(Relay),
     Guardian(Wrapper),
@@ -88,13 +89,14 @@ pub(crate) fn fork_guardian(blocked: BlockedSignals) -> Result<Role, Failure> {
             drop(wrapper_end);
             // This can't fail, because a new child is not a session leader.
             let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
-            // This group is in the background, and no shell would continue it. With SIGTTIN blocked, reading a password
-            // from the terminal fails instead of stopping the guardian. The job gets the original mask.
+            // The guardian's group is in the background, so reading a password from the terminal would stop it, and no
+            // shell would continue it. With SIGTTIN blocked, the read fails instead. The job gets the original mask.
             let _ = SigSet::from(Signal::SIGTTIN).thread_block();
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_name(GUARDIAN);
-            // If the wrapper is killed while both processes are stopped, this one could stay stopped for ever: the
-            // kernel continues it only if its new parent is in another session. So request SIGCONT for that case.
+            // If the wrapper is killed while both processes are stopped, the guardian could stay stopped for ever: the
+            // kernel continues it only if its new parent is in another session. So ask for a SIGCONT when the wrapper
+            // dies.
             #[cfg(target_os = "linux")]
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGCONT);
             let link = Link::Guarded { stream: guardian_end, is_open: Cell::new(true) };
@@ -103,7 +105,7 @@ pub(crate) fn fork_guardian(blocked: BlockedSignals) -> Result<Role, Failure> {
     }
 }
 
-/// Returns the wrapper of `pid`, if that is a guardian with a living wrapper.
+/// Returns the wrapper of `pid`, if `pid` is a guardian whose wrapper is alive.
 #[cfg(target_os = "linux")]
 pub(crate) fn wrapper_of_guardian(pid: i32) -> Option<Pid> {
     let read = |pid: Pid, file| std::fs::read(format!("/proc/{pid}/{file}")).ok();
@@ -173,6 +175,7 @@ impl Wrapper {
                 self.is_stopped.set(true);
                 // If the wrapper is dead, the next read of the link reports that.
                 let _ = (&mut &*stream).write_all(&[signal as u8, scope as u8]);
+                // Wake the wrapper, which waits for signals and not on the socket.
                 let _ = kill(self.pid, Signal::SIGCHLD);
             }
         }
@@ -242,11 +245,12 @@ impl Relay {
             if !Signal::try_from(signal)
                 .is_ok_and(|signal| Signals::is_terminating(signal) && signal != Signal::SIGABRT)
             {
-                // The guardian was killed, or aborted for lack of memory. (If it died of any other terminating signal,
-                // it raised that signal itself.) Kill the job, but spare the sidecars, their process groups and the
-                // wrapper's group: the job has its own group, so orphans in those groups come from a sidecar.
-                let groups = [self.sidecars.as_slice(), &[getpgrp()]].concat();
-                tree::kill_all_except(&groups, &self.sidecars);
+                // The guardian was killed, or it aborted for lack of memory. (It dies of a terminating signal other
+                // than SIGABRT only by raising that signal itself.) Kill the job, but spare the sidecars, their process
+                // groups and the wrapper's group. The job has its own group, so orphans in the spared groups come from
+                // a sidecar.
+                let spared_groups = [self.sidecars.as_slice(), &[getpgrp()]].concat();
+                tree::kill_all_except(&spared_groups, &self.sidecars);
             }
             return Some(Ending::Signal(signal));
         }

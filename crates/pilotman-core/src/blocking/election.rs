@@ -129,11 +129,11 @@ impl Term {
     /// Waits up to `limit`, and returns `true` as soon as the work must stop. A zero `limit` checks without waiting.
     ///
     /// The work must stop when the lock is lost or about to be lost, the [health check](Election::health) fails, or the
-    /// token of [`Election::with_cancel`] is cancelled.
+    /// cancel token passed to [`Election::with_cancel`] is cancelled.
     pub fn stopping_within(&self, limit: Duration) -> bool {
         let Self(term, Election { inner, cancel }) = self;
-        let is_over = async { Ok(within(&term.clock(), limit, inner.term_over(term)).await.is_some()) };
-        term.ensure_held().is_err() || wait(cancel.as_ref(), is_over).unwrap_or(true)
+        let ends_within_limit = async { Ok(within(&term.clock(), limit, inner.term_over(term)).await.is_some()) };
+        term.ensure_held().is_err() || wait(cancel.as_ref(), ends_within_limit).unwrap_or(true)
     }
 
     /// See [`crate::Term::proclaim`].

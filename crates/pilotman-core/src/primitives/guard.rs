@@ -85,8 +85,8 @@ impl Guard {
         self.0.token()
     }
 
-    /// Returns the fencing token as a [`Fence`], to send to the protected resource with each write. `None` if no token
-    /// came with the hold.
+    /// Returns the fencing token as a [`Fence`]. Send it to the protected resource with each write. Returns `None` if
+    /// the hold has no token.
     pub fn fence(&self) -> Option<Fence> {
         self.held().fence()
     }
@@ -124,7 +124,7 @@ impl Guard {
     }
 
     /// Completes when the lock is lost, with the reason. On backends with leases, the future completes before anybody
-    /// else can hold the lock. It never completes after a release, and doesn't borrow the guard.
+    /// else can hold the lock. The future never completes after a release, and doesn't borrow the guard.
     ///
     /// # Cost
     ///
@@ -144,7 +144,7 @@ impl Guard {
     }
 
     /// Returns the server's lease id, which Azure requires for writes to the lock's blob. Anyone who knows the id can
-    /// end the hold. A local hand-off doesn't change it. Returns `None` on other backends.
+    /// end the hold. A local hand-off doesn't change the id. Returns `None` on other backends.
     pub fn lease_id(&self) -> Option<String> {
         let hold = self.hold();
         hold.engine().backend.lease_id(hold.holding())
@@ -178,7 +178,7 @@ impl Guard {
     ///
     /// # Cancel safety
     ///
-    /// The lock is released in the background even if the future is dropped, polled or not.
+    /// The lock is released in the background even if the future is dropped, whether or not it was ever polled.
     ///
     /// # Cost
     ///

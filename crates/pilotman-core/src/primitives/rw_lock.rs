@@ -221,7 +221,7 @@ impl UpgradeableGuard {
     ///
     /// # Cost
     ///
-    /// One round trip, and the wait.
+    /// One round trip, plus the wait for the readers.
     pub async fn upgrade(&mut self) -> Result<()> {
         self.upgrade_within(Wait::Forever).await.map(drop)
     }
@@ -273,19 +273,19 @@ impl UpgradeableGuard {
                 let cancel = CancelOnDrop::new();
                 let (cancelled, lost) = (cancel.0.clone(), self.guard.lost());
                 let upgrade = engine.on_io(async move {
-                    let ended = pin!(async { either(pin!(lost), pin!(cancelled.notified())).await });
-                    match either(pin!(backend.upgrade(&holding)), ended).await {
+                    let lost_or_cancelled = pin!(async { either(pin!(lost), pin!(cancelled.notified())).await });
+                    match either(pin!(backend.upgrade(&holding)), lost_or_cancelled).await {
                         Either::First(upgraded) => upgraded.map(|()| true),
                         Either::Second(Either::First(reason)) => Err(Error::lost(reason)),
                         Either::Second(Either::Second(())) => Ok(false),
                     }
                 });
-                let limit = match wait {
+                let timer = match wait {
                     Wait::For(limit) => Sleep::until(engine.clock.clone(), since.after(limit)),
                     _ => Sleep::until(engine.clock.clone(), crate::clock::Time::NEVER),
                 };
                 let mut upgrade = pin!(upgrade);
-                match either(upgrade.as_mut(), pin!(limit)).await {
+                match either(upgrade.as_mut(), pin!(timer)).await {
                     Either::First(upgraded) => upgraded,
                     Either::Second(()) => {
                         // Cancel, but wait for the result: the upgrade may still win the race against the cancellation.

@@ -24,18 +24,18 @@ fn hold_to_block(directory: &std::path::Path, primitive: Primitive) -> Vec<(Lock
 /// Starts a thread that waits for the lock and reports when it got it. Returns once the wait has begun.
 fn waiter(directory: &std::path::Path, primitive: Primitive) -> mpsc::Receiver<(Instant, Lock, Held)> {
     let (sender, receiver) = mpsc::channel();
-    let (waits, waiting) = mpsc::channel();
+    let (contended_sender, contended_receiver) = mpsc::channel();
     let lock = lock(directory, "a", primitive);
     std::thread::spawn(move || {
         let contended = || {
             // Only the first message is read.
-            let _ = waits.send(());
+            let _ = contended_sender.send(());
         };
         let held = pollster::block_on(within(TIMEOUT, lock.wait_reporting(contended))).expect("the lock stayed held");
         // The receiver may be gone.
         let _ = sender.send((Instant::now(), lock, held));
     });
-    waiting.recv_timeout(TIMEOUT).expect("the first attempt didn't fail");
+    contended_receiver.recv_timeout(TIMEOUT).expect("the first attempt didn't fail");
     std::thread::sleep(Duration::from_millis(5));
     receiver
 }
@@ -47,18 +47,18 @@ fn release_wakes_a_waiter() {
         for _ in 0..15 {
             let directory = tempfile::tempdir().unwrap();
             let held = hold_to_block(directory.path(), kind());
-            let woken = waiter(directory.path(), kind());
-            assert!(woken.try_recv().is_err());
+            let grant = waiter(directory.path(), kind());
+            assert!(grant.try_recv().is_err());
             let (lock, hold) = &held[0];
             let start = Instant::now();
             let released = lock.release(hold);
             assert_eq!(released, Released::Free { others_wait: true }, "{}", kind());
-            let (acquired_at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
+            let (acquired_at, ..) = grant.recv_timeout(TIMEOUT).unwrap();
             delays.push(acquired_at.saturating_duration_since(start));
         }
         delays.sort();
         println!("{}: woken after {:?} (median), {:?} (max)", kind(), delays[7], delays[14]);
-        // The fallback timer takes at least 100 ms, so a lower median shows that events woke the waiter.
+        // Without a file event, a waiter retries after 100 ms or more. So a lower median shows that events woke it.
         assert!(delays[7] < Duration::from_millis(80), "{}: {delays:?}", kind());
     }
 }
@@ -78,6 +78,7 @@ fn uncontended_release_reports_no_waiters() {
 #[test]
 fn waiter_gets_lock_after_holder_crash() {
     const TEST: &str = "waiting::waiter_gets_lock_after_holder_crash";
+    // The test runs itself again in a child process, as the holder. The role is an index into `KINDS`.
     if let Some(role) = role() {
         let kind = KINDS[role.parse::<usize>().unwrap()];
         let _held = hold_to_block(&child_directory(), kind());
@@ -91,11 +92,11 @@ fn waiter_gets_lock_after_holder_crash() {
             let mut holder = child(TEST, &number.to_string(), directory.path()).stdout(Stdio::piped()).spawn().unwrap();
             let lines = BufReader::new(holder.stdout.take().unwrap()).lines();
             assert!(lines.map_while(Result::ok).any(|line| line.ends_with("holding")));
-            let woken = waiter(directory.path(), kind());
-            assert!(woken.try_recv().is_err());
+            let grant = waiter(directory.path(), kind());
+            assert!(grant.try_recv().is_err());
             let start = Instant::now();
             holder.kill().unwrap();
-            let (acquired_at, ..) = woken.recv_timeout(TIMEOUT).unwrap();
+            let (acquired_at, ..) = grant.recv_timeout(TIMEOUT).unwrap();
             delays.push(acquired_at.saturating_duration_since(start));
             holder.wait().unwrap();
         }
@@ -109,11 +110,11 @@ fn waiter_gets_lock_after_holder_crash() {
 fn waiter_gets_lock_after_file_removal() {
     let directory = tempfile::tempdir().unwrap();
     let held = hold_to_block(directory.path(), Primitive::Mutex);
-    let woken = waiter(directory.path(), Primitive::Mutex);
-    assert!(woken.try_recv().is_err());
+    let grant = waiter(directory.path(), Primitive::Mutex);
+    assert!(grant.try_recv().is_err());
     let path = held[0].0.backend.physical_name(&held[0].0.spec.target).unwrap();
     std::fs::remove_file(path).unwrap();
-    let (_, lock, hold) = woken.recv_timeout(TIMEOUT).unwrap();
+    let (_, lock, hold) = grant.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(lock.backend.verify(&hold.holding), None);
 }
 
@@ -128,14 +129,14 @@ fn waiters_do_not_wake_each_other() {
         let attempt = lock.attempt(true);
         let mut watch = pollster::block_on(lock.backend.watch(&attempt)).unwrap();
         let start = Instant::now();
-        let mut woken = 0;
+        let mut wake_ups = 0;
         while start.elapsed() < Duration::from_secs(1) {
             assert!(lock.try_with(&attempt).unwrap().is_none());
             pollster::block_on(watch.changed());
-            woken += 1;
+            wake_ups += 1;
         }
         // Expect one wake-up at the start, then one for each timeout of at least 100 ms.
-        assert!((2..=15).contains(&woken), "{}: woken {woken} times in a second", kind());
+        assert!((2..=15).contains(&wake_ups), "{}: woken {wake_ups} times in a second", kind());
         drop(others);
     }
 }

@@ -28,7 +28,7 @@ impl std::fmt::Debug for Odpi {
 }
 
 impl Odpi {
-    /// Keeps the options unchanged, because the client library parses them.
+    /// Creates the driver. It stores the connect string unparsed, because the client library parses it.
     pub(crate) fn new(oracle: &Oracle) -> Result<Self> {
         if oracle.wallet.is_some() || oracle.wallet_password.is_some() {
             return Err(Error::misconfigured("the wallet options don't apply to the client library")
@@ -140,7 +140,7 @@ impl Connection for Session {
     }
 
     fn serial(&self) -> Option<u64> {
-        // The client library doesn't provide it.
+        // The client library doesn't provide the session's serial number.
         None
     }
 
@@ -158,9 +158,9 @@ impl Connection for Session {
 }
 
 fn map_driver_error(error: &oracle::Error) -> Failure {
-    // The library is missing, or the server is too old for it.
+    // The client library is missing, too old, or of an unsupported version.
     const PERMANENT_CODES: [i32; 3] = [1047, 1050, 1072];
-    // A call that timed out, and a connection that was closed because of it.
+    // A call timed out, or the connection was closed, as can happen after a timeout.
     const TIMEOUT_CODES: [i32; 2] = [1067, 1080];
     if let Some(code) = error.oci_code() {
         let message = error.db_error().map(|error| error.message().to_owned()).unwrap_or_default();

@@ -45,7 +45,7 @@ pub(crate) fn holder(database: &Database, name: &str) -> u64 {
     holders[0]
 }
 
-/// Waits until a condition holds.
+/// Waits until `condition` is true, and panics after [`TEST_TIMEOUT`].
 pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     let start = Instant::now();
     while !condition() {
@@ -54,12 +54,12 @@ pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Waits for a future that must finish.
+/// Awaits `work`, and panics after [`TEST_TIMEOUT`].
 pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
-/// Returns a `Locks` client whose driver claims to be `thin` or `odpi`.
+/// Returns a `Locks` client whose fake driver reports the name of a real one: `thin` or `odpi`.
 pub(crate) fn locks_with_driver_name(database: &Database, name: &'static str) -> Locks {
     let driver = FakeDriver { name, ..FakeDriver::new(database.port) };
     Locks::new(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())

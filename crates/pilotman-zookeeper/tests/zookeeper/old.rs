@@ -1,4 +1,5 @@
-//! Tests compatibility with ZooKeeper 3.5, which lacks `multiRead`. A relay in front of a newer server simulates it.
+//! Tests compatibility with ZooKeeper 3.5, which lacks `multiRead`. A relay in front of a newer server simulates
+//! version 3.5.
 
 use pilotman_core::{HoldState, Primitive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
@@ -11,6 +12,7 @@ use crate::common::{
 
 /// The `multiRead` opcode.
 const MULTI_READ: [u8; 4] = 22_i32.to_be_bytes();
+/// The error code for an unknown opcode.
 const UNIMPLEMENTED: [u8; 4] = (-6_i32).to_be_bytes();
 
 /// Forwards requests. Rejects `multiRead` and closes the connection, like an old server.
@@ -33,6 +35,7 @@ async fn relay(
         if !std::mem::take(&mut is_first) && request[4..8] == MULTI_READ {
             drop(server);
             let Ok(mut to_client) = reply_task.await else { return };
+            // The length of the reply header, then the header: the request's id, a transaction id of 0, and the error.
             let answer = [&16_u32.to_be_bytes(), &request[..4], &[0; 8], &UNIMPLEMENTED].concat();
             let _ = to_client.write_all(&answer).await;
             return;
@@ -65,8 +68,8 @@ async fn start_relay(port: u16) -> u16 {
 async fn locks_work_without_multi_read() {
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("old"));
-    let old = start_relay(port).await;
-    let (ours, others) = (locks_with(options(old)), locks(port));
+    let relay_port = start_relay(port).await;
+    let (ours, others) = (locks_with(options(relay_port)), locks(port));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&others.mutex(&name));
     wait_for_queue(&client, &format!("/{name}"), 2).await;

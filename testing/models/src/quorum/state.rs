@@ -1,7 +1,7 @@
 //! The state of the nodes, the connections and the clients. All times are ages or remaining times, in ticks.
 //!
-//! A *ticket* is the number that orders a queue entry. A waiter *yields* by giving a node's grant up to an earlier
-//! waiter.
+//! A *ticket* is the number that orders a queue entry. A waiter *yields* when it lets an earlier waiter have the grant
+//! that it got from a node.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -13,6 +13,7 @@ use crate::list::List;
 /// The key of the mutex on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Lock {
+    /// The index of the client that has the key.
     pub(super) owner: u8,
     /// How long until the key expires.
     pub(super) left: u8,
@@ -31,6 +32,7 @@ pub(super) struct Entry {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RequestKind {
+    /// A request for the lock. If `yields` is set, it also offers to yield.
     Ask {
         yields: bool,
     },
@@ -43,6 +45,7 @@ pub(super) enum RequestKind {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Request {
     pub(super) kind: RequestKind,
+    /// The request's sequence number.
     pub(super) seq: u8,
     /// The remaining time of the offer to yield, by the node's clock.
     pub(super) offer_ticks_left: u8,
@@ -73,6 +76,7 @@ pub(super) struct Answer {
     pub(super) yields: bool,
     /// All unanswered offers of the client have expired by the node's clock.
     pub(super) offers_expired: bool,
+    /// The node was in quarantine when it replied.
     pub(super) quarantine: bool,
 }
 
@@ -80,6 +84,7 @@ pub(super) struct Answer {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Push {
     pub(super) entry_id: u8,
+    /// The node was in quarantine when it sent the push.
     pub(super) quarantine: bool,
 }
 
@@ -89,6 +94,7 @@ pub(super) struct LastRefusal {
     pub(super) entry_id: u8,
     /// How long the vote would last if a push granted the lock now.
     pub(super) left: u8,
+    /// The node was in quarantine when it refused.
     pub(super) quarantine: bool,
 }
 
@@ -103,8 +109,8 @@ pub(super) struct Link {
     pub(super) vote: u8,
     /// An offer to yield is in flight.
     pub(super) yielding: bool,
-    /// How long an unanswered offer may still make the node yield. The field stays `Some` until a reply shows that the
-    /// offer has expired.
+    /// How long the node can still act on an unanswered offer to yield. The field stays `Some` until a reply shows that
+    /// the offer has expired.
     pub(super) may_yield_for: Option<u8>,
     pub(super) last_refusal: Option<LastRefusal>,
     /// The node counts toward the hold's quorum.
@@ -112,10 +118,10 @@ pub(super) struct Link {
     /// Whether the node had the hold in the current renewal round; `None` until it replies.
     pub(super) round: Option<bool>,
     pub(super) outbox: List<Request, 4>,
-    /// Requests on a closed connection, which may still run at any time.
+    /// Requests that were sent on a connection that has since closed. They can still run at any time.
     pub(super) stray: List<Request, 4>,
     pub(super) answers: List<Answer, 2>,
-    /// Pushes may be overtaken by answers.
+    /// The pushes in flight. Answers can overtake them.
     pub(super) pushes: List<Push, 2>,
 }
 
@@ -196,7 +202,7 @@ impl Hash for Node {
 
 impl Node {
     /// Replaces sequence numbers and entry ids by ranks, because only their order matters.
-    fn rank(&mut self) {
+    fn replace_seqs_by_ranks(&mut self) {
         for link in &mut self.links {
             let mut used = 0_u64;
             link.for_each_seq(|number| used |= 1 << *number);
@@ -206,9 +212,9 @@ impl Node {
 
     /// Returns a sequence number above all that the client uses on this node.
     pub(super) fn next_seq(&self, client: usize) -> u8 {
-        let mut highest = 0;
-        self.links[client].clone().for_each_seq(|number| highest = highest.max(*number + 1));
-        highest
+        let mut next = 0;
+        self.links[client].clone().for_each_seq(|number| next = next.max(*number + 1));
+        next
     }
 }
 
@@ -245,7 +251,7 @@ pub(super) struct Client {
     pub(super) ticket: u8,
     /// A bit set of the clients that were queued on a quorum before this one began.
     pub(super) queued_earlier: u8,
-    /// Its key was deleted on a node, and another client then held the lock at the same time.
+    /// This client's key was deleted on a node, and afterwards two clients held the lock at once.
     pub(super) overlapped: bool,
     /// Its key was deleted on a node.
     pub(super) key_deleted: bool,
@@ -275,9 +281,9 @@ impl Client {
 pub struct Faults {
     /// A request or its reply is delayed.
     pub slow: u8,
-    /// The pushes of one script are delayed.
+    /// The pushes that one request causes are delayed.
     pub slow_push: u8,
-    /// The pushes of one script are lost.
+    /// The pushes that one request causes are lost.
     pub lose_push: u8,
     /// A connection breaks. Messages to the client are lost. Requests in flight may still arrive, even after those sent
     /// on the next connection.
@@ -307,7 +313,7 @@ pub struct State {
     pub(super) clients: List<Client, CLIENTS>,
     /// The number of clients that have started their attempt.
     pub(super) begun: u8,
-    /// Keys may stay until their lease ends, because a message was lost or late, a client crashed or a node restarted.
+    /// Keys might stay until they expire, because a message was lost or late, a client crashed or a node restarted.
     pub(super) may_have_leftovers: bool,
     /// How many more faults of each kind may happen.
     pub(super) left: Faults,
@@ -350,6 +356,7 @@ impl State {
         self.clients.get_mut(client).expect("actions only refer to existing clients")
     }
 
+    /// Returns a copy of a client. Use [`Self::client`] to change one.
     pub(super) fn get(&self, client: usize) -> Client {
         self.clients.get(client).expect("actions only refer to existing clients")
     }
@@ -372,9 +379,9 @@ impl State {
         self.nodes.iter().all(|node| node.lock.is_none() && node.links.iter().all(|link| link.entry.is_none()))
     }
 
-    /// Merges states that differ only by a permutation of nodes.
+    /// Normalizes the state, so that states that differ only by a permutation of nodes become equal.
     pub(super) fn make_canonical(&mut self) {
-        self.nodes.iter_mut().for_each(Node::rank);
+        self.nodes.iter_mut().for_each(Node::replace_seqs_by_ranks);
         self.nodes.sort_by_cached_key(fingerprint);
     }
 
@@ -403,14 +410,14 @@ impl State {
 
 impl Node {
     /// Advances the node's clock.
-    pub(super) fn advance_clock(&mut self, time: u8) {
-        self.lock = self.lock.filter(|lock| lock.left > time).map(|lock| Lock { left: lock.left - time, ..lock });
+    pub(super) fn advance_clock(&mut self, ticks: u8) {
+        self.lock = self.lock.filter(|lock| lock.left > ticks).map(|lock| Lock { left: lock.left - ticks, ..lock });
         for link in &mut self.links {
             link.entry =
-                link.entry.filter(|entry| entry.left > time).map(|entry| Entry { left: entry.left - time, ..entry });
-            link.may_yield_for = link.may_yield_for.map(|may_yield_for| may_yield_for.saturating_sub(time));
+                link.entry.filter(|entry| entry.left > ticks).map(|entry| Entry { left: entry.left - ticks, ..entry });
+            link.may_yield_for = link.may_yield_for.map(|may_yield_for| may_yield_for.saturating_sub(ticks));
             let requests = link.outbox.iter_mut().chain(link.stray.iter_mut());
-            requests.for_each(|request| request.offer_ticks_left = request.offer_ticks_left.saturating_sub(time));
+            requests.for_each(|request| request.offer_ticks_left = request.offer_ticks_left.saturating_sub(ticks));
         }
     }
 }

@@ -32,7 +32,7 @@ struct PlannedFault {
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     planned: Mutex<Vec<PlannedFault>>,
-    /// Faults for the acknowledgement of an attention, which has no text to match.
+    /// Faults in the replies to attentions (cancel requests). They have no trigger, because an attention has no text.
     attention: Mutex<Vec<Fault>>,
 }
 
@@ -62,6 +62,7 @@ impl Faults {
         self.attention.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
+    /// Returns how many faults have not been triggered yet.
     pub(crate) fn pending(&self) -> usize {
         let planned = self.planned.lock().unwrap_or_else(PoisonError::into_inner).len();
         planned + self.attention.lock().unwrap_or_else(PoisonError::into_inner).len()

@@ -130,6 +130,7 @@ impl Parser {
         }
     }
 
+    /// Parses an expression that starts with an unquoted word: a keyword, a column or a function call.
     fn word_expression(&mut self, depth: usize) -> Parsed<Expression> {
         if self.eat_word("NULL") {
             return Ok(Expression::Value(Value::Null));
@@ -168,7 +169,8 @@ impl Parser {
             return Ok(Expression::Call(path.join("."), self.list(depth)?));
         }
         let column = path.pop().unwrap_or_default();
-        Ok(Expression::Column(path.pop(), column))
+        let table = path.pop();
+        Ok(Expression::Column(table, column))
     }
 
     /// Parses a list after its opening parenthesis.

@@ -21,26 +21,29 @@ pub(super) struct Connection {
     client: TcpStream,
     server: TcpStream,
     is_cut: AtomicBool,
-    /// Whether all traffic is blocked, whatever [`Flow`] the proxy has.
+    /// Whether all traffic is blocked, regardless of the proxy's [`Flow`] settings.
     is_stalled: AtomicBool,
     /// Whether replies are discarded, for [`super::Proxy::lose_reply`].
     is_dropping_replies: AtomicBool,
     // Must be the last field, so that the connection counts as open until its sockets are closed.
-    open: OpenGuard,
+    open_guard: OpenGuard,
 }
 
 /// Holds the proxy's state, and decrements its count of open connections when dropped.
 #[derive(Debug)]
-struct OpenGuard(Arc<State>);
+struct OpenGuard {
+    state: Arc<State>,
+}
 
 impl Drop for OpenGuard {
     fn drop(&mut self) {
-        self.0.open.fetch_sub(1, Ordering::SeqCst);
+        self.state.open_connections.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// What a reader sends to its writer.
 enum Chunk {
+    /// Data, and the time at which it was read.
     Bytes(Vec<u8>, Instant),
     End,
 }
@@ -52,10 +55,16 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
         stream.set_nodelay(true)?;
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     }
-    state.open.fetch_add(1, Ordering::SeqCst);
+    state.open_connections.fetch_add(1, Ordering::SeqCst);
     let [is_cut, is_stalled, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
-    let connection =
-        Arc::new(Connection { client, server, is_cut, is_stalled, is_dropping_replies, open: OpenGuard(state) });
+    let connection = Arc::new(Connection {
+        client,
+        server,
+        is_cut,
+        is_stalled,
+        is_dropping_replies,
+        open_guard: OpenGuard { state },
+    });
     let started = start_threads(&connection);
     if started.is_err() {
         connection.cut(Cut::Close);
@@ -95,7 +104,7 @@ impl Connection {
     fn flow(&self, direction: Direction) -> Flow {
         match self.is_stalled.load(Ordering::SeqCst) {
             true => Flow::Hold,
-            false => self.open.0.rules().flow[direction as usize],
+            false => self.open_guard.state.rules().flow[direction as usize],
         }
     }
 
@@ -139,7 +148,7 @@ impl Connection {
             match chunks.recv_timeout(limit) {
                 Ok(Chunk::End) | Err(_) if has_discarded_reply => {
                     self.cut(Cut::Close);
-                    self.open.0.lost_replies.fetch_add(1, Ordering::SeqCst);
+                    self.open_guard.state.lost_replies.fetch_add(1, Ordering::SeqCst);
                     return;
                 }
                 Err(_) => return,
@@ -148,7 +157,7 @@ impl Connection {
                     if direction == Direction::Replies && self.is_dropping_replies.load(Ordering::SeqCst) {
                         has_discarded_reply = true;
                     } else if should_forward {
-                        if direction == Direction::Requests && search.matches_needle(&self.open.0, &bytes) {
+                        if direction == Direction::Requests && search.matches_needle(&self.open_guard.state, &bytes) {
                             // Set this before the server gets the request, and so before it can reply.
                             self.is_dropping_replies.store(true, Ordering::SeqCst);
                         }
@@ -175,7 +184,7 @@ impl Connection {
             if self.is_cut() {
                 return None;
             }
-            let (flow, delay) = (self.flow(direction), self.open.0.rules().delay[direction as usize]);
+            let (flow, delay) = (self.flow(direction), self.open_guard.state.rules().delay[direction as usize]);
             let remaining = delay.saturating_sub(read_at.elapsed());
             match flow {
                 Flow::Drop => return Some(false),
@@ -200,9 +209,10 @@ impl Connection {
     fn write_all(&self, direction: Direction, mut bytes: &[u8]) -> io::Result<()> {
         use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
         let mut destination = self.destination(direction);
-        let forwarded_bytes = &self.open.0.forwarded_bytes[direction as usize];
+        let forwarded_bytes = &self.open_guard.state.forwarded_bytes[direction as usize];
         while !bytes.is_empty() {
-            // Count first, so that a test that sees the effect of a byte also sees it counted.
+            // Count the bytes before the write, so that they are already counted when a test sees their effect. Then
+            // subtract those that were not written.
             forwarded_bytes.fetch_add(bytes.len(), Ordering::SeqCst);
             let written = destination.write(bytes);
             forwarded_bytes.fetch_sub(bytes.len() - written.as_ref().copied().unwrap_or(0), Ordering::SeqCst);
@@ -225,22 +235,24 @@ struct NeedleSearch {
 }
 
 impl NeedleSearch {
+    /// Searches the next bytes. Returns `true` if they complete the match whose reply is to be lost, and removes the
+    /// rule in that case.
     fn matches_needle(&mut self, state: &State, bytes: &[u8]) -> bool {
         let mut rules = state.rules();
-        let Some(lose) = &mut rules.lose else {
+        let Some(rule) = &mut rules.lose_reply else {
             self.recent_bytes.clear();
             return false;
         };
-        let length = lose.needle.len();
+        let length = rule.needle.len();
         self.recent_bytes.extend_from_slice(bytes);
-        let matches = self.recent_bytes.windows(length).filter(|window| *window == lose.needle).count();
-        // Keep one byte less than the needle, so that a match is not counted twice.
+        let matches = self.recent_bytes.windows(length).filter(|window| *window == rule.needle).count();
+        // Keep only `length - 1` bytes: enough to find a split needle, but too few to count a match twice.
         self.recent_bytes.drain(..self.recent_bytes.len().saturating_sub(length - 1));
-        if matches > lose.skip {
-            rules.lose = None;
+        if matches > rule.skip {
+            rules.lose_reply = None;
             return true;
         }
-        lose.skip -= matches;
+        rule.skip -= matches;
         false
     }
 }

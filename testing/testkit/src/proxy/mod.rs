@@ -1,4 +1,4 @@
-//! A TCP proxy between a client and a server, which drops, delays and cuts traffic for a test.
+//! A TCP proxy with which a test drops, delays and cuts the traffic between a client and a server.
 
 mod connection;
 
@@ -50,7 +50,7 @@ enum Direction {
 struct Rules {
     flow: [Flow; 2],
     delay: [Duration; 2],
-    lose: Option<LoseReplyRule>,
+    lose_reply: Option<LoseReplyRule>,
 }
 
 #[derive(Debug)]
@@ -67,9 +67,9 @@ struct State {
     /// The connections that may still be open.
     connections: Mutex<Vec<Weak<Connection>>>,
     listener: Mutex<Option<TcpListener>>,
-    stop: AtomicBool,
-    accepted: AtomicUsize,
-    open: AtomicUsize,
+    should_stop: AtomicBool,
+    accepted_connections: AtomicUsize,
+    open_connections: AtomicUsize,
     forwarded_bytes: [AtomicUsize; 2],
     lost_replies: AtomicUsize,
 }
@@ -142,8 +142,8 @@ impl Proxy {
 
     /// Delivers a request to the server but drops its reply. Of the requests that contain `needle`, the first `skip`
     /// are unaffected, and the next one is the target. From then on, all replies on its connection are lost. The
-    /// connection is cut when the server has replied and then been silent for 20 ms. This happens once; see
-    /// [`Self::lost_replies`].
+    /// connection is cut when the server has replied and then been silent for 20 ms. Each call has only one
+    /// target; see [`Self::lost_replies`].
     ///
     /// # Panics
     ///
@@ -151,7 +151,7 @@ impl Proxy {
     pub fn lose_reply(&self, needle: impl Into<Vec<u8>>, skip: usize) {
         let needle = needle.into();
         assert!(!needle.is_empty(), "the needle is empty");
-        self.state.rules().lose = Some(LoseReplyRule { needle, skip });
+        self.state.rules().lose_reply = Some(LoseReplyRule { needle, skip });
     }
 
     /// Returns how many replies [`Self::lose_reply`] has dropped. Each counts once its connection is cut.
@@ -160,8 +160,8 @@ impl Proxy {
     }
 
     /// Waits until [`Self::lose_reply`] has dropped this many replies. Returns `false` on timeout.
-    pub fn wait_lost_replies(&self, count: usize, within: Duration) -> bool {
-        wait_until(within, || self.lost_replies() >= count)
+    pub fn wait_lost_replies(&self, count: usize, timeout: Duration) -> bool {
+        wait_until(timeout, || self.lost_replies() >= count)
     }
 
     /// Cuts all existing connections, and returns when they are cut.
@@ -223,12 +223,12 @@ impl Proxy {
 
     /// Returns the total number of connections accepted so far, including those that have since closed.
     pub fn connections(&self) -> usize {
-        self.state.accepted.load(Ordering::SeqCst)
+        self.state.accepted_connections.load(Ordering::SeqCst)
     }
 
     /// Returns the number of open connections.
     pub fn open_connections(&self) -> usize {
-        self.state.open.load(Ordering::SeqCst)
+        self.state.open_connections.load(Ordering::SeqCst)
     }
 
     /// Returns the number of bytes forwarded to the server.
@@ -244,7 +244,7 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.state.stop.store(true, Ordering::SeqCst);
+        self.state.should_stop.store(true, Ordering::SeqCst);
         self.refuse();
         if let Some(acceptor) = self.acceptor.take() {
             // Ignore the result: if the thread panicked, the panic has already been printed.
@@ -270,10 +270,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn wait_until(within: Duration, mut condition: impl FnMut() -> bool) -> bool {
+fn wait_until(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while !condition() {
-        if start.elapsed() > within {
+        if start.elapsed() > timeout {
             return false;
         }
         thread::sleep(POLL_INTERVAL);
@@ -288,7 +288,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 }
 
 fn accept(state: &Arc<State>, target: SocketAddr) {
-    while !state.stop.load(Ordering::SeqCst) {
+    while !state.should_stop.load(Ordering::SeqCst) {
         if !accept_one(state, target) {
             thread::sleep(POLL_INTERVAL);
         }
@@ -299,7 +299,7 @@ fn accept(state: &Arc<State>, target: SocketAddr) {
 fn accept_one(state: &Arc<State>, target: SocketAddr) -> bool {
     let listener = lock(&state.listener);
     let Some(Ok((client, _))) = listener.as_ref().map(TcpListener::accept) else { return false };
-    state.accepted.fetch_add(1, Ordering::SeqCst);
+    state.accepted_connections.fetch_add(1, Ordering::SeqCst);
     let connection = TcpStream::connect_timeout(&target, TIMEOUT)
         .and_then(|server| connection::start(state.clone(), client, server));
     // If the server is down, the client connection is dropped.

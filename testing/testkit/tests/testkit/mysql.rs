@@ -37,20 +37,21 @@ fn shared_servers_answer_at_their_urls() {
 }
 
 /// Runs a statement as the `locker` user, with the server's own client.
-fn as_locker(server: &MySql, arguments: &[&str], text: &str) -> Result<String, String> {
+fn as_locker(server: &MySql, arguments: &[&str], statement: &str) -> Result<String, String> {
     let mut command = server.client();
     command.args(["--host=127.0.0.1", "--protocol=tcp", &format!("--port={}", server.port())]);
-    command.args(["--user=locker", "--password=pw-locker", "--batch", "--skip-column-names", "--execute", text]);
+    command.args(["--user=locker", "--password=pw-locker", "--batch", "--skip-column-names", "--execute", statement]);
     let output = command.args(arguments).arg("locks").output().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap().trim().to_owned();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
 
 #[test]
-fn lock_user_has_restricted_privileges_with_and_without_tls() {
+fn locker_user_has_restricted_privileges() {
     for flavour in flavours() {
         let server = MySql::start(flavour, &["--wait-timeout=77"]).unwrap();
-        let query = |text| as_locker(&server, &["--ssl"][..usize::from(flavour == Flavour::MariaDb)], text);
+        // Pass `--ssl` only to MariaDB's client.
+        let query = |statement| as_locker(&server, &["--ssl"][..usize::from(flavour == Flavour::MariaDb)], statement);
         assert_eq!(query("SELECT GET_LOCK('a', 0), DATABASE(), @@global.wait_timeout").unwrap(), "1\tlocks\t77");
         query("CREATE TABLE t (a INT PRIMARY KEY); INSERT INTO t VALUES (1); DROP TABLE t").unwrap();
         assert!(query("SELECT * FROM mysql.user").unwrap_err().contains("denied"));

@@ -95,7 +95,8 @@ fn kill_ends_a_frozen_process_that_ignores_signals() {
 #[test]
 fn a_shell_that_keeps_starting_programs_can_be_frozen() {
     let directory = tempfile::tempdir().unwrap();
-    // A shell that uses `vfork` sleeps uninterruptibly while it waits for its child, which may be stopped first.
+    // A shell that uses `vfork` sleeps uninterruptibly while it waits for its child. If the freeze stops that child
+    // first, the shell stays in this sleep and never shows as stopped.
     let script = "echo ready; while :; do /bin/true; done";
     let mut process = Process::spawn("busy", shell(script), &directory.path().join("log")).unwrap();
     wait_until_ready(&mut process);
@@ -139,12 +140,13 @@ fn drop_also_kills_child_processes() {
 #[test]
 fn children_are_killed_with_the_test_process() {
     const CHILD: &str = "PILOTMAN_TESTKIT_CHILD_LOG";
-    // The test runs itself again in a child process, which can be killed.
+    // The test runs itself again in a child process, so that there is a test process to kill.
     if let Some(log) = std::env::var_os(CHILD) {
         let mut kept = Process::spawn("kept", shell("echo ready; exec sleep 600"), Path::new(&log)).unwrap();
         wait_until_ready(&mut kept);
         let ended = Process::spawn("ended", shell("exec sleep 600"), &Path::new(&log).with_extension("2")).unwrap();
         drop(ended);
+        // The trailing space tells the parent that the pid is complete.
         fs::write(Path::new(&log).with_extension("pid"), format!("{} ", kept.id())).unwrap();
         std::thread::sleep(TIMEOUT);
         panic!("not killed in time");
