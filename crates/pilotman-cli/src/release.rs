@@ -1,4 +1,4 @@
-//! `pilotman release --force`: breaks a lock.
+//! `pilotman release --force`: force-releases ("breaks") a lock.
 
 use std::io::{IsTerminal, Write, stderr, stdin};
 
@@ -44,16 +44,16 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             }
         }
         // Look up the holders' names first: a holder may exit as soon as its lock is broken.
-        let names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
+        let holder_names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
         let broken = locks.force_release_of(&args.name, primitive, &reported)?;
         reported = if broken.is_empty() { locks.inspect(&args.name, primitive)?.holders } else { Vec::new() };
         if holders_of_lock(primitive, reported.clone()).is_empty() {
-            let broken_holders = shown.iter().zip(&names).filter(|(holder, _)| holder.is_among(&broken));
+            let broken_holders = shown.iter().zip(&holder_names).filter(|(holder, _)| holder.is_among(&broken));
             print(&summary(&name, broken_holders.map(|(_, owner)| &**owner)))?;
             return Ok(Ending::Success);
         }
-        // The lock has a new holder, whose hold the user didn't agree to break. Ask again, unless `--yes` was given:
-        // then give up.
+        // The lock has a new holder, whose hold the user didn't agree to break. With `--yes`, give up. Otherwise
+        // ask again.
         if args.yes {
             say(&format!("'{name}' now has a different holder; nothing was done"));
             return Ok(Code::NotAcquired.into());

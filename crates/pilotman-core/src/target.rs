@@ -55,11 +55,11 @@ impl fmt::Display for Primitive {
 pub struct Target {
     /// The name.
     pub name: Name,
-    /// The kind.
+    /// The way the lock is held.
     pub primitive: Primitive,
 }
 
-/// The options of a lock. Local waiters share one entry in the backend's queue only if their options are equal.
+/// The options of a lock. Waiters in one process share an entry in the backend's queue only if their options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub struct LockOptions {
@@ -80,7 +80,7 @@ pub struct LockOptions {
 }
 
 impl LockOptions {
-    /// Returns whether the holder wants no fencing token, so that a backend can skip the work for it.
+    /// Returns whether the holder wants no fencing token, so that a backend can skip creating one.
     pub fn declines_token(&self) -> bool {
         self.without_token && !self.token
     }

@@ -26,7 +26,7 @@ pub struct FallbackBackend {
 /// One lock's spec, prepared once for each directory.
 struct Specs {
     main: Arc<Spec>,
-    /// `None` if the name is an absolute path that stands for one file, whichever directory is used.
+    /// `None` if the name is an absolute path that refers to the same file for both directories.
     fallback: Option<Arc<Spec>>,
 }
 
@@ -109,7 +109,8 @@ impl Backend for FallbackBackend {
         Box::pin(async move {
             let specs = specs(attempt);
             let fallback = self.fallback_spec(specs)?;
-            // Join only one directory's queue. Otherwise two waiters could each head one queue and wait for each other.
+            // Join only one directory's queue. Otherwise two waiters could each be first in one queue, and block each
+            // other.
             let main = self.main.start_watch(&sub_attempt(attempt, &specs.main), fallback.is_none())?;
             let Some(spec) = fallback else { return Ok(main) };
             let fallback = self.fallback.watch(&sub_attempt(attempt, spec)).await?;
@@ -153,7 +154,8 @@ impl Backend for FallbackBackend {
 
     fn is_left_free(&self, spec: &Spec) -> bool {
         let specs = spec.prepared::<Specs>();
-        // Don't short-circuit: each call may commit its directory to leaving the lock free at the next release.
+        // Don't short-circuit: each call has a side effect. It can schedule a free turn (a pause for programs that
+        // poll) in its directory, starting at the next release.
         let fallback = specs.fallback.as_ref().is_some_and(|spec| self.fallback.is_left_free(spec));
         self.main.is_left_free(&specs.main) | fallback
     }
@@ -208,7 +210,7 @@ impl Backend for FallbackBackend {
                 return self.main.force_release(target).await;
             }
             // Read the fallback directory's holders first. A holder that loses its hold in the main directory starts to
-            // release the other one, and can then no longer be identified in the fallback directory.
+            // release its hold in the fallback directory, and can then no longer be identified there.
             let known = self.fallback.inspect(target).await?.holders;
             let mut broken = self.main.force_release(target).await?;
             let mut others = self.fallback.force_release(target).await?;
@@ -317,7 +319,7 @@ impl FallbackBackend {
         acquire: impl Fn(&FileBackend, &Attempt) -> Result<Outcome>,
     ) -> Result<Outcome> {
         let specs = specs(attempt);
-        // Start with the directory in which all processes compete, so that a failure rarely needs an undo.
+        // Start with the fallback directory, in which all processes compete, so that a failure rarely needs an undo.
         let fallback = match self.fallback_spec(specs)? {
             Some(spec) => match acquire(&self.fallback, &sub_attempt(attempt, spec))? {
                 Outcome::Granted(grant) => Some(holding(sub_attempt(attempt, spec), grant)),
@@ -340,10 +342,10 @@ impl FallbackBackend {
                 return other;
             }
         };
-        let (fallback, other) = fallback.unzip();
+        let (fallback, fallback_token) = fallback.unzip();
         let holds = Holds { main, fallback };
-        let token = match (token, other.flatten()) {
-            (Some(token), Some(other)) => match self.unify_tokens(&holds, token, other) {
+        let token = match (token, fallback_token.flatten()) {
+            (Some(token), Some(fallback_token)) => match self.unify_tokens(&holds, token, fallback_token) {
                 Ok(token) => Some(token),
                 Err(error) => {
                     self.release_both(&holds)?;
@@ -379,7 +381,7 @@ impl FallbackBackend {
         }
     }
 
-    /// Returns one token that is new in both directories and greater than all earlier ones.
+    /// Returns the higher of the two directories' new tokens, and raises the other directory's counter to match it.
     fn unify_tokens(&self, holds: &Holds, main: u64, fallback: u64) -> Result<u64> {
         let token = main.max(fallback);
         if main < token {
@@ -495,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn doctor_reports_an_unusable_second_directory() {
+    fn doctor_reports_an_unusable_fallback_directory() {
         let root = tempfile::tempdir().unwrap();
         let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
         let warnings = || {

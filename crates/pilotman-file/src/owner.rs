@@ -63,7 +63,7 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
     let mut record = record.to_string();
     match usize::try_from(stat.st_size) {
         // If the old record is longer, pad the new one with spaces. Truncating the file first is slower: some file
-        // systems then flush it when it is closed.
+        // systems flush a truncated file when it is closed.
         Ok(size) if size <= MAX_RECORD_BYTES => {
             record.extend(std::iter::repeat_n(' ', size.saturating_sub(record.len() + 1)))
         }
@@ -83,7 +83,8 @@ pub(crate) fn clear(lock_path: &LockPath, shared: &Shared, id: AttemptId) -> Res
     Ok(())
 }
 
-/// Returns whether a file that begins with these bytes is a holder's record, possibly damaged by a power failure.
+/// Returns whether a file that begins with these bytes is a holder's record. A record that a power failure has cut
+/// short or filled with zeros counts too.
 fn is_record(start: &[u8]) -> bool {
     let prefixes = [&b"{\"pid\":"[..], b"{\"command\":"];
     start.iter().all(|byte| *byte == 0)
@@ -135,7 +136,7 @@ mod tests {
         let shared = Shared::new(FileOptions::new(directory.path()).holder_command("backup.sh"));
         let lock_path = LockPath::new(directory.path(), "a.owner".into()).unwrap();
         assert_eq!(read(&lock_path, &shared).unwrap(), None);
-        // Ids of two processes differ only in the upper half.
+        // Like the ids of two processes, these differ only in their upper 64 bits.
         let (id, other) = (AttemptId(7 << 64), AttemptId(8 << 64));
         write(&lock_path, &shared, id, Some(3)).unwrap();
         let owner = read(&lock_path, &shared).unwrap().unwrap();

@@ -24,7 +24,7 @@ impl Spawn for CurrentRuntime {
 pub(crate) fn ensure_driver_can_start() -> Result<()> {
     static HAS_STARTED: AtomicBool = AtomicBool::new(false);
     if !HAS_STARTED.load(Ordering::Relaxed) {
-        // Two pipes take four descriptors, which are closed again at once.
+        // Check by opening two pipes, which take four descriptors. They are closed again at once.
         pipe().and_then(|first| Ok((first, pipe()?))).map_err(|error| start_error().with_source(error))?;
         HAS_STARTED.store(true, Ordering::Relaxed);
     }
@@ -38,7 +38,7 @@ pub(crate) fn start_error() -> Error {
         .no_effect(true)
 }
 
-/// Runs `work`, and spawns the driver's tasks on the current runtime.
+/// Runs `work`. Tasks that the driver spawns during `work` run on the current runtime.
 pub(crate) async fn on_this_runtime<F: Future>(work: F) -> F::Output {
     let mut work = pin!(work);
     poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! A fixed-capacity inline list, which keeps states cheap to copy and compare.
+//! A fixed-capacity inline list, which keeps a model's states cheap to copy and compare.
 
 use std::hash::{Hash, Hasher};
 
@@ -51,7 +51,7 @@ impl<T: Copy, const N: usize> List<T, N> {
     ///
     /// # Panics
     ///
-    /// Panics if the list is full, because dropping an element would hide states.
+    /// Panics if the list is full, because discarding an element would hide reachable states from the search.
     pub fn push(&mut self, item: T) {
         assert!(self.len() < N, "the list's capacity is too small for this model");
         self.items[self.len()] = Some(item);

@@ -2,13 +2,13 @@
 //! deliberate defect).
 //!
 //! A client *enrolls* a node by giving it a membership record with a quarantine and a nonce. If no node has ever voted,
-//! the client *claims* each node by replacing the nonce with its own, and then lifts the quarantines.
+//! the client *claims* each node by replacing the node's nonce with its own, and then lifts the quarantines.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quarantine::{Mutant, Quarantine, Setup};
 
 const MAX_STATES: usize = 1_500_000;
-/// Unused nodes, one of which may lose its data.
+/// Nodes that have never voted. One of them can lose its data.
 const NEW_NODES: Setup =
     Setup { used: false, enrolling: 1, lease: 2, losses: 1, restarts: 0, one_by_one: false, mutant: None };
 /// Two clients enroll nodes concurrently.
@@ -56,6 +56,8 @@ fn safe_when_used_nodes_lose_data_one_by_one() {
     assert_safe("used nodes, 3 losses, one by one", Setup { losses: 3, one_by_one: true, ..USED_NODES });
 }
 
+// A test that calls `assert_caught` is named after the rule that its mutant breaks.
+
 #[test]
 fn enrolled_nodes_start_in_quarantine() {
     assert_caught(Mutant::NoQuarantine, USED_NODES);
@@ -94,7 +96,7 @@ fn nonce_from_an_earlier_data_loss_does_not_count() {
 
 /// A known limitation: if all nodes lose their data at about the same time, two clients can hold the lock.
 #[test]
-fn set_looks_unused_after_all_nodes_lose_data() {
+fn nodes_look_unused_after_all_of_them_lose_data() {
     let explored = explore(&Quarantine::new(Setup { losses: 3, ..USED_NODES }), MAX_STATES);
     println!("used nodes, 3 losses at any time: {explored}");
     assert!(explored.violation.is_some_and(|violation| violation.what.contains(TWO_HOLDERS)));

@@ -64,9 +64,9 @@ async fn endpoint_with_sas_works() {
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// SAS tokens expire, so a program may rotate the token in its SAS file.
+/// A shared access signature (SAS) expires, so a program must be able to replace it while it holds a lock.
 #[tokio::test]
-async fn signature_can_change_during_a_hold() {
+async fn sas_can_change_during_a_hold() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "changed").await;
     let current_sas = Arc::new(Mutex::new(account_sas("rwdl", Duration::from_secs(3600))));
@@ -139,7 +139,8 @@ async fn ca_is_reloaded_per_connection_and_can_pin_server_cert() {
     }
 }
 
-/// Returns one token that is valid for less than five minutes, and hangs on every later call.
+/// Returns one token, and hangs on every later call. The token is valid for less than five minutes, so it is due for a
+/// refresh at once.
 #[derive(Debug, Default)]
 struct OneShotCredential(AtomicUsize);
 
@@ -184,8 +185,8 @@ async fn existing_container_works_without_permission_to_create() {
     locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// Returns a service SAS, which covers the blobs of a container but not the container itself. Its signature has an
-/// unencoded plus, as some tools write it.
+/// Returns a service SAS, which covers the blobs of a container but not the container itself. Its signature has a
+/// `+` that is not percent-encoded, as in the output of some tools.
 fn container_sas(container: &str) -> String {
     let sign = |year| {
         let end = format!("{year}-01-01T00:00:00Z");
@@ -193,6 +194,7 @@ fn container_sas(container: &str) -> String {
         let signature = pilotman_azure::azure_core::hmac::hmac_sha256(&text, &KEY.into()).unwrap();
         format!("sv=2019-12-12&sr=c&sp=rwd&se={end}&sig={signature}")
     };
+    // Try expiry years until the signature contains a `+`.
     (2100..2200).map(sign).find(|sas| sas.contains('+')).unwrap()
 }
 
@@ -342,8 +344,8 @@ async fn no_secret_is_logged() {
     assert!(text.contains("azure") && text.len() > 1000, "too little was logged: {}", text.len());
     for secret in [&signature, &decoded, KEY, wrong, "SharedKey locker:"] {
         let at = text.find(secret);
-        let around = at.map(|at| text[at.saturating_sub(200)..at].to_owned());
-        assert!(at.is_none(), "a secret is logged after: {around:?}");
+        let text_before = at.map(|at| text[at.saturating_sub(200)..at].to_owned());
+        assert!(at.is_none(), "a secret is logged after: {text_before:?}");
     }
 }
 

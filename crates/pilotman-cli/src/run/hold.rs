@@ -18,7 +18,7 @@ use crate::holder::holders_of_lock;
 /// How long to wait for a release. An unreleased hold ends when its lease expires or its connection closes.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long [`Hold::is_listed`] may take. Signals are not handled during that time.
+/// The time limit of [`Hold::is_listed`]. Signals are not handled during that time.
 const LIST_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How often a thread started by [`Hold::on_loss`] polls the hold. Polling is a fallback, in case the library couldn't
@@ -80,7 +80,7 @@ impl Hold {
         self.guards().iter().map(|guard| guard.owner_id()).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the fencing token, or `None` if there is none or several locks are held.
+    /// Returns the fencing token, or `None` if the lock has no token or if several locks are held.
     pub(crate) fn token(&self) -> Option<u64> {
         match self.guards() {
             [guard] => guard.token(),
@@ -93,12 +93,12 @@ impl Hold {
         self.guards().iter().any(|guard| guard.state() == HoldState::AtRisk)
     }
 
-    /// Returns the time until the earliest deadline of these locks, or `None` if there is none.
+    /// Returns the time until the earliest deadline or hold limit of these locks, or `None` if no hold expires.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         self.guards().iter().filter_map(|guard| guard.remaining()).min()
     }
 
-    /// Returns the time until the last lease expires, or `None` without leases.
+    /// Like [`Self::remaining`], but for the hold that expires last.
     pub(crate) fn lease_left(&self) -> Option<Duration> {
         self.guards().iter().filter_map(|guard| guard.remaining()).max()
     }
@@ -121,8 +121,8 @@ impl Hold {
                 let holders = holders_of_lock(primitive, locks.inspect(&name, primitive).ok()?.holders);
                 let is_own = |holder: &Holder| holder.owner.contains(&id) || token.is_some() && holder.token == token;
                 if !holders.iter().any(is_own) {
-                    // Not all backends show owner ids. So the hold is certainly missing only if it has a token, and
-                    // every listed holder has a different one.
+                    // Not all backends show owner ids. So report the hold as missing only if nobody is listed, or if it
+                    // has a token and every listed holder has a different one.
                     return holders.iter().all(|holder| token.is_some() && holder.token.is_some()).then_some(false);
                 }
             }

@@ -76,14 +76,15 @@ fn fork_and_run(args: Run, campaign: Option<Campaign>, backend: Option<String>) 
     // These errors occur before the fork, so they are printed directly.
     let fork = || {
         let request = request(&args)?;
-        let status = args.status_fd.map(status_fd::open).transpose()?;
+        let status_output = args.status_fd.map(status_fd::open).transpose()?;
         let blocked = BlockedSignals::take()?;
-        Ok((request, status, blocked, wrapper::fork_guardian(blocked)?))
+        Ok((request, status_output, blocked, wrapper::fork_guardian(blocked)?))
     };
     match fork() {
         Ok((.., Role::Wrapper(relay))) => relay.run(),
-        Ok((request, status, blocked, Role::Guardian(wrapper))) => {
-            let reporter = Reporter::new(request.shown(), args.verbosity, status).skip_if_held(args.skip_if_held);
+        Ok((request, status_output, blocked, Role::Guardian(wrapper))) => {
+            let reporter =
+                Reporter::new(request.shown(), args.verbosity, status_output).skip_if_held(args.skip_if_held);
             run_guardian(Job { args, campaign, request, wrapper: &wrapper }, backend, blocked, reporter)
         }
         Err(failure) => crate::report(failure),
@@ -155,7 +156,7 @@ impl Job<'_> {
             Ok(locks) => locks.with_name_mode(self.args.kind),
             Err(ending) => return Ok(ending),
         };
-        // Only warn about a conflict with the URL's limit, because an error would break existing scripts.
+        // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
         if let Err(conflict) = self.check_hold_limit(locks.default_options().hold_at_most, "the URL's hold-at-most") {
             reporter.warn(&conflict);
         }
@@ -213,7 +214,7 @@ impl Job<'_> {
         locks.reset_cleanup_time();
         let outer = OuterHolds::from_env();
         let nested_limit = outer.wait_limit(&self.request, locks, backend)?;
-        let held = outer.variable_for_job(&self.request, locks, backend)?;
+        let held_variable = outer.variable_for_job(&self.request, locks, backend)?;
         let acquire =
             Acquire { locks, wait_options: self.wait_options(), start, signals, wrapper: self.wrapper, nested_limit };
         let hold = match acquire.run(&self.request, reporter)? {
@@ -232,7 +233,7 @@ impl Job<'_> {
             }
             Completion::Interrupted(signal, late_result) => {
                 if let Some((record, hold)) = late_result {
-                    // The process exits whatever the results are. At worst, the lease expires.
+                    // Ignore errors, because the process is about to exit. At worst, the lease expires.
                     locks.shorten_cleanup_time(interrupt::CANCEL_TIMEOUT);
                     let _ = record.unwrap_or(Record::Nothing).end(false, locks);
                     let _ = hold.release(locks);
@@ -250,8 +251,8 @@ impl Job<'_> {
             }
         };
         let (acquired, waited) = (Moment::now(), start.elapsed());
-        // The library measures the URL's hold limit from the grant of the first lock, which may be long ago with
-        // `--all`. The supervisor doesn't poll the deadlines of local holds, so pass it the time that is really left.
+        // The library measures the URL's hold limit from the grant of the first lock, and with `--all` that grant can
+        // be long ago. The supervisor doesn't poll the deadlines of local holds, so pass it the time that is left.
         let at_most = match at_most {
             Some(most) if is_local(locks) && locks.capabilities().lease.is_none() => {
                 Some(hold.remaining().map_or(most, |left| left.min(most)))
@@ -264,7 +265,7 @@ impl Job<'_> {
             owner: hold.owner(),
             backend_kind: locks.backend_kind(),
             backend: backend.inheritance(),
-            held,
+            held: held_variable,
         };
         reporter.report(&Event::Acquired {
             backend: variables.backend_kind,
@@ -287,8 +288,8 @@ impl Job<'_> {
             Ok(child) => child,
             Err(failure) => {
                 terminal.take_back_after_failed_start();
-                // Report only the failed start. The lock ends with this process, and a run whose end is not recorded
-                // counts as failed.
+                // Report only the failed start, not errors of these two calls. The hold ends with this process anyway,
+                // and a run whose end is not recorded counts as failed.
                 let _ = record.end(false, locks);
                 let _ = hold.release(locks);
                 return Err(failure);
@@ -369,8 +370,8 @@ impl Job<'_> {
         let requested_lease = self.args.lease.or(locks.as_async().default_options().lease);
         let lease = locks.capabilities().lease.and_then(|bounds| requested_lease.or(bounds.default));
         let grace = loss::grace(self.args.grace, lease, at_most);
-        // The child is signalled when the rest of the lease is as short as the grace period. Renewals are due with two
-        // thirds of the lease left, and may be late, so the grace period must be well below two thirds.
+        // The child is signalled when only the grace period is left of the lease. Renewals are due with two thirds of
+        // the lease left, and can be late, so the grace period must be well below two thirds of the lease.
         if let Some(lease) = lease
             && grace > lease / 2
         {
@@ -393,7 +394,7 @@ impl Job<'_> {
         reporter: &mut Reporter,
     ) -> Result<Ending, Failure> {
         let Outcome { status, mut lost, wrapper_died, hold, .. } = outcome;
-        let mut interrupted = None;
+        let mut interrupting_signal = None;
         let mut lost_after_exit = false;
         let mut was_held_at_exit = None;
         if let (Some(least), Some(hold), false) = (self.args.hold_at_least, &hold, lost || wrapper_died) {
@@ -402,7 +403,7 @@ impl Job<'_> {
             if acquired.elapsed() < least {
                 was_held_at_exit = hold.is_listed(locks, self.args.kind.primitive());
             }
-            interrupted = self.sleep_until_elapsed(least, acquired, signals)?;
+            interrupting_signal = self.sleep_until_elapsed(least, acquired, signals)?;
             if let Some(reason) = hold.loss() {
                 lost = was_held_at_exit == Some(false);
                 lost_after_exit = !lost;
@@ -427,14 +428,14 @@ impl Job<'_> {
                     lost = was_held_at_exit != Some(true);
                     self.handle_late_loss(&reason, lost, acquired, reporter);
                 }
-                (left, release_result) => {
-                    let reason = match (release_result, left) {
+                (lease_left, release_result) => {
+                    let reason = match (release_result, lease_left) {
                         (Some(Err(error)), _) => error.to_string(),
                         _ if locks.lacked_thread() => "can't start a thread to confirm the release".into(),
-                        (_, Some(left)) => {
+                        (_, Some(lease_left)) => {
                             format!(
                                 "the backend did not answer in time; the lock is free within {} in any case",
-                                format_duration(left)
+                                format_duration(lease_left)
                             )
                         }
                         (_, None) => {
@@ -446,7 +447,7 @@ impl Job<'_> {
             },
             None => {}
         }
-        Ok(match (lost, interrupted, status) {
+        Ok(match (lost, interrupting_signal, status) {
             (true, ..) => Code::Lost.into(),
             (_, Some(signal), _) => Ending::Signal(signal as i32),
             (.., Status::Exited(code)) => Ending::Child(code),
@@ -486,7 +487,8 @@ impl Job<'_> {
     }
 }
 
-/// Exits, or dies of a signal if the parent process must see that signal. All output must already be flushed.
+/// Ends this process: by a signal if the parent needs to see that cause of death, and with an exit status otherwise.
+/// All output must already be flushed.
 pub(crate) fn exit_process(ending: Ending) -> ! {
     let signal = match ending {
         Ending::Signal(signal) => Signal::try_from(signal).ok(),

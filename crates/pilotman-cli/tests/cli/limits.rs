@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::*;
 use nix::sys::signal::Signal;
 
-/// How far a time limit may be overrun: enough for an unoptimized build, and less than any backend timeout.
+/// The tolerated overrun of a time limit: enough for an unoptimized build, and less than any backend timeout.
 const SLACK: Duration = Duration::from_millis(1_500);
 
 /// A server that accepts connections and never answers.
@@ -29,7 +29,7 @@ impl SilentServer {
 
 #[cfg(feature = "redis")]
 #[test]
-fn wait_for_silent_server_ends_at_its_limit_with_69() {
+fn wait_exits_with_69_at_its_limit_if_server_is_silent() {
     let server = SilentServer::new();
     for command in [&["run", "-w", "300ms", "x", "--", "true"][..], &["wait", "-w", "300ms", "x"]] {
         let (output, took) = time_of(|| server.pilotman(command).output().unwrap());
@@ -58,6 +58,7 @@ fn frozen_server_does_not_delay_exit_after_job() {
     check_exit_after_job("run", SLACK);
 }
 
+/// Checks that the command exits within `limit` after its job ends, although the server is frozen.
 #[cfg(feature = "redis")]
 pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -80,7 +81,7 @@ pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
 
 #[cfg(feature = "redis")]
 #[test]
-fn unreachable_backend_is_tried_again_on_request() {
+fn unreachable_backend_is_retried_only_with_retry_unreachable() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -117,10 +118,11 @@ fn unreachable_backend_is_tried_again_on_request() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn wait_that_saw_holder_exits_with_75_if_server_hangs() {
+fn waiter_exits_with_75_if_server_hangs_after_reporting_a_holder() {
     check_wait_behind_holder(SLACK);
 }
 
+/// Checks that a waiter that has seen a holder exits with 75 at its time limit, although the server is frozen by then.
 #[cfg(feature = "redis")]
 pub(crate) fn check_wait_behind_holder(slack: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -194,7 +196,7 @@ pub(crate) fn check_outages(slack: Duration) {
 }
 
 #[test]
-fn stopped_wrapper_exits_when_job_reaches_its_limit() {
+fn suspended_wrapper_exits_when_job_reaches_its_hold_limit() {
     use std::os::unix::process::CommandExt;
 
     let scratch = Scratch::new();
@@ -251,15 +253,15 @@ fn lock_is_released_if_no_thread_can_start() {
     let scratch = Scratch::new();
     let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let url = format!("{}?lease=5m", server.url());
-    // The limit on processes doesn't apply to root, so root runs the command as another user. That user may lack
-    // permission for the binary's directory, so run the binary through an open descriptor.
+    // The limit on processes doesn't apply to root, so switch to another user if the test runs as root. That user may
+    // lack permission for the binary's directory, so run the binary through an open descriptor.
     let binary = std::fs::File::open(env!("CARGO_BIN_EXE_pilotman")).unwrap();
     let mut command = Command::new(format!("/proc/self/fd/{}", binary.as_raw_fd()));
     if nix::unistd::geteuid().is_root() {
         command.uid(65534).gid(65534);
     }
-    // The job lowers the process limit of its parent, the guardian. The job sleeps first, because the guardian starts
-    // its last threads just after it has started the job.
+    // The job lowers the process limit of its parent, the guardian. The job sleeps first, because the guardian still
+    // starts threads just after the job has begun.
     command.args(["--backend", &url, "run", "x", "sh", "-c", "sleep 0.3; prlimit --pid $PPID --nproc=0"]);
     let output = command.current_dir("/").env("PATH", "/usr/bin:/bin").output().unwrap();
     assert_eq!(code(&output), 0, "{output:?}");

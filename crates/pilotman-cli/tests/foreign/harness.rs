@@ -1,4 +1,4 @@
-//! Drives the programs in `clients/`, and checks that two of them exclude each other, or hold a lock together.
+//! Drives the programs in `clients/`. Checks either that two of them exclude each other, or that they can share a lock.
 //!
 //! A client reads a line, `try` or `wait`, and prints `held` or `refused`. After `held`, the next line makes it release
 //! the lock and print `released`.

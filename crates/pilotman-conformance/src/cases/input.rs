@@ -45,7 +45,7 @@ fn supported_kinds(ctx: &Ctx) -> Vec<Kind> {
         (capabilities.semaphore, Kind::Permit(2)),
     ]
     .into_iter()
-    .filter_map(|(claimed, kind)| claimed.then_some(kind))
+    .filter_map(|(is_supported, kind)| is_supported.then_some(kind))
     .collect()
 }
 
@@ -60,6 +60,7 @@ fn bad_names(ctx: &Ctx) {
     client.check().expect("the backend should still work");
 }
 
+/// A semaphore with zero permits is rejected.
 fn no_permits(ctx: &Ctx) {
     assert_rejected(&ctx.client().semaphore(&ctx.name(), 0), ErrorKind::Misconfigured);
 }
@@ -83,7 +84,7 @@ fn lease_out_of_bounds(ctx: &Ctx) {
         .release();
 }
 
-/// A backend without leases rejects a lock that sets one.
+/// A backend without leases rejects a lock that sets a lease.
 fn lease_where_there_are_none(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     assert_rejected(&client.mutex(&name).lease(Duration::from_secs(30)), ErrorKind::Unsupported);

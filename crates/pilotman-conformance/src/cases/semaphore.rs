@@ -25,6 +25,7 @@ fn tells_its_permits(ctx: &Ctx) {
     }
 }
 
+/// Ten threads compete for three permits. There are never more than three holders.
 fn concurrency(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
     let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -43,7 +44,7 @@ fn concurrency(ctx: &Ctx) {
         }
     });
     assert_eq!(holders.load(Ordering::SeqCst), 0);
-    // `drain` checks that three can hold at once. Here, a busy machine may never reach that.
+    // On a busy machine the peak can stay below three. `drain` checks that all permits can be held at once.
     assert!(peak.load(Ordering::SeqCst) <= 3, "3 permits had {peak:?} concurrent holders");
 }
 
@@ -73,6 +74,7 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
     }
 }
 
+/// A hundred waiters share ten permits. The number of holders reaches ten and never exceeds it.
 fn parallelism(ctx: &Ctx) {
     let clients: Vec<_> = (0..20).map(|_| ctx.client()).collect();
     let name = ctx.name_for(Kind::Permit(10));
@@ -102,6 +104,7 @@ fn parallelism(ctx: &Ctx) {
     assert!(start.elapsed() < Duration::from_secs(30), "100 holders took {:?}", start.elapsed());
 }
 
+/// Each release lets exactly one waiter acquire a permit.
 fn each_release_lets_one_in(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Permit(2)));
     let first = one.semaphore(&name, 2).take();

@@ -1,7 +1,7 @@
 //! Maps lock names to their lock queues.
 //!
-//! When the last handle of a lock is dropped, the registry keeps what the backend prepared for it, such as an open
-//! file. A program that asks for the lock by name each time then pays little more than one that keeps a handle.
+//! When the last handle of a lock is dropped, the registry keeps the lock's spec: what the backend prepared, such
+//! as an open file. So asking for a lock by name each time costs little more than keeping a handle.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
@@ -31,7 +31,7 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct State {
     entries: HashMap<SpecKey, Entry>,
-    idle: usize,
+    idle_count: usize,
     is_sweep_scheduled: bool,
 }
 
@@ -48,7 +48,7 @@ impl State {
             Entry::Idle(spec) => {
                 let queue = Arc::new(LockQueue::new(spec.clone(), engine));
                 *entry = Entry::InUse(Arc::downgrade(&queue));
-                self.idle -= 1;
+                self.idle_count -= 1;
                 Some(queue)
             }
         }
@@ -80,22 +80,22 @@ impl Registry {
         queue
     }
 
-    /// Removes a queue that is being dropped. With `keep`, its spec stays until the next sweep.
-    pub(super) fn remove(self: &Arc<Self>, queue: &LockQueue, keep: bool) {
+    /// Removes a queue that is being dropped. With `keep_spec`, its spec stays until the next sweep.
+    pub(super) fn remove(self: &Arc<Self>, queue: &LockQueue, keep_spec: bool) {
         // If the clock can't set alarms, no sweep would ever drop the spec.
-        let keep = keep && self.clock.check().is_ok();
+        let keep_spec = keep_spec && self.clock.check().is_ok();
         let (key, mut state) = (&*queue.spec as &dyn LockKey, lock(&self.state));
-        let has_room = state.idle < MAX_IDLE;
+        let has_room = state.idle_count < MAX_IDLE;
         let Some(entry) = state.entries.get_mut(key) else { return };
         if !matches!(entry, Entry::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
             return;
         }
-        if !(keep && has_room) {
+        if !(keep_spec && has_room) {
             state.entries.remove(key);
             return;
         }
         *entry = Entry::Idle(queue.spec.clone());
-        state.idle += 1;
+        state.idle_count += 1;
         if !std::mem::replace(&mut state.is_sweep_scheduled, true) {
             drop(state);
             self.clock.arm(self.clock.now().after(SWEEP_INTERVAL), Waker::from(Arc::new(Sweep(Arc::downgrade(self)))));
@@ -121,7 +121,7 @@ impl Wake for Sweep {
         let Some(registry) = self.0.upgrade() else { return };
         let mut state = lock(&registry.state);
         let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(_))).collect();
-        (state.idle, state.is_sweep_scheduled) = (0, false);
+        (state.idle_count, state.is_sweep_scheduled) = (0, false);
         drop((state, idle));
     }
 }

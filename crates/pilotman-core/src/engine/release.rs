@@ -15,7 +15,7 @@ use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
 impl LockQueue {
-    /// Releases a hold at the backend. Set `is_queue_updated` if the queue has already removed the hold from its count.
+    /// Releases a hold at the backend. `is_queue_updated` means that the queue's hold count has already been lowered.
     pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_queue_updated: bool) -> ReleaseProgress {
         self.unregister(hold);
         match self.engine.release_if_local(hold.holding()) {
@@ -35,8 +35,8 @@ impl LockQueue {
             Ok(Released::Free { others_wait }) => {
                 // If other processes poll, letting them go first means pausing for up to half a second. So on such a
                 // backend, pause only once the limit on consecutive local hand-offs is reached.
-                let polls = self.engine.capabilities.waiting == Waiting::Poll;
-                if others_wait && (!polls || hold.reached_hand_off_limit.load(Ordering::Relaxed)) {
+                let waiters_poll = self.engine.capabilities.waiting == Waiting::Poll;
+                if others_wait && (!waiters_poll || hold.reached_hand_off_limit.load(Ordering::Relaxed)) {
                     self.let_others_go_first(&*self.engine.clock);
                 }
                 Ok(Release::Released)
@@ -65,8 +65,9 @@ impl LockQueue {
             return drop(self.release(hold, false));
         }
         self.unregister(hold);
-        // An expired lease stays until the backend ends it, which gives a slow holder time to stop. After any other
-        // loss, release what is left of the hold on a local backend, so that it doesn't block the next waiter.
+        // If the deadline has passed, leave the hold for the backend to expire, which gives a slow holder time to stop.
+        // After any other loss on a local backend, release what is left of the hold, so that it doesn't block the next
+        // waiter.
         if *reason != LossReason::Expired
             && let Some(Err(error)) = self.engine.release_if_local(hold.holding())
         {
@@ -77,7 +78,7 @@ impl LockQueue {
     }
 }
 
-/// The result of ending an ownership.
+/// How far a release has got after an [`Ownership`](super::Ownership) has ended.
 pub(crate) enum ReleaseProgress {
     /// The release has completed.
     Done(Result<Release>),

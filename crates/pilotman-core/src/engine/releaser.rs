@@ -54,12 +54,12 @@ impl Jobs {
 pub(super) struct Stray {
     pub(super) attempt: Attempt,
     pub(super) lock_queue: Arc<LockQueue>,
-    /// Keeps the attempt in its lock queue's count of unresolved attempts, because it may block new attempts.
+    /// Makes the lock queue count this attempt as open, because a stray grant could block new attempts.
     pub(super) _open_attempt: Pending,
     pub(super) _pending: Pending,
 }
 
-/// A queued release. Updates the lock queue even if its task is dropped before it runs.
+/// A queued release. Updates the lock queue even if the task that should send the release never runs.
 struct PendingRelease {
     hold: Option<Arc<Hold>>,
     reply: Reply,
@@ -125,12 +125,12 @@ impl Releaser {
 
     fn push(&self, add: impl FnOnce(&mut Jobs)) {
         let Some(engine) = self.engine.upgrade() else { return };
-        let first = {
+        let is_first_job = {
             let mut queued = lock(&self.queued);
             add(&mut queued);
             queued.len() == 1
         };
-        if !first {
+        if !is_first_job {
             return;
         }
         let flush = Flush { engine: engine.clone(), ran: false };
@@ -141,7 +141,7 @@ impl Releaser {
 }
 
 /// The task that sends the queued jobs. If it is dropped without running, it drops the jobs, so that their destructors
-/// do the bookkeeping.
+/// still update the lock queues and the count of pending operations.
 struct Flush {
     engine: Arc<Engine>,
     ran: bool,

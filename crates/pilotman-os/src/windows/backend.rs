@@ -25,7 +25,7 @@ use crate::sync::lock;
 pub struct OsBackend {
     options: OsOptions,
     security: Arc<Security>,
-    /// For each hold or wait, the background thread that owns its kernel object or waits for it.
+    /// For each hold or wait, the background thread that owns or waits for the lock's kernel object.
     lock_threads: Mutex<HashMap<AttemptId, Arc<LockThread>>>,
 }
 
@@ -75,6 +75,7 @@ impl OsBackend {
         }
     }
 
+    /// Ends the attempt's hold or wait. Returns whether it held the lock.
     fn release_attempt(&self, id: AttemptId) -> Result<bool> {
         let lock_thread = lock(&self.lock_threads).remove(&id);
         lock_thread.map_or(Ok(false), |lock_thread| lock_thread.release(id))

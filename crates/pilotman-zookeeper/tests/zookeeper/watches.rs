@@ -54,12 +54,13 @@ async fn holds_survive_a_cut_if_sasl_is_required() {
 async fn holds_survive_a_cut_if_watches_exceed_one_request() {
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
+    // With names this long, the watched paths exceed the 128 KiB that the driver can restore in one request.
     assert_survives_cut(&proxy, &ours, &locks(zookeeper()), &"x".repeat(50_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it counts requests for a second"]
-async fn waiter_with_lower_limit_does_not_spin() {
+async fn waiter_with_lower_permit_count_does_not_spin() {
     let (proxy, others, name) = (Proxy::in_front_of(zookeeper()).unwrap(), locks(zookeeper()), unique("limits"));
     let semaphore = others.semaphore(&name, 2);
     let guards = [semaphore.acquire().await.unwrap(), semaphore.acquire().await.unwrap()];

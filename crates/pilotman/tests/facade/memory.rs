@@ -8,7 +8,7 @@ use pilotman::random::SeededRandom;
 use pilotman::{ErrorKind, Locks, blocking};
 
 #[test]
-fn only_clones_share_blocking_memory_locks() {
+fn blocking_memory_locks_are_shared_only_between_clones() {
     let locks = blocking::Locks::memory();
     let clone = locks.clone();
     let _guard = locks.mutex("m").acquire().unwrap();

@@ -27,6 +27,8 @@ impl From<Interrupt> for Stop {
 
 /// Returns whether this error aborts the batch.
 pub(crate) fn ends_batch(error: &SqlError) -> bool {
+    // 102 is a syntax error. 3971 and 3989 mean that the request doesn't name the open transaction. The other numbers
+    // appear below. Errors of class 20 or higher are fatal.
     matches!(error.number, 102 | 137 | 195 | 207 | 208 | 3971 | 3989) || error.class >= 20
 }
 

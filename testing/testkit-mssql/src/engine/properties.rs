@@ -4,6 +4,7 @@ use super::run::Run;
 use crate::wire::types::Value;
 
 impl Run<'_> {
+    /// Evaluates the function `name`. Returns `None` if this module has no such function for these arguments.
     pub(super) fn server_function(&self, name: &str, values: &[Value]) -> Option<Value> {
         let settings = self.server.settings();
         match (name, values) {

@@ -185,7 +185,7 @@ impl Running {
     }
 }
 
-/// Returns the server with this name.
+/// Returns the kind of server with this name.
 pub fn find(name: &str) -> Option<&'static ServerKind> {
     SERVERS.iter().find(|kind| kind.name == name)
 }
@@ -195,7 +195,7 @@ pub fn missing(kind: &ServerKind, search: &[PathBuf]) -> Vec<Program> {
     kind.programs.iter().filter(|program| needs::find(program, search).is_none()).copied().collect()
 }
 
-/// Starts a server with programs from `PATH` or the directories of `search`, and waits until it responds.
+/// Starts a server and waits until it responds. Looks for its programs in the `search` directories and in `PATH`.
 ///
 /// # Errors
 ///

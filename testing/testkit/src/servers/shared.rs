@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{Running, find, start};
 
-/// The environment variable that lists the servers whose tests are skipped, separated by commas.
+/// The environment variable with a comma-separated list of the servers whose tests are skipped.
 pub const SKIP_VARIABLE: &str = "PILOTMAN_TEST_SKIP";
-/// The environment variable with directories to search for programs before `PATH`. It has the format of `PATH`.
+/// The environment variable with extra directories to search for programs. It has the format of `PATH`, and takes
+/// precedence over `PATH`.
 pub const SEARCH_VARIABLE: &str = "PILOTMAN_TEST_PATH";
 
 /// A server that many tests use at the same time. A test must not inject faults into it.
@@ -51,8 +52,8 @@ impl Shared {
 /// # Errors
 ///
 /// Returns [`Unsupported`](io::ErrorKind::Unsupported) if the server's tests are skipped. That happens if the server is
-/// not installed and `skips.toml` lists it. Returns another kind of error if the server is unknown, is not installed
-/// and not skipped, or doesn't start.
+/// not installed and `skips.toml` lists it. Returns another kind of error if the server is unknown, if it doesn't
+/// start, or if it is not installed and its tests are not skipped.
 pub fn shared(name: &str) -> io::Result<Shared> {
     let kind =
         find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;

@@ -100,7 +100,7 @@ impl ZooKeeper {
         };
         // If a key appears twice, the last line wins.
         all_lines.extend(lines.iter().map(|&line| line.to_owned()));
-        let (started, _) = port::start_on_free(|port| {
+        let ((process, setup), _) = port::start_on_free(|port| {
             let secure_port = if security == Security::Tls { Some(net::free_ports(1)?[0]) } else { None };
             let setup = Setup {
                 java: java.clone(),
@@ -111,7 +111,7 @@ impl ZooKeeper {
             };
             Ok((setup.run(|mode| mode == Mode::Standalone)?, setup))
         })?;
-        Ok(Self { process: started.0, setup: started.1, _temp_dir: None })
+        Ok(Self { process, setup, _temp_dir: None })
     }
 
     /// Wraps an ensemble member that is already running.
@@ -155,8 +155,8 @@ impl ZooKeeper {
         words::mode(self.port())
     }
 
-    /// Returns the number of packets that the server has received from clients since its start. The request for the
-    /// number counts too.
+    /// Returns the number of packets that the server has received from clients since its start. The count includes
+    /// this call's own request.
     ///
     /// # Errors
     ///
@@ -283,7 +283,7 @@ fn sasl_lines(directory: &Path) -> io::Result<Vec<String>> {
     Ok([provider, "sessionRequireClientSASLAuth=true"].map(str::to_owned).into())
 }
 
-/// Creates certificates, and returns the configuration with their paths.
+/// Creates certificates, and returns the configuration lines that enable TLS with them.
 fn tls_lines(directory: &Path) -> io::Result<Vec<String>> {
     let files = Certificates::make(directory)?;
     // Write the key and its certificate to one file.
