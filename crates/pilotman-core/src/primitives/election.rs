@@ -87,8 +87,8 @@ impl Election {
     }
 
     /// Sets the minimum time between two of this candidate's terms in [`run`](Self::run), which gives others a chance
-    /// to lead. The default is 1 s. Each term shorter than `pause` doubles the next wait, up to a factor of 32. With a
-    /// pause of zero, `run` fails.
+    /// to lead. The default is 1 s. The wait doubles while terms stay shorter than `pause`, up to a factor of 32. With
+    /// a pause of zero, `run` fails.
     #[must_use]
     pub fn pause(self, pause: Duration) -> Self {
         Self { pause, ..self }

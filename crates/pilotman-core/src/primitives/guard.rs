@@ -123,8 +123,9 @@ impl Guard {
         self.held().ensure_held()
     }
 
-    /// Completes when the lock is lost, with the reason. On backends with leases, the future completes before anybody
-    /// else can hold the lock. The future never completes after a release, and doesn't borrow the guard.
+    /// Completes when the lock is lost, with the reason. If a lease expires, the future completes before anybody else
+    /// can hold the lock, unless this process is paused. A force release is reported only afterwards. The future never
+    /// completes after a release, and doesn't borrow the guard.
     ///
     /// # Cost
     ///
