@@ -97,7 +97,7 @@ impl Ctx {
         (Client { locks: Locks::new(backend), api: self.api() }, faults)
     }
 
-    /// Returns a new name.
+    /// Returns a new, unique lock name.
     pub(crate) fn name(&self) -> String {
         format!("{}-{}", self.prefix, self.name_counter.fetch_add(1, Ordering::Relaxed))
     }
@@ -139,7 +139,7 @@ impl Ctx {
         self.skipped.lock().unwrap().clone()
     }
 
-    /// Returns whether the backend claims `loss`, and the suite has a way to force one.
+    /// Returns whether the backend declares the `loss` capability, and the suite has a way to force a loss.
     pub(crate) fn can_lose(under_test: &UnderTest, capabilities: &Capabilities) -> bool {
         capabilities.loss && (under_test.has_lose() || capabilities.force_release)
     }
@@ -153,14 +153,14 @@ impl Ctx {
         let (name, other) = (hold.guard().name().to_owned(), self.client());
         if self.under_test.has_lose() {
             let physical = other.locks.physical_name(&name, kind.primitive()).expect("a physical name");
-            let lost = self.under_test.lose_hold(&LoseHold {
+            let is_lost = self.under_test.lose_hold(&LoseHold {
                 place: &self.place,
                 name: &name,
                 physical: &physical,
                 primitive: kind.primitive(),
                 guard: hold.guard(),
             });
-            if lost {
+            if is_lost {
                 return true;
             }
             assert!(*kind != Kind::Mutex, "`loss` is claimed, so the `lose` hook must work for a mutex");
@@ -201,15 +201,15 @@ impl Ctx {
     }
 }
 
-/// Checks that a lock has no holder and no waiter: it can be acquired exclusively, and the backend reports nobody
-/// afterwards.
+/// Checks that a lock has no holder and no waiter: it can be acquired exclusively (for a semaphore, up to 16 of its
+/// permits), and the backend reports nobody afterwards.
 fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &str) {
-    let (exclusive, times) = match kind {
+    let (exclusive, hold_count) = match kind {
         Kind::Reader | Kind::Writer | Kind::Upgradeable => (Kind::Writer, 1),
         Kind::Permit(permits) => (kind.clone(), (*permits).min(16)),
         other => (other.clone(), 1),
     };
-    let holds: Vec<_> = (0..times)
+    let holds: Vec<_> = (0..hold_count)
         .map(|taken| match client.lock(exclusive.clone(), name).get(Wait::For(STEP_TIMEOUT)) {
             Ok(Some(hold)) => hold,
             Ok(None) => panic!(

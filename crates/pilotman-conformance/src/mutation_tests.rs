@@ -47,7 +47,7 @@ struct BrokenBackend {
     inner: MemoryBackend,
     defect: Defect,
     /// Counts attempts across all backends in one case.
-    count: Arc<AtomicU64>,
+    attempt_count: Arc<AtomicU64>,
 }
 
 impl BrokenBackend {
@@ -69,8 +69,9 @@ impl BrokenBackend {
         holds.iter().map(change).collect()
     }
 
+    /// Returns a made-up grant if the defect lets this attempt bypass the lock.
     fn false_grant(&self) -> Option<Grant> {
-        let count = self.count.fetch_add(1, Ordering::Relaxed);
+        let count = self.attempt_count.fetch_add(1, Ordering::Relaxed);
         match self.defect {
             Defect::NoExclusion => {}
             Defect::RareDoubleGrant if count % 8 == 7 => {}
@@ -210,15 +211,18 @@ impl Backend for BrokenBackend {
     }
 }
 
-/// Runs one case against a defect. Returns whether it failed.
+/// Runs one case against a backend with this defect. Returns whether the case failed.
 fn fails(defect: Defect, name: &str) -> bool {
     let variant = case::all_variants().into_iter().find(|variant| variant.name == name);
     let variant = variant.unwrap_or_else(|| panic!("there is no case {name}"));
-    let count = Arc::new(AtomicU64::new(0));
-    let connect =
-        move |place: &str| BrokenBackend { inner: MemoryBackend::shared(place), defect, count: count.clone() };
+    let attempt_count = Arc::new(AtomicU64::new(0));
+    let connect = move |place: &str| BrokenBackend {
+        inner: MemoryBackend::shared(place),
+        defect,
+        attempt_count: attempt_count.clone(),
+    };
     let under_test = Arc::new(UnderTest::new("broken", connect).short_lease(Duration::from_millis(500)));
-    let (sender, passed) = std::sync::mpsc::channel();
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let ctx = Ctx::new(under_test, format!("mutation-{:016x}", random()), variant.form, &variant.name);
         variant.run(&ctx);
@@ -226,7 +230,7 @@ fn fails(defect: Defect, name: &str) -> bool {
         // The receiver may have given up.
         let _ = sender.send(());
     });
-    let outcome = passed.recv_timeout(6 * STEP_TIMEOUT);
+    let outcome = receiver.recv_timeout(6 * STEP_TIMEOUT);
     assert_ne!(outcome, Err(RecvTimeoutError::Timeout), "{name} hangs with {defect:?}");
     outcome.is_err()
 }

@@ -7,7 +7,7 @@ use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::{ErrorKind, Result};
 
-/// Records the metrics of one lock. The fields are the labels of every metric.
+/// Records the metrics of one lock. Every metric gets the two fields as labels.
 #[derive(Clone, Copy)]
 #[cfg_attr(not(feature = "metrics"), expect(dead_code))]
 pub(crate) struct LockMetrics {
@@ -93,6 +93,7 @@ impl LockMetrics {
             .record(since.elapsed(clock));
     }
 
+    /// Counts a renewal. `margin` is the time that was left on the lease.
     pub(crate) fn renewal(self, outcome: &'static str, margin: Option<Duration>) {
         let Self { backend, primitive } = self;
         metrics::counter!("pilotman_renewals_total", "backend" => backend, "primitive" => primitive, "outcome" => outcome)
@@ -103,6 +104,7 @@ impl LockMetrics {
         }
     }
 
+    /// Adds `change` to the gauge of current holds.
     pub(crate) fn holds(self, change: f64) {
         let Self { backend, primitive } = self;
         metrics::gauge!("pilotman_holds", "backend" => backend, "primitive" => primitive).increment(change);

@@ -16,8 +16,9 @@
 //! # assert_eq!(std::fs::read(directory.path().join("invoice-42.json")).unwrap(), b"{}");
 //! ```
 //!
-//! The newest fence of each lock is stored in a sidecar file, `invoice-42.json.fence`, which also serializes the
-//! writers. Keep it next to the data. Readers don't need it: they see the old content or the new one.
+//! The newest fence of each lock is stored in a sidecar file, `invoice-42.json.fence`. Writers also lock that file, so
+//! that only one writes at a time. Keep it next to the data. Readers don't need it: they see either the old content or
+//! the new content.
 //!
 //! **Call [`admit`] before you read any data that the write depends on.** Until then, an earlier holder can still
 //! write.
@@ -49,17 +50,17 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 ///
-/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written the file; it stays unchanged. `Unavailable`
-/// if another process writes the file for longer than 10 s, or the disk is full. `Misconfigured` if this user lacks
-/// permission to write there.
+/// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written the file; the file stays unchanged.
+/// `Unavailable` if another process writes the file for longer than 10 s, or the disk is full. `Misconfigured` if this
+/// user lacks permission to write there.
 pub fn write(path: impl AsRef<Path>, fence: &Fence, contents: impl AsRef<[u8]>) -> Result<()> {
     Files::for_path(path.as_ref())
         .and_then(|files| files.update(fence, Some(contents.as_ref())))
         .map_err(add_lock_name(fence))
 }
 
-/// Stops earlier holders of the lock from writing a file, and leaves its content unchanged. Call it before you read any
-/// data that the next [`write()`] depends on.
+/// Stops earlier holders of the lock from writing a file, without changing the file's content. Call this function
+/// before you read any data that the next [`write()`] depends on.
 ///
 /// # Errors
 ///
@@ -76,7 +77,7 @@ fn add_lock_name(fence: &Fence) -> impl Fn(Error) -> Error {
 struct Files {
     directory: PathBuf,
     data: PathBuf,
-    /// The newest fence of each lock, one per line. A writer locks this file first.
+    /// The `.fence` file, with the newest fence of each lock, one per line. A writer locks this file first.
     record: PathBuf,
     /// The temporary files that replace the data and the record.
     new_data: PathBuf,
@@ -145,7 +146,7 @@ impl Files {
             new_record = create(&self.new_record, &self.record, text.as_bytes())?;
             // Lock the new record before it becomes visible, so that other writers wait until the data is in place.
             new_record.lock().map_err(io_error("can't lock", &self.new_record))?;
-            // Write the record first. In the other order, a crash could let an earlier holder write again.
+            // Replace the record before the data. In the other order, a crash could let an earlier holder write again.
             self.replace(&self.new_record, &self.record)?;
         }
         contents.map_or(Ok(()), |_| self.replace(&self.new_data, &self.data))
@@ -193,8 +194,8 @@ impl Files {
     }
 }
 
-/// Creates a file with the permissions of `old`, and flushes it to the disk. Replaces any file that a crash left at
-/// `path`.
+/// Creates a file at `path` with the permissions of the file `old`, and flushes it to the disk. Replaces any file that
+/// a crash left at `path`.
 fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
     let make = || {
         check_file_size_limit(contents.len() as u64)?;

@@ -62,7 +62,8 @@ mod unlisted {
     }
 }
 
-/// How long to wait for another status check to end its [probe](Holders::probe). Its process may have been preempted.
+/// How long to wait for another status check to end its [probe](Holders::probe). The probing process may have been
+/// preempted.
 const OTHER_PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 const OTHER_PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -83,14 +84,15 @@ pub(crate) struct Holders<'a> {
 impl<'a> Holders<'a> {
     /// Reads the locks on `files`, or on all files if it is `None`.
     pub(crate) fn read(shared: &'a Shared, files: Option<&[LockPath]>) -> Self {
-        let ids: Option<HashSet<FileId>> = files.map(|files| files.iter().filter_map(|file| id(file).ok()?).collect());
+        let ids: Option<HashSet<FileId>> =
+            files.map(|files| files.iter().filter_map(|file| file_id(file).ok()?).collect());
         let locks = Locks::read(|file| ids.as_ref().is_none_or(|ids| ids.contains(&file)));
         Self { shared, locks, live_holders: LiveHolders::default() }
     }
 
     /// Returns the holders of a file. `primitive` gives the kind of lock; `Read` and `Write` are equivalent here.
     pub(crate) fn of(&self, lock_path: &LockPath, primitive: Primitive) -> Result<Vec<Holder>> {
-        let Some(id) = id(lock_path).map_err(|errno| failed("can't check", &lock_path.path, errno))? else {
+        let Some(id) = file_id(lock_path).map_err(|errno| failed("can't check", &lock_path.path, errno))? else {
             return Ok(Vec::new());
         };
         let (exclusive_name, shared_name) = match primitive {
@@ -117,7 +119,9 @@ impl<'a> Holders<'a> {
 
     /// Returns the waiting writer that has locked the `gate` file. It keeps readers out even if nobody holds the lock.
     pub(crate) fn waiting_writer(&self, gate: &LockPath) -> Result<Option<Holder>> {
-        let Some(id) = id(gate).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else { return Ok(None) };
+        let Some(id) = file_id(gate).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else {
+            return Ok(None);
+        };
         let writer = listed(&self.locks, id).into_iter().find(|found| found.exclusive);
         let mut holder = self.describe(id, &writer.unwrap_or(FoundLock { taker: None, exclusive: true }), None);
         holder.owner.push_str(", waiting to write");
@@ -126,24 +130,25 @@ impl<'a> Holders<'a> {
     }
 
     /// Returns the locks that the kernel lists. Reads the list again while one of them may be another status check's
-    /// [probe](Self::probe): a shared lock on a mutex or permit, or any lock on a marked reader-writer lock.
+    /// [probe](Self::probe): a shared lock on the file of a mutex or permit, or any lock on a reader-writer lock's file
+    /// that is marked as probed.
     fn listed_without_probes(&self, id: FileId, can_be_shared: bool) -> Vec<FoundLock> {
-        let (start, mut newer, mut is_last_read) = (Instant::now(), None, false);
+        let (start, mut newer_locks, mut is_last_read) = (Instant::now(), None, false);
         loop {
-            let locks = newer.as_ref().unwrap_or(&self.locks);
+            let locks = newer_locks.as_ref().unwrap_or(&self.locks);
             let may_be_probe = |lock: &Lock| if can_be_shared { locks.is_marked(id) } else { !lock.exclusive };
             if is_last_read || !locks.of(id).iter().any(may_be_probe) {
                 return listed(locks, id);
             }
             std::thread::sleep(OTHER_PROBE_INTERVAL);
             is_last_read = start.elapsed() >= OTHER_PROBE_TIMEOUT;
-            newer = Some(Locks::read(|file| file == id));
+            newer_locks = Some(Locks::read(|file| file == id));
         }
     }
 
-    /// Detects a holder by trying to lock the file. This is needed when the kernel lists none: it hides holders in
-    /// other containers, and some file systems report different device numbers. The probe briefly takes the lock if it
-    /// is free; see [`LockFile::try_lock_despite_probes`].
+    /// Detects a holder by trying to lock the file. This is needed when the kernel lists none: the kernel hides holders
+    /// in other containers, and on some file systems its list and `stat` report different device numbers. If the lock
+    /// is free, the probe briefly takes it; see [`LockFile::try_lock_despite_probes`].
     ///
     /// [`LockFile::try_lock_despite_probes`]: crate::file::LockFile::try_lock_despite_probes
     fn probe(&self, lock_path: &LockPath, can_be_shared: bool) -> Result<Option<FoundLock>> {
@@ -196,7 +201,7 @@ fn listed(locks: &Locks, id: FileId) -> Vec<FoundLock> {
     locks.of(id).iter().map(found).collect()
 }
 
-fn id(lock_path: &LockPath) -> rustix::io::Result<Option<FileId>> {
+fn file_id(lock_path: &LockPath) -> rustix::io::Result<Option<FileId>> {
     match rustix::fs::statat(CWD, &lock_path.raw, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(FileId::of(&stat))),
         Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),

@@ -62,8 +62,8 @@ impl FileSlot {
         let has_note = !base.is_exact && !target.name.is_physical();
         let note = |kind: &str| has_note.then(|| format!("pilotman {kind}\n{}\n", json!(name)));
         let counter = Counter::new(lock_path.with_suffix(names::TOKEN)?);
-        let permits = target.primitive.limit().filter(|_| byte_locks::IS_SUPPORTED);
-        let queue = permits.map(|permits| Queue::new(&lock_path, permits)).transpose()?;
+        let max_holders = target.primitive.limit().filter(|_| byte_locks::IS_SUPPORTED);
+        let queue = max_holders.map(|max_holders| Queue::new(&lock_path, max_holders)).transpose()?;
         let files = match target.primitive {
             Primitive::Mutex => {
                 let turns = FreeTurns::with_share(shared.options.leave_free)?;
@@ -86,11 +86,11 @@ impl FileSlot {
         Ok(Self { files, queue, counter, needs_token: options.token })
     }
 
-    /// Makes one attempt. `waits` means that the caller is willing to wait. Unlike `attempt.waits`, it is also set for
-    /// the first attempt of a wait.
+    /// Makes one attempt. `waits` means that the caller is willing to wait. It equals `attempt.waits`, except in the
+    /// first attempt of a wait, where `waits` is always set.
     pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
-        // A waiter that can't open every permit's file bypasses the queue, so that its ticket expires. Otherwise it
-        // would keep the waiters behind it from taking a free permit that only they can open.
+        // A waiter that can't open some of the permit files bypasses the queue, so that its queue ticket expires.
+        // Otherwise it would keep the waiters behind it from taking a free permit that only they can open.
         let uses_queue = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
         if uses_queue && self.queue.as_ref().is_some_and(|queue| queue.has_earlier_waiter(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
@@ -162,8 +162,8 @@ impl FileSlot {
         released
     }
 
-    /// Clears the holder record before the lock is free, because the next holder writes its own. A failure doesn't stop
-    /// the release.
+    /// Clears the holder record. Call it before freeing the lock, or it could erase the next holder's record. A failure
+    /// doesn't stop the release.
     fn clear_holder(&self, shared: &Shared, id: AttemptId, file_hold: Option<&OpenFileHold>) {
         if shared.records_holders()
             && let Some(holder_record) = self.holder_record(file_hold)
@@ -209,10 +209,12 @@ impl FileSlot {
         self.release_hold(shared, id, None).map(drop)
     }
 
+    /// Creates a fencing token for a local hand-off.
     pub(crate) fn mint(&self, shared: &Shared) -> Result<u64> {
         self.counter.next(shared)
     }
 
+    /// Returns why the hold was lost, or `None` if it isn't known to be lost.
     pub(crate) fn verify(&self, hold: &Holding) -> Option<LossReason> {
         match (&self.files, hold.state::<OpenFileHold>()) {
             (Files::Mutex(file) | Files::Write { file, .. }, _) => file.verify(hold.attempt.id),
@@ -221,6 +223,7 @@ impl FileSlot {
         }
     }
 
+    /// Starts watching the hold for a loss.
     pub(crate) fn observe(&self, shared: &Shared, hold: &Holding) {
         match (&self.files, hold.state::<OpenFileHold>()) {
             (Files::Mutex(file) | Files::Write { file, .. }, _) => file.observe(shared, hold.attempt.id),

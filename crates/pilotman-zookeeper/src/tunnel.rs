@@ -1,8 +1,8 @@
 //! Makes the TLS connections that the driver can't make itself.
 //!
-//! The driver accepts neither a socket nor a certificate verifier. It can't verify a name other than the host's, skip
-//! an unresponsive address, or trust a pinned certificate. In these cases it connects to a loopback port for each
-//! ensemble member, and the tunnel forwards the traffic.
+//! The driver can't be given a socket or a certificate verifier. It can't verify a name other than the host's, skip an
+//! unresponsive address, or trust a pinned certificate. When one of these is needed, the driver connects to a loopback
+//! port for each ensemble member, and the tunnel forwards the traffic.
 //!
 //! Other local users can reach these ports, and must not get a connection that uses this client's certificate. So the
 //! driver and the tunnel authenticate each other with a key that exists only in memory.
@@ -87,7 +87,7 @@ struct Route {
     host: Host,
     tls: Tls,
     clock: Arc<dyn Clock>,
-    /// The time limit for the driver's TLS handshake and the connection to the member, together. The driver gives up
+    /// The total time limit for completing the driver's TLS handshake and connecting to the member. The driver gives up
     /// earlier.
     timeout: Duration,
 }

@@ -81,6 +81,7 @@ impl FaultInjector {
         self.lock().stalled.insert(connection);
     }
 
+    /// Returns the number of stalled connections.
     pub(crate) fn stalled(&self) -> usize {
         self.lock().stalled.len()
     }

@@ -22,8 +22,8 @@ struct Entry {
     group: i32,
 }
 
-/// The stopped descendants of a stopped process. Their parents are stopped and can't reap them, so their ids can't be
-/// reused.
+/// The stopped descendants of a stopped process. A stopped parent can't reap its children, so the descendants' pids
+/// can't be reused.
 #[derive(Debug, Default)]
 pub(crate) struct Stopped {
     entries: Vec<Entry>,
@@ -32,7 +32,7 @@ pub(crate) struct Stopped {
 impl Stopped {
     /// Stops all descendants of a process that has received `SIGSTOP`, and waits until all have stopped.
     ///
-    /// Registers their groups with the watchdog, a helper process that kills them if the test is killed. A running
+    /// Registers their process groups with the watchdog, a helper that kills them if the test is killed. A running
     /// child would exit by itself when its server exits, but a stopped one can't.
     pub(crate) fn stop_descendants_of(root: Pid) -> io::Result<Self> {
         let (root, start) = (root.as_raw_nonzero().get(), Instant::now());
@@ -77,7 +77,7 @@ impl Stopped {
     /// Waits until the processes have exited and released their shared resources.
     pub(crate) fn wait_gone(self) -> io::Result<()> {
         let start = Instant::now();
-        while self.entries.iter().any(|entry| read_entry(entry.id).is_some_and(|now| now.state != 'Z')) {
+        while self.entries.iter().any(|entry| read_entry(entry.id).is_some_and(|current| current.state != 'Z')) {
             if start.elapsed() > TIMEOUT {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for killed processes to exit"));
             }
@@ -106,8 +106,8 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
 }
 
 /// Returns whether all threads of a process have stopped. With `allow_d_state`, an uninterruptible sleep (state `D`)
-/// also counts: if a `vfork` child is stopped before `exec`, its parent never enters the stopped state, but doesn't run
-/// either.
+/// also counts: if a `vfork` child is stopped before `exec`, its parent stays in state `D`. It never enters the stopped
+/// state, but doesn't run either.
 fn is_stopped(entry: &Entry, allow_d_state: bool) -> bool {
     let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || allow_d_state && state == 'D';
     let threads = || fs::read_dir(format!("/proc/{}/task", entry.id)).into_iter().flatten().flatten();

@@ -36,9 +36,10 @@ async fn record_of_a_long_name_has_a_valid_blob_name() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "long").await;
     let locks = locks_with(key_options(&endpoint, &name));
-    for (last, runs) in [('a', true), ('b', true), ('a', false)] {
-        assert_eq!(job_runs(&locks, &format!("{}{last}", "x".repeat(1023))).await, runs);
+    for (last_char, should_run) in [('a', true), ('b', true), ('a', false)] {
+        assert_eq!(job_runs(&locks, &format!("{}{last_char}", "x".repeat(1023))).await, should_run);
     }
     let blobs: Vec<_> = container.list_blobs(None).unwrap().try_collect().await.unwrap();
+    // Each of the two names has a lock blob and a record blob.
     assert_eq!(blobs.into_iter().map(|blob| blob.name.unwrap().len()).collect::<Vec<_>>(), [1024; 4]);
 }

@@ -27,12 +27,13 @@ pub(crate) fn url() -> Result<String, Failure> {
     let uid = Uid::effective();
     let user = User::from_uid(uid).map_err(|error| Failure::system("can't look up the user", error))?;
     let home = user.map(|user| user.dir);
-    let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    let uid_map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let (directory, fallback_directory) =
-        directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw(), &map));
+        directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw(), &uid_map));
     if let Some(fallback_directory) = fallback_directory.as_deref().filter(|_| home.as_deref().is_some_and(is_tmpfs)) {
-        // This home may be a private mount that other jobs can't see. Create the fallback directory in `/var/tmp`, so
-        // that all jobs take their locks there too. Ignore a failure: the other jobs couldn't use the fallback either.
+        // A home on tmpfs may be a private mount that other jobs can't see. Create the fallback directory in
+        // `/var/tmp`, so that all jobs take their locks there too. Ignore a failure: the other jobs couldn't use the
+        // fallback either.
         if std::fs::DirBuilder::new().mode(0o700).create(fallback_directory).is_ok() {
             // The umask may have removed bits from the mode.
             let _ = std::fs::set_permissions(fallback_directory, std::fs::Permissions::from_mode(0o700));
@@ -95,8 +96,8 @@ pub(crate) fn is_isolated(url: &str) -> bool {
 /// fifth is its mount point.
 #[cfg(target_os = "linux")]
 fn is_private_tmp(mounts: &str) -> bool {
-    let at_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
-    let last = mounts.lines().rfind(at_tmp);
+    let is_mounted_at_var_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
+    let last = mounts.lines().rfind(is_mounted_at_var_tmp);
     last.and_then(|line| line.split(' ').nth(3)).is_some_and(|root| root.contains("/systemd-private-"))
 }
 
@@ -105,7 +106,7 @@ pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
-/// Returns whether the home is on tmpfs, which may be mounted over the real home.
+/// Returns whether the home is on a tmpfs. Such a mount might be hiding the real home.
 #[cfg(target_os = "linux")]
 fn is_tmpfs(home: &Path) -> bool {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -123,16 +124,16 @@ fn is_tmpfs(_: &Path) -> bool {
     false
 }
 
-/// Maps `uid` to the parent user namespace. Root inside a namespace may map to any user outside.
+/// Maps `uid` to the parent user namespace. Root inside a namespace can be any user outside it.
 #[cfg(unix)]
-fn parent_namespace_uid(uid: u32, map: &str) -> u32 {
+fn parent_namespace_uid(uid: u32, uid_map: &str) -> u32 {
     let outer = |line: &str| {
         let mut numbers = line.split_whitespace().map_while(|number| number.parse::<u32>().ok());
         let (inner, outer, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
         let offset = uid.checked_sub(inner).filter(|offset| *offset < count)?;
         outer.checked_add(offset)
     };
-    map.lines().find_map(outer).unwrap_or(uid)
+    uid_map.lines().find_map(outer).unwrap_or(uid)
 }
 
 /// Percent-encodes a path for a URL.
@@ -160,9 +161,10 @@ pub(crate) fn with_holder(url: String, program: &OsStr) -> String {
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
     let has_option = |key| pairs.iter().any(|pair| pair.split('=').next() == Some(key));
     let command = format!("holder-command={}", encode_bytes(name.as_bytes()));
-    let new = [("record-holder", "record-holder=true"), ("holder-command", &command)];
-    let new: Vec<&str> = new.into_iter().filter_map(|(key, pair)| (!has_option(key)).then_some(pair)).collect();
-    pairs.extend(new);
+    let defaults = [("record-holder", "record-holder=true"), ("holder-command", &command)];
+    let missing: Vec<&str> =
+        defaults.into_iter().filter_map(|(key, pair)| (!has_option(key)).then_some(pair)).collect();
+    pairs.extend(missing);
     format!("{address}?{}", pairs.join("&"))
 }
 
@@ -199,9 +201,9 @@ mod tests {
 
     #[test]
     fn uid_is_mapped_to_parent_namespace() {
-        let map = "         0       1000          1\n         1     100000      65536\n";
+        let uid_map = "         0       1000          1\n         1     100000      65536\n";
         for (inner, outer) in [(0, 1000), (1, 100_000), (65536, 165_535), (65537, 65537)] {
-            assert_eq!(parent_namespace_uid(inner, map), outer);
+            assert_eq!(parent_namespace_uid(inner, uid_map), outer);
         }
         assert_eq!(parent_namespace_uid(7, "         0          0 4294967295\n"), 7);
         assert_eq!(parent_namespace_uid(7, ""), 7);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use pilotman::LossReason;
 
-/// The time that the child gets to exit after its signal, if there is neither `--grace` nor a lease.
+/// How long the child has to exit after it is signalled, if there is neither `--grace` nor a lease.
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 
 /// What to do to the child when the lock is lost.
@@ -44,6 +44,9 @@ fn parse_signal(text: &str) -> Option<Signal> {
 }
 
 /// Returns the grace period: the time between signalling the child and the end of the hold.
+///
+/// The default is a sixth of the lease or of the hold limit `at_most`, whichever is shorter. Unless it comes from the
+/// lease, it is at most [`DEFAULT_GRACE`].
 pub(crate) fn grace(requested: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
     requested.unwrap_or_else(|| {
         let shortest = lease.into_iter().chain(at_most).min();
@@ -67,7 +70,7 @@ pub(crate) struct HoldSnapshot {
 /// The supervisor's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Signal the child's group. `reason` is why the hold ends.
+    /// Send `signal`, if there is one, to the child's process group. `reason` is why the hold ends.
     Notify { signal: Option<Signal>, reason: LossReason },
     /// Kill the child's group.
     Kill,
@@ -91,6 +94,7 @@ enum Stage {
 pub(crate) struct Watchdog {
     on_lost: OnLost,
     grace: Duration,
+    /// The hold limit (`--hold-at-most`).
     at_most: Option<Duration>,
     stage: Stage,
 }
@@ -100,7 +104,7 @@ impl Watchdog {
         Self { on_lost, grace, at_most, stage: Stage::Holding }
     }
 
-    /// Returns the action that is due. Call it again after each action, and no later than the delay that
+    /// Returns the action that is due. Call this method again after each action, and at the latest after the delay that
     /// [`Self::next_action_in`] returns.
     pub(crate) fn step(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
         match self.stage {
@@ -111,8 +115,8 @@ impl Watchdog {
     }
 
     fn step_holding(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
-        let (left, reason) = self.time_left(snapshot)?;
-        if snapshot.lost.is_none() && left > self.grace {
+        let (time_left, reason) = self.time_left(snapshot)?;
+        if snapshot.lost.is_none() && time_left > self.grace {
             return None;
         }
         let reason = snapshot.lost.clone().unwrap_or(reason);
@@ -122,8 +126,8 @@ impl Watchdog {
             OnLost::Ignore => None,
         };
         let kill_at = (self.on_lost == OnLost::Kill).then(|| {
-            let margin = if snapshot.lost.is_some() { Duration::ZERO } else { self.margin() };
-            snapshot.held + left.min(self.grace).saturating_sub(margin)
+            let margin = if snapshot.lost.is_some() { Duration::ZERO } else { self.kill_margin() };
+            snapshot.held + time_left.min(self.grace).saturating_sub(margin)
         });
         self.stage = Stage::Notified { kill_at };
         Some(Action::Notify { signal, reason })
@@ -138,8 +142,8 @@ impl Watchdog {
             Some(kill_at) => {
                 // A loss during the grace period may bring the kill forward.
                 if snapshot.lost.is_some() {
-                    let left = snapshot.remaining.unwrap_or(self.grace);
-                    self.stage = Stage::Notified { kill_at: Some(kill_at.min(snapshot.held + left)) };
+                    let time_left = snapshot.remaining.unwrap_or(self.grace);
+                    self.stage = Stage::Notified { kill_at: Some(kill_at.min(snapshot.held + time_left)) };
                 }
                 None
             }
@@ -153,24 +157,24 @@ impl Watchdog {
 
     /// Returns the time left and why the hold will end, or `None` if it has no deadline.
     fn time_left(&self, snapshot: &HoldSnapshot) -> Option<(Duration, LossReason)> {
-        let lease = snapshot.remaining.map(|left| (left, LossReason::Expired));
+        let lease = snapshot.remaining.map(|time_left| (time_left, LossReason::Expired));
         let limit = self.at_most.map(|limit| (limit.saturating_sub(snapshot.held), LossReason::HoldLimit));
         let lost = snapshot.lost.clone().map(|reason| {
             // Without a lease, the child gets the whole grace period.
             (snapshot.remaining.unwrap_or(self.grace), reason)
         });
-        lost.or_else(|| lease.into_iter().chain(limit).min_by_key(|(left, _)| *left))
+        lost.or_else(|| lease.into_iter().chain(limit).min_by_key(|(time_left, _)| *time_left))
     }
 
     /// Returns how long before the end of the hold to send `SIGKILL`. A killed process needs a moment to exit.
-    fn margin(&self) -> Duration {
+    fn kill_margin(&self) -> Duration {
         (self.grace / 4).min(Duration::from_millis(250))
     }
 
     /// Returns the time until the next action, if the state doesn't change.
     pub(crate) fn next_action_in(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
         match self.stage {
-            Stage::Holding => self.time_left(snapshot).map(|(left, _)| left.saturating_sub(self.grace)),
+            Stage::Holding => self.time_left(snapshot).map(|(time_left, _)| time_left.saturating_sub(self.grace)),
             Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(snapshot.held)),
             Stage::Notified { kill_at: None } => self.at_most.map(|limit| limit.saturating_sub(snapshot.held)),
             Stage::Done => None,
@@ -199,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_are_parsed() {
+    fn on_lost_values_are_parsed() {
         assert_eq!("kill".parse(), Ok(OnLost::Kill));
         assert_eq!("ignore".parse(), Ok(OnLost::Ignore));
         for text in ["signal:HUP", "signal:SIGHUP", "signal:hup", "signal:1"] {
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn reported_loss_kills_after_grace_or_rest_of_lease() {
+    fn reported_loss_kills_child_when_grace_or_lease_ends() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
         assert_eq!(watchdog.step(&lost(100, None)), notify_action(Signal::SIGTERM, LossReason::Gone));
         assert_eq!(watchdog.next_action_in(&lost(100, None)), Some(ms(5_000)));

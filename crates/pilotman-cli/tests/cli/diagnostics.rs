@@ -67,7 +67,7 @@ fn full_stderr_does_not_delay_wait_timeout() {
     }
 }
 
-/// Starts a command that writes its events to `status`, as descriptor 3.
+/// Starts `pilotman run` with `status` as its descriptor 3, to which it writes its events.
 fn spawn_with_status_fd(scratch: &Scratch, status: &File, arguments: &str) -> std::process::Child {
     let script = format!("exec 3>&1 >/dev/null; exec {} run --status-fd 3 {arguments}", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");

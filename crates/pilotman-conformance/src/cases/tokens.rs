@@ -124,15 +124,16 @@ fn increase_over_a_break(ctx: &Ctx) {
     assert_increasing(&tokens);
 }
 
+/// Each permit of a semaphore gets a new, greater token.
 fn of_a_semaphore_are_unique(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
-    let mut last = 0;
+    let mut last_token = 0;
     for round in 0..10 {
         let holds: Vec<_> = (0..3).map(|i| clients[(round + i) % 2].semaphore(&name, 3).fenced().take()).collect();
         let tokens: Vec<_> = holds.iter().map(|hold| hold.fenced_token()).collect();
         assert_increasing(&tokens);
-        assert!(tokens[0] > last, "{tokens:?} should be greater than {last}");
-        last = tokens[2];
+        assert!(tokens[0] > last_token, "{tokens:?} should be greater than {last_token}");
+        last_token = tokens[2];
     }
 }
 

@@ -69,7 +69,7 @@ fn a_caller_that_stops_polling_does_not_block_others() {
     let other = world.locks.mutex("a");
     let next = world.spawn(async move { other.acquire().await.map(drop) });
     world.advance(OPERATION_TIMEOUT - MILLI);
-    assert!(!next.is_finished(), "the first caller may still take the lock");
+    assert!(!next.is_finished(), "the first caller might still poll again and take the lock");
     world.advance(SECOND);
     world.run(next).unwrap().unwrap();
     world.assert_no_locks_left();
@@ -124,7 +124,7 @@ fn dropped_attempt_and_release_leave_nothing() {
     }
 }
 
-/// The cleanup of the failed attempt continues in the background.
+/// The call returns on time, while the engine keeps trying to abandon the failed attempt in the background.
 #[test]
 fn hung_abandon_does_not_delay_the_timeout() {
     let world = direct_world();
@@ -159,7 +159,7 @@ fn a_repeated_release_is_not_a_loss() {
     world.faults.drop_replies(Operation::Release);
     let released = world.spawn(guard.release());
     world.faults.heal();
-    // `close` takes the release over from its caller, and repeats it in the background.
+    // `close` takes over the unfinished release from the task that started it, and repeats it in the background.
     world.run(world.locks.close());
     assert_eq!(world.run(released).unwrap().unwrap(), Release::Released);
     assert_eq!(world.calls(Operation::Release), 2);

@@ -14,7 +14,7 @@ pub(super) type Records = HashMap<RecordKey, StoredRecord>;
 pub(super) struct StoredRecord {
     version: RecordVersion,
     value: String,
-    /// When the record's current author first wrote it. Updates by the same holder don't change this time.
+    /// The time of the first write by the record's current author. Later writes by that author don't change it.
     since: Time,
     expires_at: Time,
 }
@@ -42,8 +42,8 @@ impl RecordStore for MemoryBackend {
             if previous.is_some_and(|previous| previous.version > record.version) {
                 return Ok(false);
             }
-            let same_holder = previous.filter(|previous| previous.version.token == record.version.token);
-            let since = same_holder.map_or(now, |previous| previous.since);
+            let own_previous = previous.filter(|previous| previous.version.token == record.version.token);
+            let since = own_previous.map_or(now, |previous| previous.since);
             let expires_at = record.keep.map_or(Time::NEVER, |keep| now.after(keep));
             records.insert(
                 key.clone(),

@@ -24,14 +24,14 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Script {
     panic_in: Mutex<Option<&'static str>>,
     drop_next_reply: AtomicBool,
-    refuse: Mutex<Option<&'static str>>,
+    refused_name: Mutex<Option<&'static str>>,
     refuse_token: AtomicBool,
-    hang: AtomicBool,
+    hang_attempts: AtomicBool,
     hang_waits: AtomicBool,
     lose_before_release: AtomicBool,
     refuse_abandons: AtomicBool,
     record_faults: Mutex<Vec<RecordFault>>,
-    delay_releases: Mutex<Duration>,
+    release_delay: Mutex<Duration>,
     log: Mutex<Vec<&'static str>>,
 }
 
@@ -55,7 +55,7 @@ impl Script {
         self.lose_before_release.store(true, Ordering::SeqCst);
     }
 
-    /// Makes all further waits hang, but not single attempts.
+    /// Makes all further waits (`enqueue`) hang. Single attempts (`try_acquire`) still work.
     pub(crate) fn hang_waits(&self) {
         self.hang_waits.store(true, Ordering::SeqCst);
     }
@@ -72,7 +72,7 @@ impl Script {
 
     /// Makes attempts to acquire this name fail.
     pub(crate) fn refuse(&self, name: &'static str) {
-        *self.refuse.lock().unwrap() = Some(name);
+        *self.refused_name.lock().unwrap() = Some(name);
     }
 
     /// Makes the next hand-off fail to get a fencing token.
@@ -82,14 +82,14 @@ impl Script {
 
     /// Makes all further attempts hang.
     pub(crate) fn hang(&self) {
-        self.hang.store(true, Ordering::SeqCst);
+        self.hang_attempts.store(true, Ordering::SeqCst);
     }
 
     async fn maybe_hang_or_refuse(&self, attempt: &Attempt) -> Result<()> {
-        if self.hang.load(Ordering::SeqCst) {
+        if self.hang_attempts.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
-        match *self.refuse.lock().unwrap() {
+        match *self.refused_name.lock().unwrap() {
             Some(name) if name == attempt.spec.target.name.as_str() => Err(Error::misconfigured("refused for a test")),
             _ => Ok(()),
         }
@@ -102,7 +102,7 @@ impl Script {
 
     /// Delays all further background releases by `time`.
     pub(crate) fn delay_releases(&self, time: Duration) {
-        *self.delay_releases.lock().unwrap() = time;
+        *self.release_delay.lock().unwrap() = time;
     }
 
     /// Returns the calls of `release`, `abandon`, `observe` and `close` so far.
@@ -225,7 +225,7 @@ impl Backend for Scripted {
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         Box::pin(async move {
             self.script.maybe_panic("release");
-            let time = *self.script.delay_releases.lock().unwrap();
+            let time = *self.script.release_delay.lock().unwrap();
             if !time.is_zero() {
                 tokio::time::sleep(time).await;
             }

@@ -29,15 +29,15 @@ async fn acquire(locks: &Locks, primitive: Primitive) -> Guard {
 #[test]
 fn loss_is_reported_at_once() {
     for kind in KINDS {
-        for forced in [false, true] {
+        for is_force_released in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let locks = locks(directory.path());
             let guard = block_on(acquire(&locks, kind()));
             let mut lost = Box::pin(guard.lost());
             assert!(crate::common::poll_once(lost.as_mut()).is_none());
-            if forced {
-                let broken = block_on(locks.force_release("a", kind())).unwrap();
-                assert_eq!(broken.len(), 1);
+            if is_force_released {
+                let released_holders = block_on(locks.force_release("a", kind())).unwrap();
+                assert_eq!(released_holders.len(), 1);
             } else {
                 let mut file = locks.physical_name("a", kind()).unwrap();
                 if matches!(kind(), Primitive::Permit(_)) {
@@ -95,7 +95,7 @@ fn timeout_leaves_no_hold_behind() {
 }
 
 #[test]
-fn broken_hold_is_not_handed_off() {
+fn force_released_hold_is_not_handed_off() {
     let directory = tempfile::tempdir().unwrap();
     let (one, other) = (locks(directory.path()), locks(directory.path()));
     let guard = block_on(acquire(&one, Primitive::Mutex));
@@ -126,7 +126,7 @@ fn loss_is_reported_when_the_path_leads_to_another_directory() {
         let (mut one_lost, mut other_lost) = (Box::pin(one.lost()), Box::pin(other.lost()));
         assert!(crate::common::poll_once(one_lost.as_mut()).is_none());
         assert!(crate::common::poll_once(other_lost.as_mut()).is_none());
-        // Neither change causes an event on the lock file.
+        // Move the directory and redirect the link. Neither change causes an event on the lock file.
         std::fs::rename(&directory, root.path().join("away")).unwrap();
         std::fs::create_dir(root.path().join("elsewhere")).unwrap();
         std::fs::remove_file(&link).unwrap();

@@ -20,7 +20,7 @@ fn mode(name: &str) -> i64 {
     MODES.iter().find(|(mode, _)| *mode == name).expect("a mode").1
 }
 
-/// Returns the held mode, the requested mode, and whether they are compatible.
+/// Returns one tuple for each cell of [`TABLE`]: the held mode, the requested mode, and whether they are compatible.
 fn table() -> Vec<(i64, i64, bool)> {
     let mut lines =
         TABLE.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).filter(|line| !line.is_empty());
@@ -69,7 +69,7 @@ fn conversions_are_granted_and_rejected_as_documented() {
     for (held, requested, is_compatible) in table() {
         let locks = Locks::default();
         assert_eq!(locks.request(1, 7, held, 0), Ok(SUCCESS));
-        // The null mode is compatible with every mode, and can be converted as the table allows.
+        // Mode 1 (NL, the null mode) is compatible with every mode, and can be converted as the table allows.
         assert_eq!(locks.request(2, 7, 1, 0), Ok(SUCCESS));
         let expected = if is_compatible { SUCCESS } else { TIMEOUT };
         assert_eq!(locks.convert(2, 7, requested, 0), Ok(expected), "{held} is held, {requested} is requested");

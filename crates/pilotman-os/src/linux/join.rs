@@ -45,20 +45,21 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     let process_cell: Arc<OnceLock<Weak<Process>>> = Arc::default();
     let (thread_table, thread_cell) = (table.clone(), process_cell.clone());
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
-    let started = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
+    let spawned = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         let claimed = robust.register().and_then(|()| claim(&thread_table, robust, tid));
         let index = claimed.ok().flatten();
         // This can't fail, because `start` is waiting for the message.
         let _ = sender.send(claimed.map(|index| (tid, index)));
         if let Some(index) = index {
-            // If this thread ended, so would all holds. The pause avoids a tight loop if the code panics repeatedly.
+            // Restart after a panic, because all holds of this process would end with this thread. The pause avoids a
+            // tight loop if the code panics repeatedly.
             while !catch_panic(|| thread::run(&thread_table, &thread_cell, index)) {
                 std::thread::sleep(PANIC_PAUSE);
             }
         }
     });
-    started.map_err(|error| fail(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN)))?;
+    spawned.map_err(|error| fail(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN)))?;
     let (tid, index) = match receiver.recv() {
         Ok(Ok((tid, Some(index)))) => (tid, index),
         Ok(Ok((_, None))) => {
@@ -75,7 +76,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     let process = Arc::new(Process::new(table, robust, tid, index));
     process_cell.get_or_init(|| Arc::downgrade(&process));
     process.wake(process.member());
-    // Remove dead processes now, or they would pile up in a table on which nobody waits.
+    // Remove the entries of dead processes now. Otherwise they would pile up if nobody ever waits for a lock.
     if let Err(error) = process.sweep(ATTEMPT_TIMEOUT) {
         tracing::debug!(%error, "can't remove the entries of dead processes yet");
     }

@@ -5,7 +5,7 @@ use crate::wire::tokens::SqlError;
 
 impl Run<'_> {
     pub(super) fn set_option(&mut self, option: &str, values: &[String]) -> Result<(), SqlError> {
-        let on = values.first().is_some_and(|value| value == "ON");
+        let is_on = values.first().is_some_and(|value| value == "ON");
         let number = values.first().and_then(|value| value.parse::<i64>().ok());
         match option {
             "LOCK_TIMEOUT" => {
@@ -13,9 +13,9 @@ impl Run<'_> {
                 self.state.lock_timeout =
                     timeout.ok_or_else(|| SqlError::new(102, "Incorrect syntax near 'LOCK_TIMEOUT'."))?;
             }
-            "XACT_ABORT" => self.state.xact_abort = on,
-            "NOCOUNT" => self.state.no_count = on,
-            "IMPLICIT_TRANSACTIONS" if on => {
+            "XACT_ABORT" => self.state.xact_abort = is_on,
+            "NOCOUNT" => self.state.no_count = is_on,
+            "IMPLICIT_TRANSACTIONS" if is_on => {
                 self.server.log_unknown("SET IMPLICIT_TRANSACTIONS ON".to_owned());
                 return Err(SqlError::new(102, "The stand-in doesn't support implicit transactions."));
             }
@@ -35,6 +35,7 @@ impl Run<'_> {
         if target == self.session.id.into() {
             return Err(SqlError::new(6104, "Cannot use KILL to kill your own process."));
         }
+        // Session ids up to 50 belong to system processes.
         if (0..=50).contains(&target) {
             return Err(SqlError::new(6107, "Only user processes can be killed.").class(14));
         }

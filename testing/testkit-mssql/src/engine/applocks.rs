@@ -54,8 +54,8 @@ impl Server {
             table = match deadline {
                 None => session.woken.wait(table).unwrap_or_else(PoisonError::into_inner),
                 Some(deadline) => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    session.woken.wait_timeout(table, left).unwrap_or_else(PoisonError::into_inner).0
+                    let time_left = deadline.saturating_duration_since(Instant::now());
+                    session.woken.wait_timeout(table, time_left).unwrap_or_else(PoisonError::into_inner).0
                 }
             };
         }

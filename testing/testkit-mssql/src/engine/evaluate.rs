@@ -119,7 +119,7 @@ fn comparison(left: &Value, right: &Value, predicate: impl Fn(Ordering) -> bool)
     compare(left, right).map_or(Value::Null, |order| Value::Bit(predicate(order)))
 }
 
-/// Compares like the default collation, which ignores case and trailing spaces.
+/// Compares two values. Text is compared as in the default collation, which ignores case and trailing spaces.
 fn compare(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {
         (Value::Null, _) | (_, Value::Null) => None,

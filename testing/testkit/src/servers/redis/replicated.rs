@@ -28,7 +28,7 @@ impl Replicated {
         Self::start_version(ServerVersion::Debian, replicas, extra)
     }
 
-    /// Starts servers of this version.
+    /// Like [`Self::start`], but with the given server version.
     ///
     /// # Errors
     ///
