@@ -33,7 +33,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         let mut tests = shell::cargo();
         tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(&target);
         if package == "compat-core" {
-            // One test reads the traces of the whole process, so it must not see those of a concurrent test.
+            // One test reads the traces of the whole process, so no other test can run at the same time.
             tests.env("RUST_TEST_THREADS", "1");
         }
         shell::run(tests.arg("--manifest-path").arg(directory.join("Cargo.toml")))?;
@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 /// Ensures that the tests start with the default actions for SIGINT and SIGQUIT.
 ///
 /// When a script runs this process in the background, both signals are ignored, and children would inherit that.
-/// Installing a handler prevents it, because `exec` resets a handled signal to its default action.
+/// A handler prevents the inheritance, because `exec` resets a handled signal to its default action.
 #[cfg(unix)]
 fn restore_signals() -> Result<()> {
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGQUIT] {

@@ -17,8 +17,8 @@ use crate::tls;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between connection attempts to successive addresses.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// How long the service may be silent before the pooled connections are replaced. It is below the operation timeout, so
-/// the first retry gets a new connection.
+/// The pooled connections are replaced once the service has been silent for this long. This is shorter than the
+/// operation timeout, so the first retry gets a new connection.
 const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// Returns a client for this endpoint.
@@ -28,7 +28,7 @@ pub(crate) fn client(
     connect_timeout: Duration,
 ) -> Result<Arc<dyn HttpClient>> {
     let (endpoint, tls) = (endpoint.clone(), tls::config(endpoint, ca)?);
-    let pool = Pool { client: reqwest_client(&endpoint, &tls, connect_timeout)?, waiting_since: None };
+    let pool = Pool { client: reqwest_client(&endpoint, &tls, connect_timeout)?, silent_since: None };
     Ok(Arc::new(Client { endpoint, tls, connect_timeout, pool: Mutex::new(pool) }))
 }
 
@@ -47,7 +47,7 @@ struct Pool {
     client: reqwest::Client,
     /// When the service fell silent: the time of the first request since the last response. `None` if no request has
     /// been sent since that response.
-    waiting_since: Option<Instant>,
+    silent_since: Option<Instant>,
 }
 
 impl Client {
@@ -58,12 +58,12 @@ impl Client {
     /// Returns the client for a new request. Requests that are running keep their connections.
     fn start_request(&self) -> reqwest::Client {
         let mut pool = self.pool();
-        if pool.waiting_since.is_some_and(|since| since.elapsed() > MAX_SILENCE)
+        if pool.silent_since.is_some_and(|since| since.elapsed() > MAX_SILENCE)
             && let Ok(client) = reqwest_client(&self.endpoint, &self.tls, self.connect_timeout)
         {
-            *pool = Pool { client, waiting_since: None };
+            *pool = Pool { client, silent_since: None };
         }
-        pool.waiting_since.get_or_insert_with(Instant::now);
+        pool.silent_since.get_or_insert_with(Instant::now);
         pool.client.clone()
     }
 }
@@ -72,7 +72,7 @@ impl Client {
 impl HttpClient for Client {
     async fn execute_request(&self, request: &Request) -> azure_core::Result<AsyncRawResponse> {
         let response = self.start_request().execute_request(request).await?;
-        self.pool().waiting_since = None;
+        self.pool().silent_since = None;
         Ok(response)
     }
 }
@@ -94,7 +94,7 @@ fn reqwest_client(endpoint: &Url, tls: &ClientConfig, connect_timeout: Duration)
 }
 
 /// Resolves the endpoint's host, and moves a reachable address to the front of the list. Without this, the HTTP client
-/// waits for an unresponsive address for longer than a renewal may take.
+/// waits for an unresponsive address for longer than the time allowed for a renewal.
 struct ReachableFirst(Url);
 
 impl Resolve for ReachableFirst {
@@ -103,7 +103,7 @@ impl Resolve for ReachableFirst {
         let port = self.0.port_or_known_default().filter(|_| self.0.host_str() == Some(name.as_str()));
         Box::pin(async move {
             let mut addresses: Vec<_> = lookup_host((name.as_str(), port.unwrap_or(0))).await?.collect();
-            // The client itself races IPv4 against IPv6, so probe only if one family has several addresses.
+            // reqwest already races IPv4 against IPv6, so probe only if one family has several addresses.
             let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
             if port.is_some() && ipv4_count.max(addresses.len() - ipv4_count) > 1 {
                 let attempts = addresses.clone().into_iter().zip(0..).map(|(address, index)| {

@@ -12,7 +12,7 @@ use crate::{failure, names};
 
 /// The metadata key of a record. It must differ from the keys that identify a lock.
 const RECORD_KEY: &str = "record";
-/// The maximum number of tries when other writers change the record.
+/// How many times a write is tried if other writers keep changing the record.
 const MAX_TRIES: usize = 20;
 
 /// A record, stored as `<token> <revision> <since> <value>`. The value is hex-encoded, because headers must be ASCII.
@@ -79,7 +79,7 @@ impl AzureBackend {
             };
             match written {
                 Ok(()) => return Ok(true),
-                // Another write was faster, perhaps an earlier try of this one whose response was lost.
+                // Another write came first. It may even be our own earlier request, whose response was lost.
                 Err(error) if is_race(&error) => {}
                 Err(error) => return Err(self.store.request_error("can't write the record", &error)),
             }

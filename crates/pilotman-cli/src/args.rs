@@ -236,8 +236,9 @@ pub(crate) struct Run {
 
 #[cfg(unix)]
 impl Run {
-    /// Moves the first positional argument to the command if `--all` replaces NAME. The command must then follow `--`,
-    /// or clap would mistake the command's options for pilotman's. Fails if there is no command.
+    /// With `--all` there is no NAME, so clap has stored the command's first word in `name`. This moves that word to
+    /// `command`. With `--all`, the command must also follow `--`, or clap would mistake its options for pilotman's.
+    /// Fails if that `--` is missing, or if there is no command.
     fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
         if self.all.is_some()
             && let Some(program) = self.name.take()
@@ -379,6 +380,7 @@ pub(crate) struct Top {
     pub(crate) no_color: bool,
 }
 
+// The arguments of `pilotman name`.
 #[derive(Debug, Args)]
 pub(crate) struct Physical {
     /// The name of the lock

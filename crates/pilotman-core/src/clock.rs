@@ -63,7 +63,8 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// The id of an alarm that the clock could not set. The clock wakes the task early, and the task must set it again.
+    /// The id of an alarm that the clock could not set. The clock then wakes the task early, and the task must call
+    /// [`Clock::arm`] again.
     const UNSET_ID: u64 = 0;
 }
 

@@ -19,8 +19,8 @@ pub fn assert_all_findings_listed(crate_directory: &str, listed: &[(&str, &str, 
     let mut in_source = BTreeSet::new();
     for file in submodules.chain([sources.join("doctor.rs")]) {
         let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        for kind in ["problem(", "warning(", "note(", "new("] {
-            for rest in text.split(&format!("Finding::{kind}")).skip(1) {
+        for constructor in ["problem(", "warning(", "note(", "new("] {
+            for rest in text.split(&format!("Finding::{constructor}")).skip(1) {
                 in_source.extend(rest.split('"').nth(1).map(str::to_owned));
             }
         }

@@ -1,4 +1,5 @@
-//! Reads `budgets.toml`, which sets a ceiling for each benchmark metric. A `row` is the name of a benchmark.
+//! Reads `budgets.toml`, which sets a ceiling for each benchmark metric. In this module, `row` is the name of a
+//! benchmark, and a `measure` is a metric.
 
 use std::collections::BTreeMap;
 use std::fs;

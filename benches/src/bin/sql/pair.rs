@@ -10,10 +10,10 @@ use crate::bare::Bare;
 use crate::ours;
 
 const ROUNDS: usize = 61;
-/// A *pair* is an acquire and its release. Rounds are short, so that other work on the machine disturbs few of them.
+/// A *pair* is an acquire and its release. Rounds are short, so that background load disturbs only a few rounds.
 const PAIRS_PER_ROUND: u32 = 40;
 /// The number of locks to hold while counting connections.
-const HELD: usize = 1000;
+const HELD_LOCKS: usize = 1000;
 
 pub(crate) fn measure(port: u16) -> Result<(), Failure> {
     let runtime = Runtime::new()?;
@@ -24,17 +24,18 @@ pub(crate) fn measure(port: u16) -> Result<(), Failure> {
 
 async fn measure_single_task(port: u16) -> Result<(), Failure> {
     let (locks, _) = ours::locks(port, None).await?;
+    // These locks do their I/O on the caller's runtime, and not on the library's I/O thread.
     let (runtime_locks, _) = ours::locks(port, Some(Handle::current())).await?;
     let (mutex, runtime_mutex) = (locks.mutex("pair"), runtime_locks.mutex("pair"));
     let mut bare = Bare::connect(port).await?;
-    let (mut try_acquire_times, mut acquire_times, mut on_runtime) =
+    let (mut try_acquire_times, mut acquire_times, mut on_runtime_times) =
         (Comparison::default(), Comparison::default(), Comparison::default());
     for round in 0..=ROUNDS {
         let start = Instant::now();
         for _ in 0..PAIRS_PER_ROUND {
             bare.try_pair("bare").await?;
         }
-        let bare = micros_per_pair(start, PAIRS_PER_ROUND);
+        let bare_micros = micros_per_pair(start, PAIRS_PER_ROUND);
         let start = Instant::now();
         for _ in 0..PAIRS_PER_ROUND {
             release(mutex.try_acquire().await?.ok_or("the lock was not free")?).await?;
@@ -44,14 +45,14 @@ async fn measure_single_task(port: u16) -> Result<(), Failure> {
         let on_runtime_micros = time_pairs(&runtime_mutex).await?;
         // The first round is a warm-up.
         if round > 0 {
-            try_acquire_times.add(try_acquire_micros, bare);
-            acquire_times.add(acquire_micros, bare);
-            on_runtime.add(on_runtime_micros, bare);
+            try_acquire_times.add(try_acquire_micros, bare_micros);
+            acquire_times.add(acquire_micros, bare_micros);
+            on_runtime_times.add(on_runtime_micros, bare_micros);
         }
     }
     try_acquire_times.report("try-pair");
     acquire_times.report("pair");
-    on_runtime.report("runtime-pair");
+    on_runtime_times.report("runtime-pair");
     locks.close().await;
     runtime_locks.close().await;
     Ok(())
@@ -68,8 +69,8 @@ async fn time_pairs(mutex: &Mutex) -> Result<f64, Failure> {
 
 async fn measure_held_locks(port: u16) -> Result<(), Failure> {
     let (locks, count_sessions) = ours::locks(port, None).await?;
-    let mut guards = Vec::with_capacity(HELD);
-    for number in 0..HELD {
+    let mut guards = Vec::with_capacity(HELD_LOCKS);
+    for number in 0..HELD_LOCKS {
         guards.push(locks.mutex(format!("held:{number}")).acquire().await?);
     }
     figure("held-connections", count_sessions() as f64, "connections");

@@ -66,13 +66,13 @@ impl BlockedSignals {
         self.watched.wait()
     }
 
-    /// Stops this process with `signal`, or its whole group if `group` is set. Returns `true` once it continues.
-    /// Returns `false` at once if the process group is orphaned, so that no shell could continue it.
-    pub(crate) fn stop_by(&self, signal: Signal, group: bool) -> Result<bool, Errno> {
+    /// Uses `signal` to stop this process, or its whole group if `whole_group` is set. Returns `true` once the process
+    /// continues. Returns `false` at once if the group is orphaned: no shell could continue it, so it isn't stopped.
+    pub(crate) fn stop_by(&self, signal: Signal, whole_group: bool) -> Result<bool, Errno> {
         // Send the signal while it is blocked, so that the process stops exactly at the `thread_unblock` call.
         let signals = SigSet::from(signal);
         signals.thread_block()?;
-        if group { kill(Pid::from_raw(0), signal) } else { raise(signal) }?;
+        if whole_group { kill(Pid::from_raw(0), signal) } else { raise(signal) }?;
         signals.thread_unblock()?;
         if self.watched.contains(signal) || signal == Signal::SIGTTOU {
             signals.thread_block()?;
@@ -143,7 +143,7 @@ pub(crate) fn wake_main_thread() {
 /// Terminates this process with `signal`, so that its parent sees the signal. This function returns only if the signal
 /// has no effect, as for PID 1.
 pub(crate) fn die_by(signal: Signal) {
-    // If this fails, the caller exits with 128 + the signal's number.
+    // If the process survives, the caller exits with 128 + the signal's number.
     let _ = raise(signal);
     let _ = SigSet::from(signal).thread_unblock();
 }

@@ -209,7 +209,7 @@ fn in_a_script_ctrl_c_ends_the_script_too() {
         scratch.write("script", &format!("WAIT_TO_BE_ENDED=1 {} run x -- {child}\necho 'went on'\n", binary()));
         session.send("sh script\n");
         session.expect("the child is up");
-        // The second job gets the terminal only after its `read` has stopped it with SIGTTIN. Allow time for that.
+        // The `sh -c` job's `read` causes a SIGTTIN, and only then does the job get the terminal. Allow time for that.
         thread::sleep(Duration::from_millis(200));
         session.send("\x03");
         let printed = session.expect("ready> ");
@@ -256,7 +256,7 @@ fn ctrl_c_ends_the_wait() {
 }
 
 #[test]
-fn stopped_terminal_does_not_delay_time_limit() {
+fn paused_terminal_output_does_not_delay_time_limit() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
     let child = "sh -c 'echo the child is \"\"up; exec sleep 600'";

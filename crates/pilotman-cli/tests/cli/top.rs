@@ -27,7 +27,7 @@ struct Screen {
 struct TerminalState {
     terminal: vt100::Parser,
     /// All bytes that the terminal received.
-    sent: Vec<u8>,
+    received: Vec<u8>,
 }
 
 impl Screen {
@@ -37,7 +37,7 @@ impl Screen {
         let (top, keyboard) = on_terminal(command, Some((24, 80)));
         let state = Arc::new(Mutex::new(TerminalState {
             terminal: vt100::Parser::new(size(24), size(80), 0),
-            sent: Vec::new(),
+            received: Vec::new(),
         }));
         let (mut from, to) = (keyboard.try_clone().unwrap(), state.clone());
         thread::spawn(move || {
@@ -45,7 +45,7 @@ impl Screen {
             while let Ok(length @ 1..) = from.read(&mut buffer) {
                 let mut state = to.lock().unwrap();
                 state.terminal.process(&buffer[..length]);
-                state.sent.extend(&buffer[..length]);
+                state.received.extend(&buffer[..length]);
             }
         });
         Self { top, keyboard, state }
@@ -128,7 +128,7 @@ fn assert_view_survives_restart<S>(
     kill: impl Fn(&mut S) -> std::io::Result<ExitStatus>,
     restart: impl Fn(&mut S) -> std::io::Result<()>,
 ) {
-    let before = hold(url, "nightly");
+    let old_holder = hold(url, "nightly");
     let mut screen = Screen::start(url, &[]);
     let text = screen.expect_text("nightly");
     assert!(text.contains("deploy=blue") && text.contains("1 held"), "{text}");
@@ -138,8 +138,8 @@ fn assert_view_survives_restart<S>(
     screen.press("s");
     screen.expect_text("sort=oldest");
     restart(&mut server).unwrap();
-    drop(before);
-    let _after = hold(url, "migration");
+    drop(old_holder);
+    let _new_holder = hold(url, "migration");
     let text = screen.expect("the new holder", |text| text.contains("migration") && !text.contains("has not answered"));
     assert!(text.contains("1 held"), "{text}");
     screen.press("q");
@@ -168,6 +168,7 @@ fn hung_server_does_not_block_keyboard_input() {
     screen.expect_text("nightly");
     server.freeze().unwrap();
     screen.expect_text("has not answered for");
+    // `\x1b[B` is the Down key, and `\x03` is Ctrl-C.
     screen.press("r\x1b[B");
     screen.expect_text("pid ");
     screen.press("\x03");
@@ -184,6 +185,7 @@ fn file_locks_are_shown_at_any_terminal_size() {
     let text = screen.expect_text("nightly");
     assert!(text.contains("(sh) deploy=blue") && !text.contains("free one") && !text.contains("LOST"), "{text}");
     screen.resize(50, 160);
+    // The LOST column is empty, and only a wide terminal shows empty columns.
     let text = screen.expect_text("LOST");
     assert!(text.contains("1 held") && text.lines().count() == 50, "{text}");
     screen.resize(3, 12);
@@ -213,9 +215,9 @@ fn untrusted_escape_sequences_never_reach_terminal() {
     screen.press("q");
     let state = screen.state.clone();
     screen.finish();
-    let sent = String::from_utf8_lossy(&state.lock().unwrap().sent).into_owned();
+    let received = String::from_utf8_lossy(&state.lock().unwrap().received).into_owned();
     for injected in ["\x1b]0;", "\x07", "\x1b[31mred", "\u{202e}", "\u{9b}", "\x1b[2Jname"] {
-        assert!(!sent.contains(injected), "{injected:?} in {sent:?}");
+        assert!(!received.contains(injected), "{injected:?} in {received:?}");
     }
 }
 
@@ -231,8 +233,9 @@ fn colours_are_left_out_on_request() {
         screen.press("q");
         let state = screen.state.clone();
         screen.finish();
-        let sent = String::from_utf8_lossy(&state.lock().unwrap().sent).into_owned();
-        assert_eq!(sent.contains("\x1b[33m") || sent.contains("38;5;3"), has_color, "{sent:?}");
+        let received = String::from_utf8_lossy(&state.lock().unwrap().received).into_owned();
+        // Either escape sequence selects yellow.
+        assert_eq!(received.contains("\x1b[33m") || received.contains("38;5;3"), has_color, "{received:?}");
     }
     let _ = waiter.kill();
     let _ = waiter.wait();

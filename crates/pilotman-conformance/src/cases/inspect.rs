@@ -44,6 +44,7 @@ fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
         Kind::All(_) => Kind::Mutex,
         kind => kind,
     };
+    // With `Semaphore5`, another client already holds four of the five permits.
     let background_holders = if primitive == Exclusive::Semaphore5 { 4 } else { 0 };
     wait_for_holders(&other, &kind, &name, background_holders);
     let hold = primitive.lock(&client, &name).take();

@@ -103,6 +103,7 @@ fn many_readers(ctx: &Ctx) {
     writer.hold_within(STEP_TIMEOUT).0.release();
 }
 
+/// A read lock can be acquired with each of the four kinds of [`Wait`].
 fn four_ways_to_read(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.name_for(Kind::Writer));
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {

@@ -117,6 +117,7 @@ async fn loss_of_a_compatible_hold_is_not_contention() {
     }
 }
 
+/// An acquire in progress makes a second attempt fail only if the primitive has no room for both.
 #[tokio::test]
 async fn concurrent_acquire_is_contention_only_if_it_leaves_no_room() {
     for primitive in SHARED.into_iter().chain([Primitive::Mutex]) {
@@ -163,7 +164,8 @@ async fn backoff_of_acquire_all_ends_at_the_timeout() {
     let locks =
         Locks::builder(MemoryBackend::new()).clock(clock.clone()).random(Arc::new(SeededRandom::new(1))).build();
     let _guard = locks.mutex("/b").acquire().await.unwrap();
-    // These names may be aliases, so the call releases the first lock and backs off.
+    // Names that look like paths could be aliases of one lock. So the call doesn't wait for "/b" while it holds "/a",
+    // but releases "/a" and backs off.
     let mut wait = pin!(locks.try_acquire_all_for(["/a", "/b"], limit));
     assert!(poll_once(wait.as_mut()).is_pending());
     clock.advance(limit);

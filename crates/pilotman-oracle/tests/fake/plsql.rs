@@ -289,7 +289,7 @@ impl<P: Packages> Block<'_, P> {
         self.expect_symbol(";")
     }
 
-    /// Parses an expression. Returns its value, and also the variable or bind if that is the whole expression.
+    /// Evaluates an expression and returns its value. If the expression is just a variable or a bind, returns that too.
     fn expression(&mut self) -> Result<(Option<Assignable>, Val), OraError> {
         let unbound_error = |name: &str| OraError(1008, format!("ORA-01008: not all variables bound, {name}"));
         match self.next()? {
@@ -316,6 +316,7 @@ impl<P: Packages> Block<'_, P> {
         }
     }
 
+    /// Parses and runs a call. `first` is the first part of the callee's dotted name, and has already been read.
     fn call(&mut self, first: String) -> Result<(Val, Vec<(Assignable, Val)>), OraError> {
         let mut name = first;
         while self.eat_symbol(".") {

@@ -154,6 +154,7 @@ fn each_session_has_its_own_handles() {
     let database = Database::start();
     let (mut one, mut other) = (session(&database), session(&database));
     let (first, second) = (allocate(&mut *one, "a"), allocate(&mut *other, "a"));
+    // The first ten characters of a handle are the id of its lock.
     assert_eq!(first[..10], second[..10], "both sessions have the same lock");
     assert_ne!(first[..10], allocate(&mut *one, "A")[..10], "case matters");
     assert_eq!(release(&mut *one, &first), Value::Number(OWNERSHIP_ERROR));

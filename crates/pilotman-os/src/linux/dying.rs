@@ -1,8 +1,8 @@
 //! Finds out whether a process that the kernel reports dead has really stopped.
 //!
 //! The kernel reports the death when the process's *lock thread*, the owner of its robust futex, ends. That can happen
-//! a moment before the other threads end. One of them may be in a long system call that writes to the protected
-//! resource. So the lock is handed off only when all of them have stopped.
+//! a moment before the other threads end. One of those threads may be in a long system call that writes to the
+//! protected resource. So the lock is handed off only when all threads have stopped.
 
 use std::fs;
 
@@ -15,16 +15,17 @@ pub(crate) fn start_time_of(pid: u32) -> Option<u64> {
 }
 
 fn parse_start(stat: &[u8]) -> Option<u64> {
-    // The command name may contain anything, even half a character where the kernel truncated it. No field after it
+    // The command name may contain anything, even half a character where the kernel truncated it. No later field
     // contains a parenthesis.
     let stat = String::from_utf8_lossy(stat);
     let (_, fields) = stat.rsplit_once(')')?;
+    // The start time is field 22 of the file, and `fields` begins with field 3.
     fields.split_ascii_whitespace().nth(19)?.parse().ok()
 }
 
 /// Returns whether all threads of the process have stopped running. A process that called `exec`, or that `/proc`
-/// doesn't show, counts as stopped. `start` is zero if the start time was unknown when the process joined the lock
-/// table.
+/// doesn't show, counts as stopped. `start` is the start time that the process recorded when it joined the lock table,
+/// or zero if that time was unknown.
 pub(crate) fn has_stopped(pid: u32, start: u64) -> bool {
     match start_time_of(pid) {
         Some(actual_start) if start == 0 || actual_start == start => {}

@@ -1,4 +1,4 @@
-//! The state that a waiter shares with the *lock thread*, the background thread that wakes it.
+//! The state that a waiter shares with the *lock thread*, the background thread that wakes waiters.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use crate::sync::lock;
 /// A waiter's table entry, waker and blockers.
 #[derive(Debug)]
 pub(crate) struct Wait {
-    /// The index of its entry in the table.
+    /// The index of the waiter's entry in the lock table.
     pub(super) entry: u32,
     notified: AtomicBool,
     waker: Mutex<Option<Waker>>,

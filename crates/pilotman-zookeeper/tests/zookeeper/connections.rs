@@ -166,7 +166,7 @@ fn two_members() -> (Proxy, ZooKeeper) {
     (proxy, ZooKeeper::hosts(hosts).unwrap())
 }
 
-/// The driver picks members at random, so this needs many clients.
+/// The driver picks members at random, so the test needs many clients for one of them to pick the silent member.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: clients wait for a silent member"]
 async fn silent_member_does_not_use_up_the_connect_timeout() {
@@ -183,15 +183,16 @@ async fn holds_survive_a_member_that_falls_silent() {
     let (silent, zookeeper) = two_members();
     let clients: Vec<_> = (0..24).map(|_| locks_with(zookeeper.clone())).collect();
     let guards = join_all(clients.iter().map(async |locks| locks.mutex(unique("m")).acquire().await.unwrap())).await;
-    // Let the sessions age, which is the harder case. A new session has its whole timeout left, but an older one counts
-    // from its last confirmed heartbeat.
+    // Let the sessions age, which is the harder case. A new session has its whole timeout left, but an older session's
+    // timeout has been running since its last confirmed heartbeat.
     tokio::time::sleep(ms(4500)).await;
     silent.requests(Flow::Hold);
     tokio::time::sleep(ms(10_000)).await;
     assert_eq!(guards.iter().filter(|guard| guard.state() == HoldState::Lost).count(), 0);
 }
 
-/// After an outage, each queued caller gets its turn with less time left than connecting takes.
+/// Callers queue up during an outage. When a caller's turn comes, too little of its timeout is left to connect. A
+/// session must open nevertheless.
 #[tokio::test(flavor = "multi_thread")]
 async fn session_opens_after_an_outage_under_steady_load() {
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();

@@ -28,7 +28,7 @@ async fn redis_url_opens_redis_locks() {
     guard.release().await.unwrap();
 }
 
-/// .NET programs and cloud portals use these forms.
+/// .NET programs and cloud portals give a server as `host:port` or as a connection string.
 #[tokio::test]
 async fn bare_address_and_connection_string_name_the_same_server() {
     let server = shared("redis").unwrap();
@@ -50,7 +50,7 @@ async fn password_files_and_unix_sockets_work() {
     }
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("redis.sock").display().to_string();
-    // The test kit checks the server as the default user, so leave that user alone and add another.
+    // The test kit's health check connects as the default user, so leave that user alone and add another.
     let server = Node::start(&["--unixsocket", &socket]).unwrap();
     server.cli(&["ACL", "SETUSER", "job", "on", ">p+w/d @%", "~*", "&*", "+@all"]).unwrap();
     let secret = directory.path().join("secret");

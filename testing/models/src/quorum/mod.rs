@@ -1,17 +1,17 @@
 //! Models the mutex hand-off on a two-of-three quorum.
 //!
-//! Each node queues the waiters by their *ticket*, the time at which they began. When a node hands the lock to a
-//! waiter, it notifies that waiter (a *push*).
+//! Each node queues the waiters by their *ticket*, the time at which each began to wait. When a node hands the lock
+//! to a waiter, it notifies that waiter (a *push*).
 //!
 //! Time passes in global ticks. A client may act at any time or never, so pauses need not be modelled as a separate
 //! fault. A request completes at once, unless a fault delays it indefinitely. Later requests on the same connection
 //! then wait behind it. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at
 //! any time, even after requests on the next connection.
 //!
-//! A waiter can offer to *yield*: to give a node's grant up to an earlier waiter. The offer expires after [`OFFER_TTL`]
-//! ticks of the node's clock. While an offer is unanswered, the node's grants don't count. They count again once a
-//! reply shows that the offer has expired on the node. Unlike real clients, the model's clients know the node's time
-//! exactly, and may have two requests in flight per node.
+//! A waiter can offer to *yield*: to pass a node's grant to an earlier waiter. The offer expires after [`OFFER_TTL`]
+//! ticks of the node's clock. While an offer is unanswered, the waiter doesn't count that node's grants. It counts them
+//! again once a reply shows that the offer has expired on the node. Unlike real clients, the model's clients know the
+//! node's time exactly, and can have two requests in flight per node.
 //!
 //! # Guarantees
 //!
@@ -19,9 +19,9 @@
 //! the nodes are empty within the test's bound.
 //!
 //! A waiter that is queued on a quorum is not overtaken by a later one. This is true under any single fault, if waiters
-//! refresh their queue entries in every tick. The guarantee does not apply if the later waiter gets an earlier
-//! timestamp, or if the earlier waiter lets its entries expire. Even then, every waiter is served: tickets increase
-//! with time, so new waiters eventually queue behind it.
+//! refresh their queue entries in every tick. The guarantee does not apply if clock skew gives the later waiter an
+//! earlier ticket, or if the earlier waiter lets its entries expire. Even then, every waiter is served: tickets
+//! increase with time, so new waiters eventually queue behind the overtaken one.
 //!
 //! If only two nodes have a hold's key, a clock step or a deleted key on one of them can break the hold before any
 //! client notices. A hold that all nodes have renewed survives either fault.
@@ -30,8 +30,8 @@
 //! real clients shorten each lease. A renewal or a release reaches all nodes in one step, unless a fault delays it on
 //! one node.
 //!
-//! Clients with the same [`Plan`] are interchangeable, so they begin in order. States that differ only by a permutation
-//! of nodes are merged.
+//! Clients with the same [`Plan`] are interchangeable, so the model starts them in a fixed order. States that differ
+//! only by a permutation of nodes are merged.
 
 mod client;
 mod fair;
@@ -74,13 +74,13 @@ pub enum Plan {
 pub enum Mutant {
     /// A renewal recreates a missing key, and counts that node toward its quorum.
     RenewalCreates,
-    /// A node on which the holder has just restored the key counts toward the same renewal round.
+    /// The holder restores a missing key on a node, and counts that node toward the renewal that found the key missing.
     CountsFilled,
     /// A node that lost its data votes at once.
     NoQuarantine,
     /// A vote is kept while an offer to yield is in flight.
     VotesWhileYielding,
-    /// A waiter accepts a push for an earlier queue entry.
+    /// A waiter accepts a push that was meant for one of its previous queue entries.
     AcceptsStalePush,
     /// The lease of a pushed vote is measured from the push's arrival.
     FromArrival,
@@ -92,7 +92,7 @@ pub enum Mutant {
     WholeLease,
     /// Yield offers never expire.
     YieldsLate,
-    /// A node's grant counts while an unanswered offer may still yield it.
+    /// A node's grant counts although an unanswered offer could still make the node pass it to another waiter.
     IgnoresOffer,
     /// A holder forgets the offers that it made as a waiter.
     ForgetsOffer,
@@ -115,7 +115,7 @@ pub struct Setup {
     pub refresh_every_tick: bool,
     /// Whether to check that no later waiter overtakes one that is queued on a quorum.
     pub ordered: bool,
-    /// The deadline for serving all waiters once faults stop, in ticks.
+    /// The number of ticks within which all waiters must be served and the nodes must be empty, once faults stop.
     pub bound: u8,
     /// The defect, if any.
     pub mutant: Option<Mutant>,
@@ -144,9 +144,9 @@ pub enum Act {
     Renew,
     /// A holder releases.
     Release,
-    /// A node runs the first script that is in flight.
+    /// A node runs the client's oldest delayed request.
     Serve,
-    /// A node runs a script from a closed connection.
+    /// A node runs a request from a closed connection.
     ServeStray,
     /// A client reads a late reply.
     ReceiveAnswer,
@@ -169,14 +169,14 @@ pub enum Act {
     Step {
         /// The size of the step, in ticks.
         by: u8,
-        /// A client notices the step before the next request.
+        /// The step is noticed before the next request, so the node goes into quarantine.
         noticed: bool,
     },
     /// The key of the mutex is deleted on a node.
     Vanish,
 }
 
-/// Which message of a step is delayed or lost.
+/// Which message of an action is delayed or lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// No message is delayed.
@@ -222,7 +222,7 @@ impl Quorum {
         self.setup.mutant == Some(mutant)
     }
 
-    /// Returns the worst-case number of fault-free ticks needed to serve all waiters, and to empty the nodes.
+    /// Returns two worst cases, in fault-free ticks: the time to serve all waiters, and the time to empty the nodes.
     pub fn slowest(&self) -> (u8, u8) {
         let slowest = self.slowest.borrow();
         (slowest.served, slowest.quiet)
@@ -256,16 +256,16 @@ impl Model for Quorum {
             }
         };
         add(!self.setup.refresh_every_tick || self.all_waiters_refreshed(state), 0, Act::Tick);
-        let left = state.left;
+        let faults_left = state.left;
         for (node_index, node) in state.nodes.iter().enumerate() {
-            add(!node.down && state.can_inject(left.down), node_index, Act::Down);
+            add(!node.down && state.can_inject(faults_left.down), node_index, Act::Down);
             add(node.down, node_index, Act::Up);
-            add(state.can_inject(left.restart), node_index, Act::Restart);
+            add(state.can_inject(faults_left.restart), node_index, Act::Restart);
             for by in 1..=2 {
-                add(state.can_inject(left.step), node_index, Act::Step { by, noticed: true });
-                add(state.can_inject(left.step_unnoticed), node_index, Act::Step { by, noticed: false });
+                add(state.can_inject(faults_left.step), node_index, Act::Step { by, noticed: true });
+                add(state.can_inject(faults_left.step_unnoticed), node_index, Act::Step { by, noticed: false });
             }
-            add(node.lock.is_some() && state.can_inject(left.vanish), node_index, Act::Vanish);
+            add(node.lock.is_some() && state.can_inject(faults_left.vanish), node_index, Act::Vanish);
         }
         for client in 0..self.setup.plans.len() {
             self.possible_actions(state, client, &mut |action| actions.push(action));

@@ -27,6 +27,7 @@ impl Run<'_> {
                     let mut columns = columns.iter().filter(|_| matches_alias(alias));
                     columns.find(|column| column.name.eq_ignore_ascii_case(name)).map(|column| column.kind)
                 });
+                // If the column isn't found, assume `nvarchar(128)`, SQL Server's type for names.
                 found.or(Some(Type::Text(Some(128))))
             }
             Expression::Call(name, arguments) => self.type_of_call(name, arguments, source_columns),

@@ -21,10 +21,10 @@ async fn locks_are_reentrant_and_each_grant_needs_a_release() {
         for _ in 0..3 {
             assert_eq!(lock(&mut one, "x", mode, 0).await, 0, "{mode}");
         }
-        for left in [2, 1, 0] {
+        for references_left in [2, 1, 0] {
             assert_eq!(lock(&mut two, "x", "Exclusive", 0).await, -1);
             assert_eq!(release(&mut one, "x").await.unwrap(), 0);
-            assert_eq!(server.locks().first().map_or(0, |row| row.references), left);
+            assert_eq!(server.locks().first().map_or(0, |row| row.references), references_left);
         }
         assert_eq!(lock(&mut two, "x", "Exclusive", 0).await, 0);
         assert_eq!(release(&mut two, "x").await.unwrap(), 0);
@@ -93,6 +93,7 @@ async fn mode_compatibility_matches_the_documentation_over_the_wire() {
         for (asked, expected) in modes.into_iter().zip(row) {
             assert_eq!(lock(&mut one, "x", held, 0).await, 0);
             let query = format!("SELECT APPLOCK_TEST('public', 'x', '{asked}', 'Session')");
+            // `APPLOCK_TEST` returns 1 or 0 where `sp_getapplock` returns 0 or -1.
             assert_eq!(query_int(&mut two, &query).await, expected + 1, "{held}, then {asked}");
             assert_eq!(lock(&mut two, "x", asked, 0).await, expected, "{held}, then {asked}");
             assert_eq!(query_text(&mut one, "SELECT APPLOCK_MODE('public', 'x', 'Session')").await, held);

@@ -66,9 +66,9 @@ async fn views_show_holders_and_waiters() {
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     let name = "x".repeat(40);
     assert_eq!(crate::common::lock(&mut one, &name, "Shared", 0).await, 0);
-    let waiting = name.clone();
+    let waiter_name = name.clone();
     let task =
-        tokio::spawn(async move { crate::common::try_get(&mut two, &waiting, "Exclusive", "Session", None).await });
+        tokio::spawn(async move { crate::common::try_get(&mut two, &waiter_name, "Exclusive", "Session", None).await });
     crate::common::until_waiting(&server, &name, 1).await;
     let query = "SELECT CAST(l.request_session_id AS int), l.request_mode, l.request_status, l.resource_description, s.program_name, s.host_name, s.login_name FROM sys.dm_tran_locks AS l LEFT JOIN sys.dm_exec_sessions AS s ON s.session_id = l.request_session_id WHERE l.resource_type = 'APPLICATION' AND l.resource_database_id = DB_ID()";
     let rows = one.simple_query(query).await.unwrap().into_first_result().await.unwrap();
@@ -146,6 +146,7 @@ async fn unknown_statement_is_an_error_and_is_recorded() {
     assert_eq!(error_number(batch(&mut driver, "EXEC sp_no_such_thing").await), 2812);
     assert_eq!(error_number(batch(&mut driver, "SELECT 1 FROM sys.no_such_thing").await), 208);
     assert_eq!(error_number(batch(&mut driver, "SELECT @no").await), 137);
+    // The undeclared variable does not count as an unknown statement.
     assert_eq!(server.unknown_statements().len(), 4);
     // The connection is still usable.
     assert_eq!(query_text(&mut driver, "SELECT N'it''s' + 'x'").await, "it'sx");
