@@ -98,11 +98,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Builds `programs` in release mode. Always selects both packages, so that every call builds the dependencies with the
-/// same features.
-fn build(programs: &[&str]) -> Result<()> {
+/// Builds the binaries that `cargo_flags` select, in release mode. Always selects both packages, so that every call
+/// builds the dependencies with the same features.
+fn build(cargo_flags: &[&str]) -> Result<()> {
     let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
-    shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(programs))
+    shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(cargo_flags))
 }
 
 fn run_peers(options: &Options, groups: &[String]) -> Result<()> {

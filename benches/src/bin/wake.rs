@@ -8,6 +8,7 @@ use std::time::Duration;
 use pilotman::blocking::{Locks, Mutex};
 use pilotman_bench::{Failure, figure, machine_time, milliseconds, quantile, release_blocking};
 
+/// How many releases and how many crashes are measured.
 const RELEASES: u64 = 151;
 const CRASHES: u64 = 51;
 const NAME: &str = "wake";
@@ -37,6 +38,7 @@ fn report(event: &str, latencies: &[f64]) {
 /// Returns how long the holder keeps the lock: long enough for the waiter to block, and varied so that a polling
 /// waiter can't synchronize with it.
 fn hold_time(round: u64) -> Duration {
+    // 7 919 is a prime, which scatters the rounds between 10 and 30 ms.
     Duration::from_micros(10_000 + round * 7_919 % 20_000)
 }
 
@@ -44,10 +46,10 @@ fn latency_after_release(mutex: &Mutex, holder: &mut Holder, round: u64) -> Resu
     holder.send(&format!("hold {}", hold_time(round).as_micros()))?;
     holder.expect("held")?;
     let guard = mutex.acquire()?;
-    let acquired = machine_time();
-    let released = Duration::from_nanos(holder.read_line()?.parse()?);
+    let acquired_at = machine_time();
+    let released_at = Duration::from_nanos(holder.read_line()?.parse()?);
     release_blocking(guard)?;
-    Ok(milliseconds(acquired.saturating_sub(released)))
+    Ok(milliseconds(acquired_at.saturating_sub(released_at)))
 }
 
 fn latency_after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Failure> {
@@ -56,15 +58,15 @@ fn latency_after_crash(mutex: &Mutex, url: &str, round: u64) -> Result<f64, Fail
     holder.expect("held")?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
         thread::sleep(hold_time(round));
-        let killed = machine_time();
+        let killed_at = machine_time();
         holder.process.kill()?;
-        Ok(killed)
+        Ok(killed_at)
     });
     let guard = mutex.acquire()?;
-    let acquired = machine_time();
-    let killed = killer.join().map_err(|_| "the killing thread panicked")??;
+    let acquired_at = machine_time();
+    let killed_at = killer.join().map_err(|_| "the killing thread panicked")??;
     release_blocking(guard)?;
-    Ok(milliseconds(acquired.saturating_sub(killed)))
+    Ok(milliseconds(acquired_at.saturating_sub(killed_at)))
 }
 
 /// A child process that holds the lock.
@@ -124,9 +126,9 @@ pub(crate) fn run_holder(url: &str) -> Result<(), Failure> {
             }
         };
         thread::sleep(Duration::from_micros(micros));
-        let released = machine_time();
+        let released_at = machine_time();
         release_blocking(guard)?;
-        println!("{}", released.as_nanos());
+        println!("{}", released_at.as_nanos());
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ const EXTRA_TIME: Duration = Duration::from_secs(5);
 
 type AttemptMap = HashMap<AttemptId, AttemptState>;
 
-/// The attempts whose requests are still running, and the waiters whose last try was refused.
+/// The attempts whose requests are still running, and those of waiters whose last request acquired nothing.
 #[derive(Default)]
 pub(crate) struct InFlight {
     attempts: Arc<Mutex<AttemptMap>>,
@@ -50,13 +50,13 @@ impl InFlight {
     pub(crate) async fn attempt(&self, store: &Arc<Store>, attempt: &Attempt) -> Result<Option<Acquired>> {
         let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
         let (end_sender, end_receiver) = watch::channel(false);
+        let previous_state = self.attempts().insert(id, AttemptState::Pending(end_receiver));
         // If this waiter's previous try was refused, expect the blob to exist.
-        let before = self.attempts().insert(id, AttemptState::Pending(end_receiver));
-        let request = lock.request(attempt.spec.lease, !matches!(before, Some(AttemptState::Refused)));
-        let (reply, answer) = oneshot::channel();
+        let request = lock.request(attempt.spec.lease, !matches!(previous_state, Some(AttemptState::Refused)));
+        let (reply, reply_receiver) = oneshot::channel();
         let runtime = self.runtime.get_or_init(Handle::current);
         runtime.spawn(run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end_sender));
-        let answer = answer.await.unwrap_or_else(|_| {
+        let answer = reply_receiver.await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").may_have_taken_effect())
         });
         let acquired_nothing = match &answer {
@@ -72,7 +72,8 @@ impl InFlight {
         answer
     }
 
-    /// Spawns a task on the runtime that runs attempts. The runtime is known once any hold exists.
+    /// Spawns a task on the runtime that runs attempts. Does nothing before the first attempt, but no hold exists
+    /// at that point.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(runtime) = self.runtime.get() {
             runtime.spawn(task);
@@ -136,7 +137,7 @@ async fn run_attempt(
     end_sender.send_replace(true);
     while may_hold_lease && let Err(error) = hold::undo(&store, blob, &id).await {
         tracing::debug!(%error, "can't release an unwanted lease yet");
-        // A finite lease expires by itself, so don't retry.
+        // Retry only for an infinite lease. A finite one expires by itself.
         let (None, Some(environment)) = (request.lease, store.environment()) else { break };
         Sleep::new(environment.clock.clone(), EXTRA_TIME).await;
     }
@@ -259,11 +260,11 @@ mod tests {
     async fn refused_attempt_is_remembered_only_for_waiters() {
         // Nothing listens on port 1, so the attempt definitely has no effect.
         let (store, in_flight) = (store(1), InFlight::default());
-        for (waits, remembered) in [(false, 0), (true, 1)] {
+        for (waits, expected_entries) in [(false, 0), (true, 1)] {
             let attempt = attempt(&store, 9, waits);
             let error = in_flight.attempt(&store, &attempt).await.err().expect("nothing listens");
             assert!(error.has_no_effect(), "{error}");
-            assert_eq!(in_flight.attempts().len(), remembered);
+            assert_eq!(in_flight.attempts().len(), expected_entries);
             assert_eq!(in_flight.take_refused(&attempt), waits);
             assert!(in_flight.attempts().is_empty());
         }

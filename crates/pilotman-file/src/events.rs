@@ -31,8 +31,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Event {
     /// A file description was closed, so its lock may become free a moment later. A status check causes this event too.
     Closed,
-    /// Any other reason to check the file again, such as a release, a removal or the periodic check. Unlike after
-    /// `Closed`, the change is already complete.
+    /// Any other reason to check the file again, such as a release, a removal or the periodic check. The change
+    /// has already taken effect, which isn't certain for `Closed`.
     Other,
 }
 
@@ -63,7 +63,7 @@ impl fmt::Debug for Subscription {
 }
 
 /// Calls `listener` for each event of the open file. The listener runs on the event thread and must not block. Fails if
-/// the file can't be watched, unless `interest` is [`Interest::Loss`].
+/// the file can't be watched, unless `interest` is [`Interest::Loss`]: such a listener is still called every second.
 pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: Listener) -> Result<Subscription, Errno> {
     let watcher = Watcher::get();
     let mut registry = watcher.registry();
@@ -81,15 +81,15 @@ pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: List
     let listener_id = registry.last_listener_id;
     registry.listeners.entry(watch).or_default().push((listener_id, interest, listener));
     let subscription = Subscription { watcher: watcher.clone(), watch, listener_id };
-    if !registry.is_running {
-        let running = watcher.clone();
-        let started = std::thread::Builder::new().name("pilotman-events".into()).spawn(move || running.run());
+    if !registry.is_thread_running {
+        let thread_watcher = watcher.clone();
+        let started = std::thread::Builder::new().name("pilotman-events".into()).spawn(move || thread_watcher.run());
         if let Err(error) = started {
             // Unlock the registry first: returning drops the subscription, which locks the registry again.
             drop(registry);
             return Err(Errno::from_io_error(&error).unwrap_or(Errno::AGAIN));
         }
-        registry.is_running = true;
+        registry.is_thread_running = true;
     }
     Ok(subscription)
 }
@@ -132,10 +132,10 @@ struct Watcher {
 
 #[derive(Default)]
 struct Registry {
-    /// The listeners, keyed by watch descriptor.
+    /// The listeners and their ids, keyed by watch descriptor. Those under `None` have no watch.
     listeners: HashMap<Option<i32>, Vec<(u64, Interest, Listener)>>,
     last_listener_id: u64,
-    is_running: bool,
+    is_thread_running: bool,
 }
 
 impl Registry {
@@ -212,7 +212,7 @@ impl Watcher {
             let listeners = {
                 let mut registry = self.registry();
                 if registry.listeners.is_empty() {
-                    registry.is_running = false;
+                    registry.is_thread_running = false;
                     return;
                 }
                 registry.listeners(|interest| interest == Interest::Loss)
@@ -290,7 +290,7 @@ mod tests {
             assert_eq!(lost.recv_timeout(TEST_TIMEOUT), Ok(Event::Other));
         }
         drop(loss);
-        // The thread ends without subscriptions; the next one starts it again.
+        // The thread ends when no subscription is left. The next subscription starts it again.
         std::thread::sleep(CHECK_INTERVAL * 5 / 2);
         let (_loss, lost) = listen(&file, Interest::Loss);
         assert_eq!(lost.recv_timeout(TEST_TIMEOUT), Ok(Event::Other));

@@ -20,7 +20,7 @@ use crate::shared::Shared;
 use crate::slot;
 use crate::token::Counter;
 
-/// A permit whose count doesn't matter: finding the holders needs only the kind of lock.
+/// A permit of a semaphore of arbitrary size. Only the kind of lock matters for finding the holders.
 const ANY_PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
 /// Returns the holders of the mutex, the reader-writer lock and the semaphore that have the target's name.
@@ -95,7 +95,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
     let mut bases: BTreeMap<OsString, Vec<LockPath>> = BTreeMap::new();
     for entry in entries(directory)? {
         let Some(name) = entry.to_str() else { continue };
-        let (base, name_files) = if let Some(base) = name.strip_suffix(names::PERMITS) {
+        let (base, files_with_name) = if let Some(base) = name.strip_suffix(names::PERMITS) {
             (
                 base,
                 permit_files(shared, &LockPath::new(directory, entry.clone())?).unwrap_or_default().into_iter().next(),
@@ -111,11 +111,11 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if base.is_empty() || base.starts_with(".pilotman-") || is_sidecar || !is_lock_name {
             continue;
         }
-        bases.entry(base.into()).or_default().extend(name_files);
+        bases.entry(base.into()).or_default().extend(files_with_name);
     }
     let holders = Holders::read(shared, None);
     let mut list = Vec::new();
-    for (file, name_files) in bases {
+    for (file, files_with_name) in bases {
         if !is_file_or_gone(&directory.join(&file)) {
             continue;
         }
@@ -130,7 +130,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
             }
         };
         inspection.name = exact_name;
-        for lock_path in name_files {
+        for lock_path in files_with_name {
             if inspection.name.is_none() {
                 inspection.name = stored_name(shared, &lock_path);
             }
@@ -168,33 +168,33 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
         Primitive::Permit(_) => permit_files(shared, &lock_path)?,
         _ => vec![lock_path],
     };
-    let found = Holders::read(shared, Some(&files));
-    let mut broken = Vec::new();
+    let all_holders = Holders::read(shared, Some(&files));
+    let mut evicted = Vec::new();
     for file in files {
-        let holders = found.of(&file, target.primitive)?;
-        // Readers share a file, so they lose it together.
+        let holders = all_holders.of(&file, target.primitive)?;
+        // Readers share one file, so removing it evicts all of them.
         if holders.is_empty() || shown.is_some_and(|shown| holders.iter().any(|holder| !shown.contains(holder))) {
             continue;
         }
         let Some(directory) = directory::open(&file.directory, shared.trust)? else { continue };
         // A file that the user chose may have valuable content. Keep it if it contains anything but a lock's name,
         // which is all that this backend writes.
-        let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|found| found.len() > 0);
+        let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|metadata| metadata.len() > 0);
         if base.is_exact && has_content() && stored_name(shared, &file).is_none() {
             return Err(unusable(
                 &file.path,
                 "is not empty, and breaking the lock would delete it",
                 "terminate the process that holds the lock, or move the file away",
             )
-            .no_effect(broken.is_empty()));
+            .no_effect(evicted.is_empty()));
         }
         match rustix::fs::unlinkat(&directory, &file.name, AtFlags::empty()) {
             // Another process may have removed it just now.
-            Ok(()) | Err(Errno::NOENT) => broken.extend(holders),
+            Ok(()) | Err(Errno::NOENT) => evicted.extend(holders),
             Err(errno) => return Err(failed("can't remove", &file.path, errno)),
         }
     }
-    Ok(broken)
+    Ok(evicted)
 }
 
 #[cfg(test)]

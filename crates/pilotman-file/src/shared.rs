@@ -18,8 +18,8 @@ use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::waiters::{OtherWaiters, Waiters};
 
-/// Without a waiter table, a release can't tell whether others wait. One release in this many then assumes that they
-/// do, so that this process lets them go first.
+/// Without a waiter table, a release can't tell whether others wait. So once per this many releases, this
+/// process assumes that they do, and lets them go first.
 const RELEASES_PER_ASSUMED_WAITER: u32 = 16;
 
 #[derive(Debug)]
@@ -54,8 +54,8 @@ impl Shared {
         self.environment.get().map_or("", Environment::labels)
     }
 
-    /// Returns whether to record holders. Setting labels turns this on, because they are only visible in holder
-    /// records.
+    /// Returns whether to record holders. This is always true if the program has labels, because labels are only
+    /// visible in holder records.
     pub(crate) fn records_holders(&self) -> bool {
         self.options.record_holder || !self.labels().is_empty()
     }

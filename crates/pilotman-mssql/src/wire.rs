@@ -40,7 +40,7 @@ pub(crate) async fn log_in(
     reply_timeout: Duration,
 ) -> Result<Tiberius, Failure> {
     let (traffic, stream) = (socket.traffic(), socket.stream());
-    // TLS runs below the driver, which would wrongly warn that the connection is not encrypted. Mute its log.
+    // The transport does TLS, so the driver would wrongly warn that the connection is not encrypted. Mute the driver.
     let login = Inner::connect(config, transport.compat_write()).with_subscriber(Dispatch::none());
     Ok(Tiberius { inner: catch_panic(login).await?, traffic, stream, clock, reply_timeout })
 }

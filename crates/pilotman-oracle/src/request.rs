@@ -50,7 +50,7 @@ impl Request for OracleRequest {
     }
 
     fn is_alone(&self) -> bool {
-        // A later upgrade may block the session, so it must carry no other holds.
+        // A later upgrade may block the session, so the session must carry no other holds.
         self.mode == Mode::Upgradeable
     }
 }

@@ -13,7 +13,7 @@ use tokio::time;
 
 #[tokio::main]
 async fn main() -> Result<(), examples::Error> {
-    // The program starts itself with arguments to run each writer in a process of its own.
+    // Each writer is a child process that runs this same program, with three arguments.
     let arguments: Vec<String> = env::args().skip(1).collect();
     if let [name, url, report] = &arguments[..] {
         return write(name, url, Path::new(report)).await;

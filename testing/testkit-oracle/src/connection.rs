@@ -28,7 +28,7 @@ const MARKER_BREAK: u8 = 1;
 const MARKER_RESET: u8 = 2;
 const MARKER_INTERRUPT: u8 = 3;
 
-/// Signals that a connection has ended. Protocol errors are recorded in [`Shared`] first.
+/// Signals that a connection has ended. If a protocol error ended it, that error is already recorded in [`Shared`].
 struct Disconnected;
 
 type Step<T = ()> = Result<T, Disconnected>;
@@ -47,7 +47,7 @@ struct Connection {
     sid: Arc<OnceLock<Sid>>,
     cursors: Cursors,
     last_cursor: u16,
-    /// The reply to a fetch from the `REF CURSOR` that was opened last.
+    /// The rows of the most recently opened `REF CURSOR`, encoded as the reply to a fetch.
     unfetched_rows: Option<Writer>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn serve(shared: &Arc<Shared>, connection_id: u64, stream: TcpStream)
 }
 
 /// Forwards the client's packets to the thread that executes calls. Passes an interrupt directly to the lock table,
-/// because that thread may be waiting for a lock.
+/// because the executing thread may be waiting for a lock.
 fn read_packets(
     shared: &Shared,
     connection_id: u64,
@@ -110,7 +110,7 @@ impl Connection {
             return Err(Disconnected);
         };
         let requested_packet_size = size_bytes.iter().fold(0, |value, byte| value << 8 | usize::from(*byte));
-        // Long connect data arrives in later packets. The offset counts from the beginning of the header.
+        // If the connect data is long, it arrives in later packets. The offset includes the 8-byte header.
         let mut data = body.get(usize::max(offset, 8) - 8..).unwrap_or_default().to_vec();
         while data.len() < length {
             let next = packet::read(&mut stream, Length::Short).ok().flatten().ok_or(Disconnected)?;
@@ -161,7 +161,7 @@ impl Connection {
         if let Some(sid) = self.sid.get() {
             self.shared.set_labels(*sid, piggybacks.labels);
         }
-        let (reply, answer) = match call {
+        let (reply_kind, answer) = match call {
             Call::Protocol => (Reply::Protocol, message::protocol()),
             Call::DataTypes => (Reply::DataTypes, message::data_types()),
             Call::Login { is_second: false, user, pairs } => (Reply::Challenge, self.challenge(&user, pairs)),
@@ -175,7 +175,7 @@ impl Connection {
             },
             call => return self.session_call(call),
         };
-        self.reply(reply, answer)
+        self.reply(reply_kind, answer)
     }
 
     /// Answers a call that requires a logged-in session.
@@ -189,7 +189,7 @@ impl Connection {
             Call::Execute(Execute { sql: None, cursor, .. }) => *cursor,
             _ => 0,
         };
-        let (reply, result) = match call {
+        let (reply_kind, result) = match call {
             Call::Execute(execute) => (Reply::Execute, self.execute(sid, execute)),
             Call::Fetch => {
                 (Reply::Execute, self.unfetched_rows.take().ok_or_else(|| OraError::new(1002, "fetch out of sequence")))
@@ -209,14 +209,14 @@ impl Connection {
             Call::Protocol | Call::DataTypes | Call::Login { .. } => return Err(Disconnected),
         };
         match result {
-            Ok(answer) => self.reply(reply, answer),
+            Ok(answer) => self.reply(reply_kind, answer),
             Err(error) => {
                 // An interrupt is always answered with a marker.
                 if shared.settings.marks_errors || error.code == INTERRUPTED {
-                    self.send(reply, &marker(MARKER_BREAK))?;
+                    self.send(reply_kind, &marker(MARKER_BREAK))?;
                     self.await_reset()?;
                 }
-                self.reply(reply, message::failed(&error, cursor))?;
+                self.reply(reply_kind, message::failed(&error, cursor))?;
                 // ORA-00028 means that the session was killed, so close its connection.
                 if error.code == 28 { Err(Disconnected) } else { Ok(()) }
             }
@@ -378,20 +378,20 @@ impl Connection {
         }
     }
 
-    fn reply(&mut self, reply: Reply, answer: Writer) -> Step {
+    fn reply(&mut self, reply_kind: Reply, answer: Writer) -> Step {
         let bytes = packet::write(packet::DATA, Length::Long, &answer.into_bytes(), self.max_packet_size);
-        self.send(reply, &bytes)
+        self.send(reply_kind, &bytes)
     }
 
-    fn send(&mut self, reply: Reply, bytes: &[u8]) -> Step {
+    fn send(&mut self, reply_kind: Reply, bytes: &[u8]) -> Step {
         let injector = &self.shared.injector;
         injector.wait_while_blocked(self.connection_id);
         if injector.is_stopped() {
-            // Don't send grants for locks that the server's shutdown has freed.
+            // Shutting down frees locks, which could grant them to waiters. Don't send those grants.
             return Err(Disconnected);
         }
         let mut write = |bytes: &[u8]| self.stream.write_all(bytes).map_err(|_| Disconnected);
-        match injector.take(reply) {
+        match injector.take(reply_kind) {
             None => write(bytes),
             Some(Fault::Cut(count)) => {
                 write(&bytes[..count.min(bytes.len())])?;

@@ -35,7 +35,7 @@ pub(crate) fn options(endpoint: &str, container: &str) -> AzureBlob {
     key_options(endpoint, container).create_container(true)
 }
 
-/// Returns options with the account key for an existing container.
+/// Returns options that use the account key and don't create the container.
 pub(crate) fn key_options(endpoint: &str, container: &str) -> AzureBlob {
     AzureBlob::endpoint(endpoint, container).unwrap().account_key(KEY).unwrap()
 }
@@ -107,7 +107,7 @@ pub(crate) async fn lease_state(blob: &BlobClient) -> Option<LeaseState> {
     }
 }
 
-/// Waits for a future that must finish.
+/// Waits for a future, and panics if it takes longer than [`TIMEOUT`].
 pub(crate) async fn with_timeout<T>(expectation: &str, work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until: {expectation}"))
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 pub(crate) struct StubProxy {
     pub(crate) port: u16,
     answer: watch::Sender<Option<Vec<u8>>>,
-    answered: Arc<AtomicUsize>,
+    answered_count: Arc<AtomicUsize>,
 }
 
 /// Builds an Azure error response.
@@ -25,19 +25,19 @@ pub(crate) fn error_response(status: &str, code: &str) -> Vec<u8> {
 }
 
 impl StubProxy {
-    /// Starts a proxy for the service on this port of 127.0.0.1. It forwards everything until `respond_with` is called.
+    /// Starts a proxy to the service at `127.0.0.1:port`. It forwards everything until `respond_with` is called.
     pub(crate) async fn in_front_of(port: u16) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let proxy_port = listener.local_addr().unwrap().port();
         let (answer, rule) = watch::channel(None);
-        let answered = Arc::new(AtomicUsize::new(0));
-        let count = answered.clone();
+        let answered_count = Arc::new(AtomicUsize::new(0));
+        let count = answered_count.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 tokio::spawn(serve(client, port, rule.clone(), count.clone()));
             }
         });
-        Self { port: proxy_port, answer, answered }
+        Self { port: proxy_port, answer, answered_count }
     }
 
     /// From now on, sends this response to every request.
@@ -52,7 +52,7 @@ impl StubProxy {
 
     /// Returns how many requests the proxy has answered itself, without forwarding them.
     pub(crate) fn answered(&self) -> usize {
-        self.answered.load(Ordering::SeqCst)
+        self.answered_count.load(Ordering::SeqCst)
     }
 }
 
@@ -62,7 +62,7 @@ async fn serve(
     mut client: TcpStream,
     port: u16,
     mut rule: watch::Receiver<Option<Vec<u8>>>,
-    answered: Arc<AtomicUsize>,
+    answered_count: Arc<AtomicUsize>,
 ) {
     let answer = rule.borrow_and_update().clone();
     let work = async {
@@ -80,7 +80,7 @@ async fn serve(
             received.extend(&part[..count]);
             // The requests for locks have no body.
             if received.ends_with(b"\r\n\r\n") {
-                answered.fetch_add(1, Ordering::SeqCst);
+                answered_count.fetch_add(1, Ordering::SeqCst);
                 client.write_all(&answer).await?;
                 // Without a `content-length`, closing the connection marks the end of the response.
                 if !answer.windows(14).any(|part| part == b"content-length") && !answer.is_empty() {

@@ -56,8 +56,8 @@ pub(super) fn adopt_orphans() -> Result<(), Errno> {
     Ok(())
 }
 
-/// Returns `false` on Linux if `/proc` can't be used to find descendants outside the job's process group. Other systems
-/// never find them, but return `true`, so that `run` doesn't warn every time.
+/// Returns `false` on Linux if `/proc` can't be used to find descendants outside the job's process group. On other
+/// systems they can never be found, but this returns `true`, so that `run` doesn't warn every time.
 pub(super) fn can_find_descendants() -> bool {
     !cfg!(target_os = "linux") || has_own_proc()
 }
@@ -129,21 +129,22 @@ pub(super) fn terminate_all(except: Option<Pid>) {
     signal_all_except(Signal::SIGTERM, &groups.collect::<Vec<_>>(), &[]);
 }
 
-/// Returns the process groups that get `SIGTERM` through a nested wrapper: those of its guardian and its command.
+/// Returns the process groups that get `SIGTERM` through a nested wrapper: those of its guardian and its job.
 #[cfg(target_os = "linux")]
 fn forwarded_groups() -> Vec<Pid> {
     use nix::unistd::getsid;
 
     let (mut found, mut groups) = (Vec::new(), Vec::new());
     find_descendants(Pid::this(), &[], &mut found);
-    let forwards = |pid: Pid| kill(pid, None).is_ok() && stat(pid).is_some_and(|stat| stat.reacts_to_term);
+    let can_forward = |pid: Pid| kill(pid, None).is_ok() && stat(pid).is_some_and(|stat| stat.reacts_to_term);
     for guardian in found.iter().filter(|process| process.stat.is_guardian).map(|process| process.pid) {
         let wrapper = with_descriptor(|| super::wrapper::wrapper_of_guardian(guardian.as_raw()));
-        if wrapper.is_some_and(forwards) && forwards(guardian) {
-            // The command is the oldest child. A child in another session is a daemon that has outlived it.
-            let command = children(guardian).into_iter().min_by_key(|child| stat(*child).map(|stat| stat.started));
+        if wrapper.is_some_and(can_forward) && can_forward(guardian) {
+            // The job is the guardian's oldest child, unless that child is in another session: then it is a daemon that
+            // has outlived the job.
+            let job = children(guardian).into_iter().min_by_key(|child| stat(*child).map(|stat| stat.started));
             groups.push(guardian);
-            groups.extend(command.filter(|command| getsid(Some(*command)) == getsid(Some(guardian))));
+            groups.extend(job.filter(|job| getsid(Some(*job)) == getsid(Some(guardian))));
         }
     }
     groups
@@ -154,8 +155,8 @@ fn forwarded_groups() -> Vec<Pid> {
 fn signal_all_except(signal: Signal, groups: &[Pid], subtrees: &[Pid]) -> usize {
     let mut found = Vec::new();
     find_descendants(Pid::this(), subtrees, &mut found);
-    // Signal parents first, or a shell would start its next command. Signal nested guardians last, because their death
-    // frees their locks.
+    // Signal parents first, or a shell would start its next command when its child dies. Signal nested guardians last,
+    // because their death frees their locks.
     found.sort_by_key(|process| process.stat.is_guardian);
     let is_target =
         |process: &&Descendant| !nix::unistd::getpgid(Some(process.pid)).is_ok_and(|group| groups.contains(&group));
@@ -226,7 +227,7 @@ impl Descendant {
     }
 }
 
-/// Reaps the orphans that have ended, but not `child`. Returns whether any still run.
+/// Reaps the orphans that have ended, but not `child`. Returns whether any orphans are still running.
 pub(super) fn reap_orphans(child: Pid) -> bool {
     loop {
         let mut orphans = children(Pid::this());
@@ -312,7 +313,9 @@ fn parse_stat(stat: &[u8]) -> Option<Stat> {
     let start = stat.iter().position(|&byte| byte == b'(')? + 1;
     let end = stat.iter().rposition(|&byte| byte == b')')?;
     let fields: Vec<_> = std::str::from_utf8(stat.get(end + 1..)?).ok()?.split_ascii_whitespace().collect();
-    let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+    // Indices in `fields`: 0 is the state, 1 the parent, 17 the thread count, 19 the start time and 30 the mask of
+    // ignored signals.
+    let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
     Some(Stat {
         parent: Pid::from_raw(fields.get(1)?.parse().ok()?),
         started: number(19)?,

@@ -5,8 +5,8 @@ use std::process::Command;
 use crate::common::*;
 
 /// Runs a script as root in new user and mount namespaces, where the home directory and `/var/tmp` are empty. The
-/// script finds the binary in `$PILOTMAN`. Returns its output, or `None` if namespaces are unavailable or root's home
-/// is not `/root`.
+/// script finds the binary in `$PILOTMAN`. Returns the script's output, or `None` if namespaces are unavailable or
+/// root's home is not `/root`.
 pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let scratch = Scratch::new();
     let binary = scratch.path("pilotman");
@@ -29,8 +29,8 @@ pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     Some(out(&output))
 }
 
-/// A shell function that holds the lock in a job whose home directory is hidden under a tmpfs. `$1` has the mount
-/// options. The function prints the exit status of a competing job that can see the home directory.
+/// A shell function that holds the lock in a job whose home directory is hidden under a tmpfs. Its argument is the
+/// mount options. The function prints the exit status of a competing job that can see the home directory.
 const HOLD_WITH_HIDDEN_HOME: &str = r#"
     hidden() {
         mkfifo held go
@@ -47,7 +47,7 @@ const HOLD_WITH_HIDDEN_HOME: &str = r#"
 "#;
 
 #[test]
-fn jobs_that_cannot_see_home_exclude_those_that_can() {
+fn jobs_share_locks_whether_or_not_they_can_see_home() {
     let script = format!("{HOLD_WITH_HIDDEN_HOME}\nhidden '-o ro'\nhidden ''\n$PILOTMAN run x true");
     if let Some(stdout) = run_in_namespace(&script) {
         assert_eq!(stdout, "75\n75\n");

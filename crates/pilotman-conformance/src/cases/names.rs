@@ -34,6 +34,7 @@ fn assert_distinct_locks(ctx: &Ctx, primitive: Exclusive, names: &[String]) {
     holds.into_iter().for_each(Hold::release);
 }
 
+/// Names that differ only in letter case are different locks.
 fn case_matters(ctx: &Ctx, primitive: Exclusive) {
     let base = ctx.name();
     let long = "x".repeat(990);
@@ -209,9 +210,10 @@ fn physical_names_are_stable(ctx: &Ctx) {
     one.check().expect("the backend should work");
 }
 
+/// A lock's name and its physical name refer to the same lock.
 fn physical_name_is_same_lock(ctx: &Ctx) {
     let (one, other) = (ctx.client(), ctx.client());
-    let physical = other.with_physical_names();
+    let physical_client = other.with_physical_names();
     for kind in [Kind::Mutex, Kind::Writer, Kind::Permit(1)] {
         if !ctx.capabilities.supports(kind.primitive()) {
             continue;
@@ -219,16 +221,16 @@ fn physical_name_is_same_lock(ctx: &Ctx) {
         let name = ctx.name();
         ctx.track(kind.clone(), &name);
         let physical_name = one.locks.physical_name(&name, kind.primitive()).unwrap();
-        match physical.locks.physical_name(&physical_name, kind.primitive()) {
+        match physical_client.locks.physical_name(&physical_name, kind.primitive()) {
             Ok(again) => assert_eq!(again, physical_name),
             // On some backends, a physical name alone doesn't identify a semaphore.
             Err(error) if error.kind() == ErrorKind::Unsupported && kind != Kind::Mutex => continue,
             Err(error) => panic!("{kind:?} {physical_name}: {error}"),
         }
         let hold = one.lock(kind.clone(), &name).take();
-        physical.lock(kind.clone(), &physical_name).assert_contended();
+        physical_client.lock(kind.clone(), &physical_name).assert_contended();
         hold.release();
-        let hold = physical.lock(kind.clone(), &physical_name).take();
+        let hold = physical_client.lock(kind.clone(), &physical_name).take();
         one.lock(kind, &name).assert_contended();
         hold.release();
     }

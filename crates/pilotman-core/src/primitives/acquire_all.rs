@@ -23,9 +23,9 @@ const GRACE: Duration = Duration::from_millis(20);
 /// The initial and the maximum backoff before the call starts over.
 const INITIAL_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-/// A run of this many hexadecimal digits may be a numeric lock key.
+/// A sequence of this many hexadecimal digits may be a numeric lock key.
 const MIN_KEY_DIGITS: usize = 16;
-/// A run of this many letters and digits may be a hash.
+/// A sequence of this many letters and digits may be a hash.
 const MIN_HASH_LENGTH: usize = 32;
 
 pub(crate) async fn acquire_all<I>(locks: &Locks, names: I, wait: Wait) -> Result<Option<MultiGuard>>
@@ -38,13 +38,13 @@ where
     let started = engine.clock.now();
     let mut call =
         AcquireAll { engine, wait, started, mutexes: Vec::new(), held: MultiGuard::new(), is_contended: false };
-    let has_aliases = call.prepare(locks, names)?;
-    let acquired = match has_aliases {
+    let may_have_aliases = call.prepare(locks, names)?;
+    let acquired = match may_have_aliases {
         true => call.acquire_with_rollback().await,
         false => call.acquire_in_order().await,
     };
     // An earlier lock may have been lost during the wait for a later one.
-    let acquired = acquired.and_then(|all| call.held.ensure_held().map(|()| all));
+    let acquired = acquired.and_then(|has_all| call.held.ensure_held().map(|()| has_all));
     if let Ok(true) = acquired {
         return Ok(Some(call.held));
     }
@@ -71,8 +71,8 @@ impl AcquireAll {
                 .with_backend(self.engine.kind));
         }
         let count = names.len();
-        // Physical names needn't sort like the logical names of the same locks.
-        let mut has_alias = locks.are_names_physical || names.iter().any(|name| may_be_alias(name));
+        // Physical names count as aliases, because they may sort differently from the same locks' logical names.
+        let mut may_have_aliases = locks.are_names_physical || names.iter().any(|name| may_be_alias(name));
         let mut physical_names = HashSet::new();
         for name in names {
             let mutex = locks.mutex(&name);
@@ -80,14 +80,14 @@ impl AcquireAll {
             mutex.prepare()?;
             if count > 1 {
                 let physical = mutex.physical_name()?;
-                has_alias |= self.engine.capabilities.may_ignore_case && physical != physical.to_lowercase();
+                may_have_aliases |= self.engine.capabilities.may_ignore_case && physical != physical.to_lowercase();
                 if !physical_names.insert(physical) {
                     continue;
                 }
             }
             self.mutexes.push(mutex);
         }
-        Ok(self.mutexes.len() > 1 && (has_alias || self.mutexes.len() < count))
+        Ok(self.mutexes.len() > 1 && (may_have_aliases || self.mutexes.len() < count))
     }
 
     /// Returns the remaining time, or `None` if there is no limit.
@@ -106,8 +106,8 @@ impl AcquireAll {
 
     /// Acquires one of the mutexes. Returns `false` if someone else holds it.
     async fn acquire(&mut self, index: usize, wait: Wait) -> Result<bool> {
-        // A timeout can be blamed on contention for earlier locks only if waiting for them used up most of the time. So
-        // forget that contention if more than half the time is left.
+        // If more than half the time is left, waiting for the earlier locks is not the main cause of a later timeout.
+        // So forget that they were contended.
         if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
             self.is_contended = false;
         }
@@ -158,12 +158,12 @@ impl AcquireAll {
     }
 
     async fn acquire_with_rollback(&mut self) -> Result<bool> {
-        let (mut first, mut pause) = (0, INITIAL_PAUSE);
+        let (mut awaited_index, mut pause) = (0, INITIAL_PAUSE);
         'restart: loop {
-            if !self.acquire(first, self.wait).await? {
+            if !self.acquire(awaited_index, self.wait).await? {
                 return Ok(false);
             }
-            for index in (0..self.mutexes.len()).filter(|index| *index != first) {
+            for index in (0..self.mutexes.len()).filter(|index| *index != awaited_index) {
                 if self.acquire(index, Wait::No).await? {
                     continue;
                 }
@@ -171,7 +171,7 @@ impl AcquireAll {
                     return Ok(false);
                 }
                 self.roll_back().await;
-                first = index;
+                awaited_index = index;
                 // Back off with jitter to avoid a livelock between two calls.
                 let jitter = Duration::from_nanos(self.engine.random.next() % pause.as_nanos() as u64);
                 Sleep::new(self.engine.clock.clone(), jitter.min(self.remaining().unwrap_or(jitter))).await;

@@ -70,13 +70,20 @@ pub struct Observer {
     /// The newest version reported so far. A leader with an older version is not reported.
     newest: Option<RecordVersion>,
     /// The version of the election's stored record at the last read, whether or not there was a leader.
-    last_read: Option<RecordVersion>,
+    last_read_version: Option<RecordVersion>,
     last_read_failed: bool,
 }
 
 impl Observer {
     pub(super) fn new(election: Election) -> Self {
-        Self { election, next_poll: Time::ZERO, reported: None, newest: None, last_read: None, last_read_failed: false }
+        Self {
+            election,
+            next_poll: Time::ZERO,
+            reported: None,
+            newest: None,
+            last_read_version: None,
+            last_read_failed: false,
+        }
     }
 
     /// Waits for a change and returns the new leader, or `None` if there is none. The first call returns the current
@@ -103,12 +110,12 @@ impl Observer {
         loop {
             match self.last_read_failed {
                 true => Sleep::until(clock.clone(), self.next_poll).await,
-                false => self.election.records()?.changed(self.last_read, self.next_poll).await,
+                false => self.election.records()?.changed(self.last_read_version, self.next_poll).await,
             }
             let found = self.election.read().await;
             let jitter = self.election.random() % (POLL_INTERVAL.as_nanos() as u64 / 2);
             self.next_poll = clock.now().after(POLL_INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
-            let (leader, last_read) = match found {
+            let (leader, record_version) = match found {
                 Ok(found) => found,
                 Err(error) if self.last_read_failed && error.is_retryable() => continue,
                 Err(error) => {
@@ -118,7 +125,7 @@ impl Observer {
                 }
             };
             self.last_read_failed = false;
-            self.last_read = last_read;
+            self.last_read_version = record_version;
             let version = leader.as_ref().map(|leader| leader.version);
             if version.is_some() && version < self.newest || self.reported == Some(version) {
                 continue;

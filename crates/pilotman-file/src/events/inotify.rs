@@ -16,7 +16,7 @@ pub(super) const IS_EXPECTED_TO_WORK: bool = true;
 /// An event reported for a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
-    /// A description of the file was closed.
+    /// An open file description that refers to the file was closed.
     Closed,
     /// An event that none of the other variants covers.
     Other,

@@ -20,7 +20,7 @@ const MAX_OBJECTS: usize = 1 << 20;
 /// The size of the buffer in 64-bit words: enough for two names of the maximum length.
 const BUFFER_WORDS: usize = 2 * 65_536 / 8 + 64;
 
-/// An object as the kernel describes it. The characters follow in the buffer.
+/// An object as the kernel describes it. The characters of both strings follow this entry in the buffer.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct ObjectEntry {
@@ -106,7 +106,7 @@ fn read_string(buffer: &[u64], entry: UNICODE_STRING) -> Option<String> {
     if start % 2 != 0 || start + units * 2 > size_of_val(buffer) {
         return None;
     }
-    // SAFETY: the check above shows that the string lies within the buffer, in which any bits are a valid value.
+    // SAFETY: the check above shows that the string lies within the buffer, and every bit pattern is a valid `u16`.
     #[allow(unsafe_code)]
     let units = unsafe { std::slice::from_raw_parts(entry.Buffer.cast_const(), units) };
     String::from_utf16(units).ok()

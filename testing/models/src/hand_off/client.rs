@@ -62,6 +62,7 @@ impl Client {
         self.half_open = true;
     }
 
+    /// Breaks the connection, and prepares the client to retry. Only a mutant sets `repeats_undo`.
     fn disconnect(&mut self, repeats_undo: bool) {
         // A release in flight may be lost with the connection, so the client sends it again.
         for request in
@@ -105,11 +106,11 @@ impl Client {
 
 impl HandOff {
     /// Lists the possible actions of a client.
-    pub(super) fn possible_actions(&self, state: &State, number: usize, act: &mut dyn FnMut(Act)) {
-        let Some(client) = state.clients.get(number) else { return };
+    pub(super) fn possible_actions(&self, state: &State, client_index: usize, offer: &mut dyn FnMut(Act)) {
+        let Some(client) = state.clients.get(client_index) else { return };
         let mut offer_if = |is_possible: bool, candidate: Act| {
             if is_possible {
-                act(candidate);
+                offer(candidate);
             }
         };
         offer_if(!client.outbox.is_empty(), Act::Serve);
@@ -117,13 +118,16 @@ impl HandOff {
         offer_if(!client.inbox.is_empty(), Act::Receive);
         offer_if(!client.unsent_releases.is_empty(), Act::SendPendingReleases);
         offer_if(client.half_open, Act::DetectDisconnect);
-        let left = state.left;
+        let faults_left = state.left;
         match client.phase {
             Phase::Idle => offer_if(client.attempts_left > 0, Act::Begin),
             Phase::Asking { request_age: None, .. } | Phase::Undoing { is_sent: false } => offer_if(true, Act::Ask),
             Phase::Setting { .. } | Phase::Undoing { is_sent: true } => offer_if(!client.awaits_reply(), Act::GiveUp),
             Phase::Asking { request_age: Some(request_age), .. } => {
-                offer_if(!client.awaits_reply() || request_age > 0 && state.can_inject(left.give_up), Act::GiveUp);
+                offer_if(
+                    !client.awaits_reply() || request_age > 0 && state.can_inject(faults_left.give_up),
+                    Act::GiveUp,
+                );
             }
             Phase::Listening { request_age, .. } => {
                 offer_if(request_age > 0 && !self.has_mutant(Mutant::NoTimer), Act::Ask)
@@ -138,18 +142,18 @@ impl HandOff {
         let has_push = client.inbox.iter().any(Message::is_push);
         let has_reply = client.inbox.iter().any(|message| !message.is_push());
         let busy = client.phase != Phase::Idle || !client.has_nothing_in_flight();
-        offer_if(client.waits() && state.can_inject(left.cancel), Act::Cancel);
-        offer_if(client.connected && busy && state.can_inject(left.disconnect), Act::Break);
-        offer_if(has_push && state.can_inject(left.lose_push), Act::LosePush);
-        offer_if(has_reply && state.can_inject(left.lose_reply), Act::LoseReply);
-        offer_if(busy && state.can_inject(left.crash), Act::Crash);
+        offer_if(client.waits() && state.can_inject(faults_left.cancel), Act::Cancel);
+        offer_if(client.connected && busy && state.can_inject(faults_left.disconnect), Act::Break);
+        offer_if(has_push && state.can_inject(faults_left.lose_push), Act::LosePush);
+        offer_if(has_reply && state.can_inject(faults_left.lose_reply), Act::LoseReply);
+        offer_if(busy && state.can_inject(faults_left.crash), Act::Crash);
     }
 
     /// Applies an action.
-    pub(super) fn act(&self, state: &mut State, Action { client: number, act }: Action) -> Result<(), String> {
-        let number = usize::from(number);
-        self.count_fault(state, number, act);
-        let client = state.client(number);
+    pub(super) fn act(&self, state: &mut State, Action { client: client_index, act }: Action) -> Result<(), String> {
+        let client_index = usize::from(client_index);
+        self.count_fault(state, client_index, act);
+        let client = state.client(client_index);
         match act {
             Act::Tick => {
                 server::tick(state);
@@ -182,18 +186,18 @@ impl HandOff {
             }
             Act::Serve => {
                 if let Some(request) = client.outbox.remove(0) {
-                    self.run(state, number, request);
+                    self.run(state, client_index, request);
                 }
             }
             Act::ServeStray => {
                 if let Some(request) = client.stray.remove(0) {
                     state.had_stray_acquire |= matches!(request.kind, RequestKind::Acquire | RequestKind::Set);
-                    self.run(state, number, request);
+                    self.run(state, client_index, request);
                 }
             }
             Act::Receive => {
                 if let Some(message) = client.inbox.remove(0) {
-                    return self.receive(state, number, message);
+                    return self.receive(state, client_index, message);
                 }
             }
             Act::GiveUp => {
@@ -234,9 +238,9 @@ impl HandOff {
         Ok(())
     }
 
-    fn count_fault(&self, state: &mut State, number: usize, act: Act) {
-        let reply_in_flight = state.clients.get(number).is_some_and(|client| client.awaits_reply());
-        let left = match act {
+    fn count_fault(&self, state: &mut State, client_index: usize, act: Act) {
+        let reply_in_flight = state.clients.get(client_index).is_some_and(|client| client.awaits_reply());
+        let faults_left = match act {
             Act::Break => &mut state.left.disconnect,
             Act::LosePush => &mut state.left.lose_push,
             Act::LoseReply => &mut state.left.lose_reply,
@@ -246,14 +250,14 @@ impl HandOff {
             Act::StepBack => &mut state.left.step_back,
             _ => return,
         };
-        *left -= 1;
+        *faults_left -= 1;
         state.total_faults_left -= 1;
     }
 
     /// Delivers a message to a client.
-    fn receive(&self, state: &mut State, number: usize, message: Message) -> Result<(), String> {
+    fn receive(&self, state: &mut State, client_index: usize, message: Message) -> Result<(), String> {
         let is_waiter_overtaken = state.queue.iter().any(|entry| entry.is_overtaken);
-        let client = state.client(number);
+        let client = state.client(client_index);
         let (mut new_hold, needs_token) = (None, client.needs_token);
         match (message, &mut client.phase) {
             (Message::Set { succeeded: reply }, Phase::Setting { succeeded, .. }) => *succeeded = Some(reply),
@@ -267,7 +271,7 @@ impl HandOff {
                 match LEASE - *request_age {
                     0 => client.end(RequestKind::Release),
                     _ if is_waiter_overtaken => return Err("a plain SET has overtaken a waiter".to_owned()),
-                    left => new_hold = Some((left, 0)),
+                    lease_left => new_hold = Some((lease_left, 0)),
                 }
             }
             (Message::Queue { .. }, Phase::Setting { .. }) => client.phase = Phase::Undoing { is_sent: false },
@@ -275,7 +279,7 @@ impl HandOff {
                 match LEASE - *request_age {
                     // The reply took longer than the lease.
                     0 => client.end(RequestKind::Release),
-                    left => new_hold = Some((left, token)),
+                    lease_left => new_hold = Some((lease_left, token)),
                 }
             }
             (Message::Enqueued { ticket }, Phase::Asking { request_age: Some(request_age), pushes }) => {
@@ -305,8 +309,8 @@ impl HandOff {
             (Message::Gone, Phase::Holding { .. }) => client.end(RequestKind::Release),
             _ => {}
         }
-        let Some((left, token)) = new_hold else { return Ok(()) };
-        client.phase = Phase::Holding { left, renewing: None };
+        let Some((lease_left, token)) = new_hold else { return Ok(()) };
+        client.phase = Phase::Holding { left: lease_left, renewing: None };
         client.inbox = List::default();
         let holders = state.clients.iter().filter(Client::holds).count();
         if holders > 1 {
@@ -329,12 +333,12 @@ impl HandOff {
             .iter()
             .find(|(granted_ticket, _)| *granted_ticket == ticket || self.has_mutant(Mutant::AcceptsStalePush));
         let granted_lease = if self.has_mutant(Mutant::WholeLease) { LEASE } else { INITIAL_LEASE };
-        let left = match self.has_mutant(Mutant::FromArrival) {
+        let lease_left = match self.has_mutant(Mutant::FromArrival) {
             true => granted_lease,
             false => granted_lease.saturating_sub(request_age),
         };
         match granted {
-            Some((_, token)) if left > 0 => return Some((left, token)),
+            Some((_, token)) if lease_left > 0 => return Some((lease_left, token)),
             // The grant has expired, so the waiter sends another acquire.
             Some(_) => {}
             // The lock is free, so the waiter sends another acquire.
@@ -349,7 +353,7 @@ impl HandOff {
 /// Drops the first push in flight if `is_push` is set, and otherwise the first reply.
 fn lose_first_message(client: &mut Client, is_push: bool) {
     let first = client.inbox.iter().position(|message| message.is_push() == is_push);
-    if let Some(at) = first {
-        client.inbox.remove(at);
+    if let Some(index) = first {
+        client.inbox.remove(index);
     }
 }

@@ -113,12 +113,12 @@ impl MessageAssembler {
 }
 
 /// Encodes one packet.
-pub(crate) fn packet(kind: Kind, number: u8, session: i32, last: bool, body: &[u8]) -> Vec<u8> {
+pub(crate) fn packet(kind: Kind, number: u8, session: i32, is_last: bool, body: &[u8]) -> Vec<u8> {
     let length = u16::try_from(body.len() + HEADER_LENGTH).unwrap_or(u16::MAX);
     let session = u16::try_from(session).unwrap_or(0);
     let mut packet = Vec::with_capacity(body.len() + HEADER_LENGTH);
     packet.push(kind.byte());
-    packet.push(if last { END_OF_MESSAGE } else { 0 });
+    packet.push(if is_last { END_OF_MESSAGE } else { 0 });
     packet.extend_from_slice(&length.to_be_bytes());
     packet.extend_from_slice(&session.to_be_bytes());
     packet.push(number);

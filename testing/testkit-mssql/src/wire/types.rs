@@ -7,7 +7,7 @@ use super::bytes::{Bytes, malformed, to_utf16, utf16};
 /// The collation reported for all text: a Latin1 collation, because the driver needs one that it knows.
 pub(crate) const COLLATION: [u8; 5] = [0x09, 0x04, 0xd0, 0x00, 0x34];
 
-/// As the length of a type, this means `max`. As the length of a value, it means NULL.
+/// As the length of a type, this means `max`, as in `nvarchar(max)`. As the length of a value, it means NULL.
 const SPECIAL_LENGTH: u16 = 0xffff;
 
 /// The type of a column, variable or parameter.
@@ -160,18 +160,18 @@ pub(crate) fn parameter(bytes: &mut Bytes<'_>) -> io::Result<Value> {
         0xe7 | 0xef => {
             let max_length = bytes.u16()?;
             bytes.take(COLLATION.len())?;
-            string(bytes, max_length)?.map_or(Ok(Value::Null), |data| utf16(data.as_ref()).map(Value::Text))?
+            read_string(bytes, max_length)?.map_or(Ok(Value::Null), |data| utf16(data.as_ref()).map(Value::Text))?
         }
         0xa7 | 0xaf => {
             let max_length = bytes.u16()?;
             bytes.take(COLLATION.len())?;
             // Assume a single-byte code page.
             let text = |data: Vec<u8>| Value::Text(data.into_iter().map(char::from).collect());
-            string(bytes, max_length)?.map_or(Value::Null, text)
+            read_string(bytes, max_length)?.map_or(Value::Null, text)
         }
         0xa5 | 0xad => {
             let max_length = bytes.u16()?;
-            string(bytes, max_length)?.map_or(Value::Null, Value::Binary)
+            read_string(bytes, max_length)?.map_or(Value::Null, Value::Binary)
         }
         other => return Err(malformed(&format!("parameters of type {other:#04x} aren't supported"))),
     })
@@ -196,7 +196,7 @@ fn decode_integer(bytes: &[u8]) -> io::Result<Value> {
 }
 
 /// Reads the bytes of a string, which is chunked if its type is unbounded.
-fn string(bytes: &mut Bytes<'_>, max_length: u16) -> io::Result<Option<Vec<u8>>> {
+fn read_string(bytes: &mut Bytes<'_>, max_length: u16) -> io::Result<Option<Vec<u8>>> {
     if max_length != SPECIAL_LENGTH {
         let length = bytes.u16()?;
         return if length == SPECIAL_LENGTH { Ok(None) } else { Ok(Some(bytes.take(length.into())?.to_vec())) };

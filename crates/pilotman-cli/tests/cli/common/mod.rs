@@ -193,7 +193,7 @@ impl SchedulingDelay {
     }
 }
 
-/// Returns the result of `work` and how long it took, minus the scheduling delay.
+/// Runs `work`. Returns its result, and the elapsed time minus the scheduling delay.
 pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let (delay, start) = (SchedulingDelay::start(), Instant::now());
     let result = work();
@@ -210,14 +210,17 @@ pub fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
+/// Returns the exit status. Panics if a signal ended the command.
 pub fn code(output: &Output) -> i32 {
     output.status.code().unwrap_or_else(|| panic!("ended by a signal: {output:?}"))
 }
 
+/// Returns the standard error output.
 pub fn err(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+/// Returns the standard output.
 pub fn out(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -36,7 +36,7 @@ pub(super) struct Setup {
     pub(super) tls: bool,
     /// The admin password.
     pub(super) password: Option<&'static str>,
-    /// A clock that a test can set, instead of the system clock.
+    /// A clock that tests can set. `None` means the system clock.
     pub(super) clock: Option<Clock>,
 }
 
@@ -286,7 +286,7 @@ fn spawn_server(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io
     }
     if setup.cluster {
         command.args(["--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf", "--cluster-node-timeout"]);
-        // Without `--cluster-port`, the bus uses the port plus 10 000, which may be out of range.
+        // Without `--cluster-port`, the bus port is the client port plus 10 000, which may be out of range.
         command.args(["1000", "--cluster-port", &bus_text]);
     }
     command.args(&setup.extra);
@@ -304,8 +304,8 @@ fn spawn_server(setup: &Setup, directory: &Path, port: u16, bus_port: u16) -> io
     Ok(process)
 }
 
-/// Returns whether the server responds and is the right one: another server may have taken the port. A replica counts
-/// as ready even if it isn't connected to its primary.
+/// Returns whether the server responds and has this `pid`: another server may have taken the port. A replica counts as
+/// ready even if it isn't connected to its primary.
 fn is_ready(setup: &Setup, directory: &Path, port: u16, pid: u32) -> bool {
     let Ok(mut client) = connect(setup, directory, port) else { return false };
     let mut info_contains = |section: &str, line: &str| {
