@@ -22,7 +22,7 @@ use crate::options::AzureBlob;
 use crate::store::{Store, with_timeout, within};
 use crate::{doctor, inspect, tokens, watch};
 
-/// The number of concurrent requests for one batch of holds, each on its own connection.
+/// The maximum number of concurrent requests for one batch of holds. Each request uses its own connection.
 const MAX_CONCURRENT: usize = 64;
 /// The time limit for `check`, and for inspecting or force-releasing one lock.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ impl AzureBackend {
     }
 
     async fn renew_one(&self, hold: &Holding) -> Result<Renewal> {
-        // Read the clock here, because the request may have queued for a connection since the engine's call.
+        // Read the clock here: since the engine's call, this request might have waited behind others in its batch.
         let sent_at = self.store.environment().map(|environment| environment.clock.now());
         let blob = &lock_of(&hold.attempt).blob;
         Ok(match hold::renew(&self.store, blob, &lease_id(hold.attempt.id)).await? {
@@ -239,6 +239,7 @@ impl Backend for AzureBackend {
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
+        // If the lease is finite, its renewals already detect a loss.
         if hold.attempt.spec.lease.is_some() {
             return;
         }

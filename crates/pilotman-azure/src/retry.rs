@@ -1,5 +1,6 @@
-//! Retries requests when the service is busy or the connection fails. The SDK's own retries are disabled, except in a
-//! caller-supplied client, because they ignore the lease duration and the chance that a failed try took effect.
+//! Retries requests when the service is busy or the connection fails. The SDK's own retries ignore the lease duration
+//! and the chance that a failed try took effect, so this crate disables them. A caller-supplied client can still have
+//! them enabled.
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +14,14 @@ const MAX_TRIES: u32 = 3;
 /// The minimum pause after the first try. The minimum triples with each try, and jitter makes the actual pause up to
 /// three times the minimum.
 const FIRST_PAUSE: Duration = Duration::from_millis(60);
-/// The shortest pause of the SDK's default retries. The SDK doesn't report a retry, so only the delay hints at it.
+/// The shortest pause of the SDK's default retries. The SDK doesn't report its retries, so a request that takes at
+/// least this long might have been retried.
 const MIN_SDK_PAUSE: Duration = Duration::from_millis(400);
 
 /// The result of the last try.
 pub(crate) struct RetryResult<T> {
     pub(crate) answer: azure_core::Result<T>,
-    /// Whether the service may have carried out an earlier try, including one that the SDK may have hidden.
+    /// Whether the service might have carried out an earlier try, sent either by this crate or silently by the SDK.
     pub(crate) is_uncertain: bool,
     /// Whether this crate itself sent an earlier try whose outcome is unknown. Unlike `is_uncertain`, this doesn't
     /// infer a hidden SDK retry from a slow response.
@@ -33,9 +35,9 @@ where
 {
     let (mut tries, mut pause, mut is_slow, mut has_lost_response) = (1, FIRST_PAUSE, false, false);
     loop {
-        let sent = store.has_supplied_client().then(Instant::now);
+        let sent_at = store.has_supplied_client().then(Instant::now);
         let answer = request().await;
-        is_slow |= sent.is_some_and(|sent| sent.elapsed() >= MIN_SDK_PAUSE);
+        is_slow |= sent_at.is_some_and(|sent_at| sent_at.elapsed() >= MIN_SDK_PAUSE);
         match (answer, store.environment()) {
             (Err(error), Some(environment)) if tries < MAX_TRIES && failure::is_transient(&error) => {
                 has_lost_response |= failure::may_have_taken_effect(&error);

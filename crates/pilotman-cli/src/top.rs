@@ -73,7 +73,7 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
 /// The query that each refresh repeats.
 #[derive(Debug, Clone)]
 struct Query {
-    /// Empty for all locks.
+    /// The locks to show. If this is empty, the query lists all locks.
     names: Vec<String>,
     kind: Kind,
 }
@@ -83,6 +83,7 @@ impl Query {
         !self.names.is_empty()
     }
 
+    /// Returns a usage error if the query has no names, but its options or the backend require them.
     fn check(&self, locks: &Locks) -> Result<(), Failure> {
         let kind = locks.backend_kind();
         if !self.has_names() && (self.kind.physical || self.kind.primitive() != Primitive::Mutex) {

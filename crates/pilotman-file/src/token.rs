@@ -16,8 +16,8 @@ use crate::shared::{Shared, lock};
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
-/// The pause between tries to lock a counter or record. Such a lock is held for a few microseconds, unless its process
-/// is stopped.
+/// The pause between attempts to lock a counter file or a record file. Such a lock is held for a few microseconds,
+/// unless the process that holds it is suspended.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_micros(100);
 const MAX_LOCK_RETRIES: usize = 2_500;
 
@@ -110,8 +110,8 @@ impl Counter {
     fn open(&self, shared: &Shared) -> Result<LockFile> {
         for _ in 0..MAX_RACES {
             if let Some(file) = open::open_existing(&self.lock_path, shared.trust, Access::Write)? {
-                // A file next to a user-chosen path may be another program's, so change its mode only if it parses as a
-                // counter.
+                // A file next to a user-chosen path might belong to another program, so set the sticky bit only if the
+                // file contains a valid counter.
                 if self.lock_path.may_be_foreign
                     && self.read(&file).is_ok()
                     && let Ok(stat) = rustix::fs::fstat(file.fd())
@@ -170,7 +170,7 @@ mod tests {
     use pilotman_core::ErrorKind;
 
     #[test]
-    fn damaged_counter_does_not_restart() {
+    fn damaged_counter_is_an_error_and_is_not_reset() {
         let directory = tempfile::tempdir().unwrap();
         let shared = Shared::new(FileOptions::new(directory.path()));
         let lock_path = LockPath::new(directory.path(), "a.token".into()).unwrap();
@@ -194,9 +194,9 @@ mod tests {
         std::fs::write(&lock_path.path, format!("{:020}\n", 41)).unwrap();
         assert_eq!(counter.next(&shared).unwrap(), 42);
         assert_eq!(counter.last(&shared).unwrap(), Some(42));
-        let left: Vec<_> =
+        let file_names: Vec<_> =
             std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, ["a.token"]);
+        assert_eq!(file_names, ["a.token"]);
     }
 
     #[test]

@@ -32,8 +32,8 @@ pub(crate) const NO_PERMIT: i64 = -1;
 /// The result of [`any_permit`] if a permit is free, but the semaphore already has as many holders as the caller
 /// allows.
 pub(crate) const TOO_MANY_HOLDERS: i64 = -2;
-/// Other clients may have a higher limit, so statements also search for held permits above the caller's limit. That
-/// search ends after this many free permits in a row.
+/// Other clients might use the semaphore with more permits than the caller does, so statements also search for held
+/// permits with higher numbers. That search ends after this many free permits in a row.
 const LOOKAHEAD: u32 = 32;
 
 /// Sets `@n` to the resource of permit number `@i`.
@@ -41,8 +41,8 @@ const SET_PERMIT_NAME: &str = "SET @n = @P1 + CAST(@i AS nvarchar(20));";
 /// The mode in which this session holds the resource `@n`.
 const OWN_MODE: &str = "APPLOCK_MODE('public', @n, 'Session')";
 
-/// Returns a SQL condition that is true if any session holds the permit `@n`. Neither of its SQL functions needs a
-/// permission. `APPLOCK_TEST` ignores the session's own holds.
+/// Returns a SQL condition that is true if any session holds the permit `@n`. `APPLOCK_TEST` ignores the session's own
+/// holds, so the condition also calls `APPLOCK_MODE`. Neither function needs a permission.
 fn is_permit_held() -> String {
     format!("{OWN_MODE} <> 'NoLock' OR APPLOCK_TEST('public', @n, 'Shared', 'Session') = 0")
 }
@@ -57,11 +57,12 @@ pub(crate) fn count_permits() -> String {
     )
 }
 
-/// Acquires the lowest free permit, and releases it again if that makes too many holders. Returns the permit's number,
-/// [`NO_PERMIT`] or [`TOO_MANY_HOLDERS`].
+/// Acquires the lowest free permit, and releases it again if the semaphore then has too many holders. Returns the
+/// permit's number, [`NO_PERMIT`] or [`TOO_MANY_HOLDERS`].
 ///
 /// Parameters: the permits' resource prefix, the number of permits, the permit that a wait has just acquired (or
-/// [`NO_PERMIT`]), and the gate. Unless `has_gate` is set, the statement holds the gate in shared mode while it runs.
+/// [`NO_PERMIT`]), and the gate. `has_gate` says whether the session already holds the gate. If it doesn't, the
+/// statement holds the gate in shared mode while it runs.
 pub(crate) fn any_permit(has_gate: bool) -> String {
     let get = |resource: &str, mode: &str| {
         format!(
@@ -70,8 +71,8 @@ pub(crate) fn any_permit(has_gate: bool) -> String {
     };
     let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
     let (name, own_mode, is_held) = (SET_PERMIT_NAME, OWN_MODE, is_permit_held());
-    // Count after the acquire, so that concurrent callers see each other. If no permit above the caller's limit is
-    // held, there can't be too many holders.
+    // Count the holders after acquiring, so that concurrent callers see each other. If no permit above the caller's
+    // limit is held, there can't be too many holders, so the lower permits aren't counted.
     let mut body = format!(
         "WHILE @i < @P2 AND @p < 0 BEGIN {name} IF {own_mode} = 'NoLock' BEGIN {} IF @r >= 0 SET @p = @i; END; \
          SET @i = @i + 1; END; \
@@ -121,9 +122,9 @@ pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getappl
 pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(ISNULL(@P1, SCHEMA_NAME()), 'SCHEMA', 'CREATE SEQUENCE') AS \
      int), CAST(HAS_PERMS_BY_NAME(@P2, 'OBJECT', 'UPDATE') AS int)";
 
-/// Advances a sequence so that its next number exceeds a target. This needs only `UPDATE`, and never repeats a
-/// number. A lock lets only one session do this at a time: if two sessions each added the same difference, the sequence
-/// would run ahead of the clock.
+/// Advances a sequence so that its next number exceeds a target. This needs only the `UPDATE` permission, and
+/// never repeats a number. A lock lets only one session do this at a time: if two sessions each added the distance to
+/// the target, the sequence would overshoot and run ahead of the server's clock.
 ///
 /// Parameters: the resource of that lock, the sequence's quoted name, the target, and the increment.
 pub(crate) fn raise(sequence: &str) -> String {
@@ -161,7 +162,7 @@ pub(crate) fn create_sequence(sequence: &str, first: i64) -> String {
 }
 
 /// Ends another session, and returns a row if it did. The server reuses session ids, so the statement ends the session
-/// only if it still holds the lock and has the same login time.
+/// only if that session still holds the lock and has the given login time.
 ///
 /// Parameters: the hash at the end of the lock's `resource_description`, and the login time. `KILL` itself accepts no
 /// parameters.
@@ -192,8 +193,8 @@ mod tests {
         let names = ["a", "b", "c"].map(Value::from);
         let rows = wire::rows(&mut client, &release_all(3), &names).await.unwrap();
         assert_eq!(rows, [[Value::from("101")]]);
-        let left: Vec<_> = server.locks().into_iter().map(|row| row.resource).collect();
-        assert_eq!(left, ["d"]);
+        let still_held: Vec<_> = server.locks().into_iter().map(|row| row.resource).collect();
+        assert_eq!(still_held, ["d"]);
         assert_eq!(server.unknown_statements(), Vec::<String>::new());
     }
 }

@@ -20,6 +20,7 @@ pub(crate) struct Worker {
     jobs: mpsc::Sender<Job>,
     /// Whether to end the connection with [`Connection::abort`], because the state of the session is unknown.
     is_abandoned: Arc<AtomicBool>,
+    /// Resolves when the thread has ended the session.
     ended: Option<oneshot::Receiver<()>>,
     /// The `SERIAL#` of the session, if the driver knows it.
     pub(crate) serial: Option<u64>,
@@ -59,7 +60,7 @@ impl Worker {
         let job: Job = Box::new(move |connection| {
             let answer = catch_panic(|| work(connection));
             let is_usable = !matches!(&answer, Err(failure) if !failure.is_session_usable());
-            // Sending fails only if the caller has given up, in which case it abandons the session.
+            // Sending fails only if the caller has given up, in which case the caller abandons the session.
             let _ = reply.send(answer);
             is_usable
         });
@@ -86,7 +87,7 @@ impl Worker {
     pub(crate) async fn close(mut self) {
         let ended = self.ended.take();
         self.is_abandoned.store(false, Ordering::Release);
-        // Drop the sender by replacing it, which ends the thread.
+        // The thread ends when the sender is dropped, so replace the sender with a dummy.
         let (jobs, _) = mpsc::channel();
         self.jobs = jobs;
         if let Some(ended) = ended {
@@ -98,7 +99,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // `close` takes `ended`. A worker that is dropped without `close` has abandoned its session.
+        // `ended` is still set only if `close` wasn't called, which means that the session is abandoned.
         if self.ended.is_some() {
             self.is_abandoned.store(true, Ordering::Release);
         }
@@ -146,7 +147,7 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Resul
         .unwrap_or_else(|_| Err(Failure::session_lost("the driver doesn't understand the database's response")))
 }
 
-/// Returns the error for a connect that timed out waiting for a login slot.
+/// Returns the error for a connection attempt that timed out waiting for a login slot.
 pub(crate) fn login_backlog_error(limit: Duration) -> Error {
     Error::unavailable(format!("too many earlier logins or calls are still hanging after {limit:?}"))
         .with_advice("check that the database responds")

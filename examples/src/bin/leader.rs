@@ -41,7 +41,7 @@ async fn campaign(name: &str, url: &str) -> Result<(), examples::Error> {
     let locks = Locks::connect(url).await?;
     let mut election = locks.election("scheduler");
     if locks.capabilities().lease.is_some() {
-        // A short lease limits how long a dead leader goes unreplaced. Databases detect a dead leader without a lease.
+        // With a short lease, a dead leader is replaced sooner. Databases need no lease to detect that it has died.
         election = election.lease(Duration::from_secs(2));
     }
     let work = async |_term| std::future::pending().await; // cancelled when the term ends

@@ -40,7 +40,7 @@ impl Certificates {
     }
 
     /// Creates a CA and its certificates in `directory`. Each call creates a different CA, so a peer that trusts this
-    /// one rejects the certificates from other calls.
+    /// CA rejects the certificates from other calls.
     ///
     /// # Errors
     ///

@@ -36,7 +36,7 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
         let guard = locks.mutex(NAME).acquire().await?;
         Ok::<_, Failure>((locks, guard))
     })?;
-    let before = server.requests()?;
+    let requests_before = server.requests()?;
     for worker in &mut workers {
         worker.go()?;
     }
@@ -60,9 +60,9 @@ fn measure_with_waiters(runtime: &Runtime, count: usize) -> Result<(), Failure> 
         holds.extend(worker.wait_for_holds(process)?);
     }
     let hold_count = holds.len();
-    let requests = server.requests()? - before - harness_requests;
+    let requests = server.requests()? - requests_before - harness_requests;
     let summary = Summary::of(holds, count)?;
-    // To the library, each waiter looks like a separate process, so include the same-process hand-offs too.
+    // Each waiter has its own connection, so a hand-off within a process also goes through the server. Include those.
     let gaps: Vec<f64> = summary.cross_process.into_iter().chain(summary.same_process).collect();
     figure(&format!("waiters-{count}-requests"), requests as f64 / hold_count as f64, "requests");
     figure(&format!("waiters-{count}-p50"), quantile(&gaps, 0.5), "ms");

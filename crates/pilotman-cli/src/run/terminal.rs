@@ -1,4 +1,5 @@
-//! Lends the terminal's foreground to the job's command (the child), so that keyboard signals reach it exactly once.
+//! Lends the terminal's foreground to the job's command (the child), so that the child gets each keyboard signal
+//! exactly once.
 //!
 //! An interactive shell puts the wrapper's process group in the foreground, but the child has its own group.
 //!
@@ -47,7 +48,8 @@ impl Terminal {
         terminal
     }
 
-    /// Returns an async-signal-safe function for the child to call. It takes the foreground if `eager` is set.
+    /// Returns an async-signal-safe function for the child to call. If `eager` is set, that function puts the child in
+    /// the foreground.
     pub(crate) fn take_in_child(&self) -> std::io::Result<impl Fn() + Send + Sync + use<>> {
         let tty: Option<OwnedFd> = match &self.tty {
             Some(tty) if self.eager => Some(tty.as_fd().try_clone_to_owned()?),
@@ -62,7 +64,7 @@ impl Terminal {
         })
     }
 
-    /// Lends the foreground to the child's group if the wrapper has it. Returns whether it did.
+    /// If the wrapper has the foreground, lends it to the child's group. Returns whether this call lent it.
     pub(crate) fn lend(&mut self, child: Pid) -> bool {
         if self.lent || !self.wrapper_has_foreground() {
             return false;
@@ -131,8 +133,8 @@ impl Terminal {
     }
 }
 
-/// Adds advice if opening the backend probably failed while reading a secret from the terminal. The guardian runs in
-/// the background, so such a read fails with `EIO`.
+/// Adds advice to a failure to open the backend, if the likely cause is that a secret couldn't be read from the
+/// terminal. The guardian runs in the background, so such a read fails with `EIO`.
 pub(super) fn advise_pipe(mut failure: Failure) -> Failure {
     let is_refused_read = failure.message.contains(&std::io::Error::from(Errno::EIO).to_string());
     if failure.code == Code::Misconfigured && is_refused_read && File::open("/dev/tty").is_ok() {

@@ -21,7 +21,7 @@ use crate::table;
 /// The maximum number of holders listed per lock.
 const MAX_HOLDERS: usize = 4;
 
-/// The minimum terminal width at which empty columns are shown too.
+/// The minimum terminal width at which all columns are shown, even those with nothing of interest.
 const ALL_COLUMNS_WIDTH: u16 = 120;
 
 /// The titles and widths of the columns after the name and the holder.
@@ -56,7 +56,7 @@ pub(super) struct View {
     is_editing_filter: bool,
     /// The physical name of the lock whose details are shown.
     selected: Option<String>,
-    table: TableState,
+    table_state: TableState,
 }
 
 impl View {
@@ -73,7 +73,7 @@ impl View {
             filter: String::new(),
             is_editing_filter: false,
             selected: None,
-            table: TableState::default(),
+            table_state: TableState::default(),
         }
     }
 
@@ -147,13 +147,13 @@ impl View {
         let selected = self.selected_index(&rows);
         let details = selected.map(|index| details(rows[index])).unwrap_or_default();
         let headline = self.headline(history, &rows, outage.as_ref());
-        let lines = |line: &Line<'_>| wrapped_lines(&line.to_string(), frame.area().width);
+        let line_count = |line: &Line<'_>| wrapped_line_count(&line.to_string(), frame.area().width);
         let height =
             |lines: usize| Constraint::Length(u16::try_from(lines).unwrap_or(u16::MAX).min(frame.area().height / 2));
         let [top, table_area, details_area, bottom] = Layout::vertical([
-            height(lines(&headline)),
+            height(line_count(&headline)),
             Constraint::Fill(1),
-            height(details.iter().map(lines).sum()),
+            height(details.iter().map(line_count).sum()),
             Constraint::Length(1),
         ])
         .areas(frame.area());
@@ -172,8 +172,8 @@ impl View {
             return frame.render_widget(Paragraph::new(text), table_area);
         }
         let table = self.table(&rows, history, table_area, outage.is_some());
-        self.table.select(selected);
-        frame.render_stateful_widget(table, table_area, &mut self.table);
+        self.table_state.select(selected);
+        frame.render_stateful_widget(table, table_area, &mut self.table_state);
     }
 
     /// Returns a style in `color`, or a bold style if colours are disabled.
@@ -228,8 +228,8 @@ impl View {
         let names: Vec<String> = rows.iter().map(|lock| printable(table::name(&lock.inspection))).collect();
         let holders: Vec<Vec<String>> = rows.iter().map(|lock| holders(lock)).collect();
         let widths = [
-            Constraint::Length(longest(&names).clamp(4, (area.width / 3).max(4))),
-            Constraint::Max(holders.iter().map(|lines| longest(lines)).max().unwrap_or(0).max(7)),
+            Constraint::Length(max_width(&names).clamp(4, (area.width / 3).max(4))),
+            Constraint::Max(holders.iter().map(|lines| max_width(lines)).max().unwrap_or(0).max(7)),
         ];
         let widths = widths.into_iter().chain(columns.iter().map(|column| Constraint::Length(COLUMNS[*column].1)));
 
@@ -272,20 +272,20 @@ fn next_order(order: Order) -> Order {
 }
 
 /// Returns the number of lines after wrapping at spaces.
-fn wrapped_lines(text: &str, width: u16) -> usize {
+fn wrapped_line_count(text: &str, width: u16) -> usize {
     let (mut lines, mut used) = (1, 0);
-    for word in text.split(' ').map(|word| Line::from(word).width()) {
-        if used > 0 && used + word > usize::from(width) {
+    for word_width in text.split(' ').map(|word| Line::from(word).width()) {
+        if used > 0 && used + word_width > usize::from(width) {
             (lines, used) = (lines + 1, 0);
         }
-        used += word + 1;
+        used += word_width + 1;
     }
     lines
 }
 
-fn longest(texts: &[String]) -> u16 {
-    let longest = texts.iter().map(|text| Line::from(text.as_str()).width()).max().unwrap_or(0);
-    u16::try_from(longest).unwrap_or(u16::MAX)
+fn max_width(texts: &[String]) -> u16 {
+    let max_width = texts.iter().map(|text| Line::from(text.as_str()).width()).max().unwrap_or(0);
+    u16::try_from(max_width).unwrap_or(u16::MAX)
 }
 
 /// Returns whether a cell shows nothing of interest. A narrow terminal hides columns that have only such cells.
@@ -307,14 +307,14 @@ fn holders(lock: &Lock) -> Vec<String> {
     lines
 }
 
-/// Removes the owner id that some backends append. Only the details pane has room for it.
+/// Removes the owner id that some backends append. Only the details pane has room for the id.
 fn without_id(owner: &str) -> &str {
     let id = owner.strip_suffix(')').and_then(|rest| rest.rsplit_once(" ("));
     id.filter(|(_, id)| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
         .map_or(owner, |(rest, _)| rest)
 }
 
-/// Returns the cells of the [`COLUMNS`]: a line for each holder, or one for the lock.
+/// Returns a cell for each of the [`COLUMNS`]. A cell has either a line for each holder, or one line for the lock.
 fn column_cells(lock: &Lock, history: &LockHistory, snapshot_age: Duration) -> [Vec<String>; COLUMNS.len()] {
     let inspection = &lock.inspection;
     let per_holder = |text: &dyn Fn(&Holder) -> Option<String>| {

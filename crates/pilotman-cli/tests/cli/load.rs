@@ -1,4 +1,5 @@
-//! Tests the command's time limits while all processors are busy. Measured times exclude the scheduling delay.
+//! Tests the command's time limits while all processors are busy. Measured times exclude the time spent waiting
+//! for a processor.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
@@ -11,8 +12,8 @@ use nix::sys::signal::Signal;
 
 const ROUNDS: usize = 50;
 
-/// How long after a time limit the command may exit: the documented 250 ms, plus the startup time of an unoptimized
-/// build.
+/// How long after a time limit the command may still be running: the documented 250 ms, plus the startup time of
+/// an unoptimized build.
 const MAX_OVERRUN: Duration = Duration::from_millis(250 + 250);
 /// How long the command may take to exit after `TERM`, or after its job has ended.
 const MAX_EXIT_DELAY: Duration = Duration::from_millis(500);
@@ -39,7 +40,7 @@ impl Drop for Load {
 
 #[test]
 #[ignore = "long: fifty rounds while all processors are busy"]
-fn limits_are_kept_under_load() {
+fn time_limits_are_kept_under_load() {
     let _load = Load::new();
     let server = SilentServer::new();
     for round in 0..ROUNDS {

@@ -14,7 +14,7 @@ use crate::{Error, Primitive, Target, Waiting};
 /// What this process knows about the other holders of a lock.
 #[derive(Default)]
 pub(super) struct Contention {
-    /// When the lock was last seen taken, in nanoseconds. One is added, so that zero can mean never.
+    /// When the lock was last seen taken, in nanoseconds plus 1, so that 0 can mean "never".
     last_seen_taken: AtomicU64,
     /// The number of this process's holds that are neither lost nor released.
     live_holds: AtomicU32,
@@ -86,10 +86,10 @@ impl LockQueue {
     }
 
     /// Probes the backend to find out whether the lock is taken. Does nothing if a probe is in flight, or if the
-    /// acquire task finds out through its own attempts.
+    /// acquire task makes repeated attempts, which give the same information.
     pub(super) fn probe_in_background(self: &Arc<Self>) {
-        let task_retries = self.engine.capabilities.waiting != Waiting::Queue && self.queue().has_task();
-        if task_retries || self.contention.is_probing.swap(true, Ordering::AcqRel) {
+        let is_task_retrying = self.engine.capabilities.waiting != Waiting::Queue && self.queue().has_task();
+        if is_task_retrying || self.contention.is_probing.swap(true, Ordering::AcqRel) {
             return;
         }
         let probe = ProbeGuard(self.clone());
@@ -137,7 +137,7 @@ pub(super) struct EnqueuedAttempt {
     is_contended: bool,
 }
 
-/// Forwards the backend's reports about an attempt to its lock queue until dropped.
+/// While this value exists, the backend's reports about an attempt are forwarded to the attempt's lock queue.
 pub(super) struct ContentionSubscription<'a>(&'a Engine, AttemptId);
 
 impl Drop for ContentionSubscription<'_> {
@@ -181,7 +181,7 @@ impl Drop for ProbeGuard {
 }
 
 impl Engine {
-    /// Returns whether this process's live holds block `target`, regardless of their options.
+    /// Returns whether this process's live holds block `target`, including holds acquired with other options.
     fn has_conflicting_hold(&self, target: &Target) -> bool {
         let lock_queues =
             self.registry.in_use(|held| held.name == target.name && excludes(held.primitive, target.primitive));

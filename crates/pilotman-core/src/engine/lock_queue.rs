@@ -29,8 +29,8 @@ impl Waiter {
     }
 }
 
-/// How long this process pauses after releasing a lock that other processes are waiting for. Such a waiter needs about
-/// a tenth of this time to wake up. Without the pause, a holder that re-acquires immediately would always win.
+/// How long this process pauses after releasing a lock that other processes are waiting for. A waiting process needs
+/// about a tenth of this time to wake up. Without the pause, a holder that re-acquires immediately would always win.
 const YIELD_PAUSE: Duration = Duration::from_millis(1);
 
 /// The default upper bound of the poll interval.
@@ -47,7 +47,7 @@ pub(crate) struct LockQueue {
     yield_until: AtomicU64,
     /// Counts the *open* attempts: those that are in flight or still being abandoned.
     attempts: OnceLock<Arc<WaitGroup>>,
-    /// Tells the acquire task, which waits at the backend on the first waiter's behalf, that the queue has changed.
+    /// Tells the acquire task that the queue has changed. That task waits at the backend on the first waiter's behalf.
     pub(super) changed: Notify,
     pub(super) engine: Arc<Engine>,
 }
@@ -139,7 +139,7 @@ impl LockQueue {
         None
     }
 
-    /// Adds the lock and the backend to an error.
+    /// Adds the names of the lock and the backend to an error.
     pub(super) fn add_context(&self, error: Error) -> Error {
         error.with_lock(self.spec.target.name.as_str()).with_backend(self.engine.kind)
     }

@@ -1,7 +1,7 @@
 //! Decides which task may call the backend, which tasks wait, and which one gets a released hold.
 //!
 //! The queue is a plain state machine, and its caller provides the mutex. A model checker can therefore explore every
-//! interleaving of its callers.
+//! order in which tasks can call the queue.
 //!
 //! A *turn* is the time for which this process keeps one grant from the backend, including its local hand-offs. A
 //! *reservation* sets room aside for a hold while a caller makes its own attempt.
@@ -84,7 +84,8 @@ impl<W> Queue<W> {
         Some(self.next_ticket)
     }
 
-    /// Reserves ahead of the waiters, for a non-waiting attempt while the lock is left free for polling programs.
+    /// Makes a reservation that overtakes the waiters. Non-waiting attempts use this while the waiters are leaving the
+    /// lock free so that polling programs can get it.
     pub(crate) fn reserve_ahead_of_waiters(&mut self) -> Option<u64> {
         if self.hold_count >= self.limit {
             return None;
@@ -127,7 +128,8 @@ impl<W> Queue<W> {
         }
     }
 
-    /// Returns whether the acquire task is still needed. On `false` the task must exit: the queue considers it ended.
+    /// Returns whether the acquire task is still needed. If it isn't, records that the task has ended, so the task must
+    /// exit.
     pub(crate) fn needs_task(&mut self) -> bool {
         self.has_task = self.needs_grant();
         self.has_task
@@ -158,7 +160,8 @@ impl<W> Queue<W> {
         (self.hand_offs, self.hand_off_limit) = (0, 0);
     }
 
-    /// Returns the waiter that takes over a valid hold, unless other processes are due a turn.
+    /// Removes and returns the first waiter, which takes over a hold that is still valid. Returns `None` if no task is
+    /// waiting, or if the hand-off limit has been reached.
     pub(crate) fn hand_off(&mut self) -> Option<Ticketed<W>> {
         if self.hand_offs >= self.hand_off_limit {
             return None;
@@ -180,9 +183,11 @@ impl<W> Queue<W> {
         self.next_action()
     }
 
-    /// Tries a hand-off. If the queue is empty, lowers the count of holds immediately, and the caller must not call
-    /// [`Self::returned`]. A new attempt can then start before the release has finished, and find the lock still taken.
-    /// So use this only for backends that release in microseconds.
+    /// Tries a hand-off. If the queue is empty, lowers the count of holds immediately instead; the caller must then not
+    /// call [`Self::returned`].
+    ///
+    /// Use this only for backends that release in microseconds: once the count is lowered, a new attempt can start
+    /// before the release has finished, and find the lock still taken.
     pub(crate) fn hand_off_or_count_release(&mut self) -> ReleaseStep<W> {
         if self.waiting.is_empty() {
             self.hold_count -= 1;

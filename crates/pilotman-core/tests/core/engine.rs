@@ -84,6 +84,7 @@ fn loss_is_reported_before_the_lease_expires_at_the_backend() {
             reported.store(1, Ordering::SeqCst);
         }
     });
+    // The deadline is at 9 898 ms: the lease minus a drift of 102 ms.
     clock.advance(Duration::from_millis(9_800));
     assert_eq!(guard.state(), HoldState::Held);
     assert_eq!(guard.remaining(), Some(Duration::from_millis(98)));
@@ -128,7 +129,7 @@ async fn hold_at_most_ends_the_hold() {
 }
 
 #[tokio::test]
-async fn work_is_cancelled_when_the_lock_is_broken() {
+async fn work_is_cancelled_when_the_lock_is_force_released() {
     let locks = Locks::memory();
     let (breaker, mutex) = (locks.clone(), locks.mutex("a"));
     let work = mutex.run(async |held| {
@@ -176,7 +177,7 @@ async fn acquire_all_takes_all_locks_or_none() {
 }
 
 #[tokio::test]
-async fn closing_ends_waits_and_keeps_guards() {
+async fn close_fails_waiters_but_keeps_guards_valid() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").acquire().await.unwrap();
     let waiting = tokio::spawn({

@@ -1,4 +1,5 @@
-//! Oracle-specific tests of the fake database, faults, invalid input, and claims made in the documentation.
+//! Oracle-specific tests. They cover faults, invalid input, claims made in the documentation, and the fake database
+//! that they use.
 
 #[path = "../fake/mod.rs"]
 mod fake;

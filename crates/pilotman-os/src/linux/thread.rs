@@ -1,6 +1,6 @@
-//! The *lock thread*, which owns the robust futex of this process and wakes its waiters. It sleeps until its *inbox* (a
-//! futex in the table) signals a change, or until a process that blocks one of its waiters dies. One thread is enough
-//! for any number of waiters.
+//! The *lock thread* owns this process's robust futex, and wakes the waiters in this process. It sleeps until its
+//! *inbox* (a futex in the table) signals a change, or until a *blocker* dies: a process that blocks one of those
+//! waiters. One thread is enough for any number of waiters.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -22,14 +22,15 @@ use super::wait::Wait;
 use crate::panics::catch_panic;
 use crate::sync::lock;
 
-/// How many processes are watched at once. `futex_waitv` accepts 128 words, and one is the inbox.
+/// The maximum number of blockers watched at once. Must be below 128: `futex_waitv` accepts 128 futex words, and the
+/// inbox needs one of them.
 const MAX_WATCHED: usize = 120;
 /// The initial delay before a dying process is checked again. It doubles up to [`MAX_SWEEP_PAUSE`].
 const MIN_SWEEP_PAUSE: Duration = Duration::from_micros(100);
 const MAX_SWEEP_PAUSE: Duration = Duration::from_millis(5);
 /// How often to poll for dead processes if `futex_waitv` is unavailable.
 const DEATH_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How often to check that the table still exists while a hold is watched.
+/// How often to check that the table still exists while a hold is watched for loss.
 const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to retry failed releases.
@@ -89,8 +90,8 @@ fn timespec(time: Duration) -> Timespec {
     Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) }
 }
 
-/// Sleeps until the inbox or a watched process's futex changes or is woken. Each of `words` is a member's index and the
-/// expected value of its futex.
+/// Sleeps on the inbox and on the futexes of the watched processes, until one of them changes or is woken. `inbox` is
+/// the expected value of the inbox. Each of `words` is a member's index and the expected value of that member's futex.
 fn sleep(
     table: &Table,
     member: &Member,
@@ -118,8 +119,8 @@ fn sleep(
     }
 }
 
-/// Frees this process's slot in the table. If the process still has entries, marks it as dead instead, so that the next
-/// sweep for dead processes removes them.
+/// Frees this process's slot in the table. If the process still has entries, marks the process as dead instead, so that
+/// the next sweep removes those entries.
 fn leave(table: &Table, member: &Member) {
     let is_ours = |word: u64| word as u32 == (member_index(table, member) + 1);
     let has_entries = table.used().iter().any(|entry| is_ours(entry.owner.load(Ordering::SeqCst)));
@@ -178,8 +179,7 @@ impl Process {
         }
     }
 
-    /// Collects the futex words of the processes that block waiters, with their current values. Returns whether one of
-    /// them has died.
+    /// Adds each blocker's member index and current futex value to `words`. Returns whether a blocker has died.
     fn watch_blockers(&self, words: &mut Vec<(u32, u32)>) -> bool {
         let mut blockers: Vec<u64> = lock(&self.waits).values().flat_map(|wait| wait.blockers()).collect();
         blockers.sort_unstable();
@@ -192,7 +192,7 @@ impl Process {
                 blocker_died |= word & DIED != 0;
                 continue;
             }
-            // The kernel wakes waiters only if this bit is set.
+            // When the blocker dies, the kernel wakes the threads that sleep on its futex only if `WAITERS` is set.
             let word = member.word.fetch_or(WAITERS, Ordering::SeqCst) | WAITERS;
             if word & TID != 0 {
                 if words.len() < MAX_WATCHED {

@@ -1,4 +1,4 @@
-//! Waits until a lock may be free.
+//! Waits until a lock might be free.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::stalled_owner::stalled_thread;
 use super::wait::Wait;
 use crate::sync::lock;
 
-/// How often a waiter retries even if it isn't notified: the process that should notify it may have been stopped.
+/// How often a waiter retries even if it isn't notified: the process that should notify it might be suspended.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_JITTER: Duration = Duration::from_millis(150);
 
@@ -29,6 +29,7 @@ pub(crate) struct OsWatch {
     shared: Arc<Shared>,
     lock_id: Arc<LockId>,
     id: AttemptId,
+    /// The longest pause between two attempts, if the caller has set one.
     retry: Option<Duration>,
     entry: Option<(Arc<Process>, Arc<Wait>)>,
 }
@@ -42,7 +43,7 @@ impl OsWatch {
     ) -> Result<Self> {
         let mut watch = Self { shared: shared.clone(), lock_id, id, retry, entry: None };
         match watch.join_queue() {
-            // `wait` tries to join the queue again.
+            // Another thread holds the latch. `Self::wait` will try to join the queue again.
             Err(error) if stalled_thread(&error).is_some() => {}
             result => drop(result?),
         }
@@ -78,7 +79,7 @@ impl OsWatch {
             // Retry at once: the waiter was not in this table's queue during its last attempt.
             Ok(true) => return,
             Ok(false) => false,
-            // The next attempt fails in the same way, and reports it.
+            // The next attempt will fail in the same way, and report the error.
             Err(error) => {
                 tracing::debug!(%error, "can't watch the lock table at the moment");
                 stalled_thread(&error).is_some()

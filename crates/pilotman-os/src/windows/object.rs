@@ -66,9 +66,9 @@ impl Object {
         if !handle.is_null() {
             return Ok(Self { handle, class });
         }
-        let refused = last_error();
-        if refused != ERROR_ACCESS_DENIED || wide.is_none() {
-            return Err(refused);
+        let create_error = last_error();
+        if create_error != ERROR_ACCESS_DENIED || wide.is_none() {
+            return Err(create_error);
         }
         // Creating an object requests full access. Opening it with only the required rights may still succeed.
         let handle = open(class, name);
@@ -118,14 +118,14 @@ impl Object {
     pub(crate) fn release(&self) -> Result<(), Code> {
         // SAFETY: the handle is open as long as `self`.
         #[allow(unsafe_code)]
-        let done = unsafe {
+        let succeeded = unsafe {
             match self.class {
                 Class::Mutex => ReleaseMutex(self.handle),
                 Class::Event => SetEvent(self.handle),
                 Class::Semaphore(_) => ReleaseSemaphore(self.handle, 1, ptr::null_mut()),
             }
         };
-        if done == 0 { Err(last_error()) } else { Ok(()) }
+        if succeeded == 0 { Err(last_error()) } else { Ok(()) }
     }
 
     /// Releases a permit, and returns how many were free before.
@@ -133,8 +133,8 @@ impl Object {
         let mut before = 0;
         // SAFETY: the handle is open as long as `self`, and `before` outlives the call.
         #[allow(unsafe_code)]
-        let done = unsafe { ReleaseSemaphore(self.handle, 1, &raw mut before) };
-        if done == 0 { Err(last_error()) } else { Ok(before) }
+        let succeeded = unsafe { ReleaseSemaphore(self.handle, 1, &raw mut before) };
+        if succeeded == 0 { Err(last_error()) } else { Ok(before) }
     }
 }
 
@@ -160,7 +160,7 @@ unsafe extern "system" {
 
 /// Converts an `NTSTATUS` to a Win32 error code.
 pub(crate) fn code_of(status: NTSTATUS) -> Code {
-    // SAFETY: has no precondition.
+    // SAFETY: the function has no precondition.
     #[allow(unsafe_code)]
     unsafe {
         RtlNtStatusToDosError(status)
@@ -169,7 +169,7 @@ pub(crate) fn code_of(status: NTSTATUS) -> Code {
 
 impl Drop for Object {
     fn drop(&mut self) {
-        // SAFETY: this owns the handle, and nothing uses it afterwards.
+        // SAFETY: `self` owns the handle, and nothing uses the handle afterwards.
         #[allow(unsafe_code)]
         if unsafe { CloseHandle(self.handle) } == 0 {
             tracing::debug!(code = last_error(), "can't close a handle");
@@ -216,13 +216,14 @@ pub(crate) fn wait(objects: &[&Object], limit: Option<Duration>) -> Result<Waite
     outcome(result, handles.len())
 }
 
+/// Converts the return value of a wait for `count` objects.
 fn outcome(result: u32, count: usize) -> Result<Waited, Code> {
-    let within = |first: u32| result.checked_sub(first).map(|index| index as usize).filter(|index| *index < count);
+    let index_from = |first: u32| result.checked_sub(first).map(|index| index as usize).filter(|index| *index < count);
     if result == WAIT_FAILED {
         Err(last_error())
     } else if result == WAIT_TIMEOUT {
         Ok(Waited::TimedOut)
-    } else if let Some(index) = within(WAIT_OBJECT_0).or_else(|| within(WAIT_ABANDONED_0)) {
+    } else if let Some(index) = index_from(WAIT_OBJECT_0).or_else(|| index_from(WAIT_ABANDONED_0)) {
         Ok(Waited::Taken(index))
     } else {
         Err(result)
@@ -230,7 +231,7 @@ fn outcome(result: u32, count: usize) -> Result<Waited, Code> {
 }
 
 pub(crate) fn last_error() -> Code {
-    // SAFETY: has no precondition.
+    // SAFETY: the function has no precondition.
     #[allow(unsafe_code)]
     unsafe {
         GetLastError()

@@ -107,11 +107,11 @@ async fn tls_needs_a_trusted_certificate() {
     assert!(plain.mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
     plain.mutex("m").acquire().await.unwrap().release().await.unwrap();
-    // The authority is not trusted.
+    // Without the CA certificate, the client doesn't trust the server.
     let error = acquire_error(&locks_with(secure("localhost").tls())).await;
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("UnknownIssuer") && error.to_string().contains("ca-file"), "{error}");
-    // The scheme doesn't match the port.
+    // Connect to the TLS port without TLS, then to the plain port with TLS.
     for (zookeeper, advice) in
         [(secure("localhost"), "zookeeper+tls://"), (options(server.port()).ca(&ca), "secureClientPort")]
     {
@@ -124,7 +124,7 @@ async fn tls_needs_a_trusted_certificate() {
 
 /// The driver reconnects on its own, so it must be given the new CA certificate.
 #[tokio::test(flavor = "multi_thread")]
-async fn hold_survives_replaced_authority() {
+async fn hold_survives_replacement_of_the_ca() {
     let mut server = Server::start_with(Security::Tls, &[]).unwrap();
     let files = server.certificates();
     let (ca, directory) = (files.ca.clone(), files.ca.parent().unwrap());
@@ -146,8 +146,8 @@ async fn hold_survives_replaced_authority() {
 async fn sasl_needs_the_right_password() {
     let server = Server::start_with(Security::Sasl, &["fips-mode=false"]).unwrap();
     let as_user = |password: &str| options(server.port()).sasl_digest_md5(SASL_USER, password);
-    let own = AccessControl::parse(&format!("sasl:{SASL_USER}:cdrwa")).unwrap();
-    let locks = locks_with(as_user(SASL_PASSWORD).acl([own]).unwrap());
+    let user_only = AccessControl::parse(&format!("sasl:{SASL_USER}:cdrwa")).unwrap();
+    let locks = locks_with(as_user(SASL_PASSWORD).acl([user_only]).unwrap());
     let guard = locks.mutex("m").acquire().await.unwrap();
     // Each connection authenticates.
     let other = locks_with(as_user(SASL_PASSWORD));
@@ -166,7 +166,7 @@ async fn sasl_needs_the_right_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lowest_member_limit_caps_leases() {
+async fn lowest_session_timeout_limit_of_any_member_caps_leases() {
     let port = zookeeper();
     let limited_server = Server::start(&["maxSessionTimeout=6000"]).unwrap();
     let both = || {
@@ -193,7 +193,7 @@ async fn lowest_member_limit_caps_leases() {
                 assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
                 let text = error.to_string();
                 if !text.contains(&limited_server.address()) {
-                    // A new session was opened on the other server meanwhile.
+                    // A new session was opened directly on the limited server meanwhile.
                     return false;
                 }
                 assert!(text.contains("maxSessionTimeout"), "{text}");
@@ -238,7 +238,8 @@ async fn reply_in_another_protocol_is_an_error() {
     }
 }
 
-/// If the callers connected one after another, each with a full timeout, the last one would fail after a minute.
+/// If the callers connected one after another, each with the full timeout, the last one would fail only after a
+/// minute (100 × 600 ms).
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_includes_the_wait_for_other_callers() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

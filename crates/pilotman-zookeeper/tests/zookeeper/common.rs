@@ -44,7 +44,7 @@ pub(crate) fn locks_with(zookeeper: ZooKeeper) -> Locks {
     Locks::new(ZooKeeperBackend::new(zookeeper).unwrap())
 }
 
-/// Connects a direct driver client with a long session timeout.
+/// Returns a plain `zookeeper_client` client, which bypasses the backend. Its session timeout is long.
 pub(crate) async fn client(port: u16) -> Client {
     let connector = Client::connector().with_session_timeout(ms(30_000));
     connector.connect(&format!("127.0.0.1:{port}")).await.expect("the server answers")

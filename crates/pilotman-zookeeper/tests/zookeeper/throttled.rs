@@ -1,4 +1,5 @@
-//! An overloaded server may reject any request (`throttledOpWaitTime`). A relay simulates that for reads of data.
+//! An overloaded server may reject any request (`throttledOpWaitTime`). A relay simulates that for every request that
+//! reads a node's data.
 
 use std::collections::HashSet;
 use std::io;
@@ -33,6 +34,8 @@ async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, edit: impl Fn(&m
 async fn relay(mut client: TcpStream, port: u16) -> io::Result<()> {
     let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    // A request starts with its id and its operation code. A reply starts with the request's id, an 8-byte transaction
+    // id and an error code.
     let read_ids = Mutex::new(HashSet::<Vec<u8>>::new());
     let requests = forward(from_client, to_server, |request| {
         if request[4..8] == GET_DATA || request[4..8] == MULTI_READ {

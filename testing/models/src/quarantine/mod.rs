@@ -3,16 +3,16 @@
 //!
 //! *Enrolling* clients create a membership record, with a quarantine and a nonce, on each node that lacks one. If no
 //! node has ever voted, they *claim* each node by replacing its nonce with their own, and then lift all quarantines.
-//! *Locking* clients acquire on the nodes in any order, renew and release. Clients of both kinds may act at any time or
-//! never, so delays need not be modelled as a separate fault. Replies are immediate, because a late reply is equivalent
-//! to a slow client.
+//! *Locking* clients request the lock from the nodes in any order, renew it and release it. Clients of both kinds can
+//! act at any time or never, so delays need not be modelled as a separate fault. Replies are immediate, because a late
+//! reply is equivalent to a slow client.
 //!
 //! A known limit: if all nodes lose their data before any of them votes again, they look unused.
 //!
-//! Time passes in global ticks. A hold may rest on a bare majority, because the model's renewals don't restore the key
-//! on nodes that lack it. The model also omits queues (see `quorum`), tokens, and the clients' own quarantine timers,
-//! which can only make a client count fewer votes. A replaced nonce never returns, so the model only tracks whether a
-//! nonce has changed.
+//! Time passes in global ticks. The model's renewals don't restore the lock's key on nodes that lack it, so a hold can
+//! stay on just a bare majority of nodes. The model also omits queues (see the `quorum` model), tokens, and the
+//! clients' own quarantine timers. Those timers can only make a client count fewer votes. A replaced nonce is never
+//! used again, so the model only tracks whether a nonce has changed.
 
 mod enrolling;
 mod state;
@@ -35,15 +35,15 @@ pub enum Mutant {
     NoQuarantine,
     /// A client that finds all nodes unused lifts their quarantine without claiming them first.
     LiftsWithoutClaims,
-    /// A claim replaces any nonce.
+    /// A claim replaces the node's nonce even if it has changed since the client read it.
     ClaimsAnyNonce,
-    /// A node's quarantine is lifted even if its nonce doesn't match.
+    /// A node's quarantine is lifted even if the node no longer has the client's nonce.
     LiftsAnyNonce,
     /// A client lifts the quarantines although some of its claims failed.
     LiftsWithSomeClaims,
     /// A node keeps its nonce after its quarantine expires, so it still looks unused after voting.
     NonceOutlivesQuarantine,
-    /// Votes count even if they were requested before a quorum was known to be out of quarantine.
+    /// A client counts votes that it requested before it had seen a quorum of nodes out of quarantine.
     CountsEarlyVotes,
     /// A node that restarts from saved data is not quarantined.
     TrustsRestart,
@@ -52,7 +52,7 @@ pub enum Mutant {
 /// The parameters of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// Whether the nodes are in use already.
+    /// Whether all nodes have voted before the search starts.
     pub used: bool,
     /// The number of enrolling clients.
     pub enrolling: usize,
@@ -81,7 +81,7 @@ pub enum Act {
     Enroll,
     /// An enrolling client performs its current step on this node.
     Advance,
-    /// An enrolling client gives up or has finished.
+    /// An enrolling client stops, whether or not it has finished.
     Stop,
     /// A locking client asks this node for the lock.
     Ask,
@@ -155,8 +155,8 @@ impl Model for Quarantine {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        let mut add = |when: bool, client: usize, node: usize, act: Act| {
-            if when {
+        let mut add = |is_possible: bool, client: usize, node: usize, act: Act| {
+            if is_possible {
                 actions.push(Action { client: client as u8, node: node as u8, act });
             }
         };

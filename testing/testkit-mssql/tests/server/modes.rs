@@ -1,5 +1,5 @@
-//! Tests the compatibility and unions of modes, and reference counts. The tables are copied from Microsoft's
-//! documentation, not computed.
+//! Tests which lock modes are compatible, how an owner's modes combine, and how its repeated requests are counted. The
+//! tables of expected results are copied from Microsoft's documentation, not computed.
 
 use pilotman_testkit_mssql::Mode::{
     self, Exclusive, IntentExclusive, IntentShared, Shared, SharedIntentExclusive, Update, UpdateIntentExclusive,

@@ -1,6 +1,20 @@
 //! Tests logins, statements and locks through the real driver.
 //!
-//! `DBMS_LOCK` returns 0 for success and 1 for a timeout. The module `dbms_lock::answer` lists all its return codes.
+//! `DBMS_LOCK` returns 0 for success and 1 for a timeout. The module `dbms_lock::answer` lists all return codes.
+//!
+//! The expected Oracle errors:
+//!
+//! | code | meaning |
+//! |---|---|
+//! | 28 | the session was killed |
+//! | 30 | the session doesn't exist |
+//! | 942 | the table or view doesn't exist |
+//! | 955 | the name is already in use |
+//! | 1017 | the user or the password is wrong |
+//! | 1031 | a privilege is missing |
+//! | 2289 | the sequence doesn't exist |
+//! | 6550 | the PL/SQL block doesn't compile |
+//! | 20000 | `DBMS_LOCK` rejects the lock's name |
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,7 +26,10 @@ use pilotman_testkit_oracle::{Privilege, Settings, StandIn};
 
 /// The exclusive mode of `DBMS_LOCK`.
 const X: i64 = 6;
+/// The sub-shared mode of `DBMS_LOCK`.
+const SS: i64 = 2;
 
+/// Asserts that the stand-in understood every message and statement that it received.
 fn assert_all_understood(stand_in: &StandIn) {
     assert_eq!(stand_in.protocol_errors(), Vec::<String>::new());
     assert_eq!(stand_in.unknown_statements(), Vec::<String>::new());
@@ -87,6 +104,7 @@ fn runs_the_plsql_blocks_that_the_backend_sends() {
     assert_eq!(row.get::<String>(2).unwrap(), "PRIMARY");
     assert_eq!(stand_in.sessions()[0].labels["module"], "pilotman test");
     connection.set_client_info("somebody").unwrap();
+    // `CHECK` releases a lock that the session doesn't own, which returns 4.
     let mut result = connection.execute_named(CHECK, &[("answer", &DB_TYPE_NUMBER)]).unwrap();
     assert_eq!(result.out_bind_data().get::<i64>(0).unwrap(), 4);
     assert_eq!(stand_in.sessions()[0].labels["client_info"], "somebody");
@@ -100,7 +118,7 @@ fn runs_the_plsql_blocks_that_the_backend_sends() {
     // Repeat, because the driver sends a shorter message for a cached statement.
     for _ in 0..3 {
         assert_eq!(request(&connection, &handle, X, 0).unwrap(), 4, "owned already");
-        assert_eq!(convert(&connection, &handle, 2, 0).unwrap(), 0);
+        assert_eq!(convert(&connection, &handle, SS, 0).unwrap(), 0);
         assert_eq!(convert(&connection, &handle, X, 1).unwrap(), 0);
         assert_eq!(release(&connection, &handle).unwrap(), 0);
         assert_eq!(release(&connection, &handle).unwrap(), 4, "not owned");

@@ -45,7 +45,8 @@ pub(super) const DEFAULT: ServerKind = ServerKind {
 pub enum Mode {
     /// With `http`, and the account key or a shared access signature.
     Plain,
-    /// With `https`. Bearer tokens are accepted too. Azurite checks their claims, but not their signatures.
+    /// With `https`, and the same credentials or a bearer token. Azurite checks a token's claims, but not its
+    /// signature.
     Tokens,
 }
 
@@ -155,7 +156,7 @@ impl Azurite {
     }
 }
 
-/// Returns the endpoint in the URL of a shared server.
+/// Extracts the `endpoint` option from the URL of a shared server.
 pub fn endpoint_of(url: &str) -> Option<&str> {
     url.split_once("endpoint=")?.1.split('&').next()
 }
@@ -187,15 +188,15 @@ fn spawn_server(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path
 }
 
 /// Writes a preload script that disables Azurite's garbage collection. Every ten minutes, Azurite searches for
-/// unreferenced data, and doesn't respond meanwhile. After many tests, that took more than a minute. No test runs long
-/// enough to need garbage collection.
+/// unreferenced data, and doesn't respond meanwhile. After many tests, one search took over a minute. No test runs
+/// long enough to need garbage collection.
 fn write_no_gc_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
     let constants = program.with_file_name("utils").join("constants.js");
     if !constants.exists() {
         return Err(io::Error::other(format!("{} is missing: unsupported Azurite version", constants.display())));
     }
     let script = directory.join("without-collection.js");
-    // The `Debug` form of these paths is a valid JavaScript string. The value is the longest delay that Node.js allows.
+    // The `Debug` form of these paths is a valid JavaScript string. The interval is the longest that Node.js allows.
     std::fs::write(&script, format!("require({constants:?}).DEFAULT_GC_INTERVAL_MS = 2147483647;\n"))?;
     Ok(script)
 }

@@ -15,7 +15,7 @@ use pilotman_core::clock::{Clock, Sleep, SystemClock};
 use pilotman_core::{Error, LockOptions, Name, Primitive, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
 
-/// The limit for operations that are fast on an idle machine.
+/// The time limit for operations that are fast on an idle machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn permits(count: u32) -> Primitive {
@@ -52,7 +52,7 @@ pub(crate) fn lock(directory: &Path, name: &str, primitive: Primitive) -> Lock {
     lock_of(&backend(directory), name, primitive)
 }
 
-/// Returns a lock on a fresh backend. Its holds get fencing tokens.
+/// Like [`lock`], but the lock's holds get fencing tokens.
 pub(crate) fn fenced(directory: &Path, name: &str, primitive: Primitive) -> Lock {
     let mut options = LockOptions::default();
     options.token = true;
@@ -75,6 +75,7 @@ impl Lock {
         Attempt { id: AttemptId(id), spec: self.spec.clone(), waits }
     }
 
+    /// Tries once to acquire the lock with the given attempt.
     pub(crate) fn try_with(&self, attempt: &Attempt) -> Result<Option<Held>> {
         match LocalBackend::try_acquire(&*self.backend, attempt)? {
             Outcome::Granted(grant) => {
@@ -136,6 +137,7 @@ impl Lock {
         pollster::block_on(within(limit, self.wait()))
     }
 
+    /// Waits for the lock, and panics if that takes longer than [`TIMEOUT`].
     pub(crate) fn wait_long(&self) -> Held {
         self.wait_for(TIMEOUT).expect("the lock should become free")
     }

@@ -73,6 +73,7 @@ pub(crate) async fn release(driver: &mut Driver, resource: &str) -> tiberius::Re
     status(command, driver).await
 }
 
+/// Calls a stored procedure, and returns its return code.
 async fn status(command: Command<'_>, driver: &mut Driver) -> tiberius::Result<i32> {
     let result = command.exec(driver).await?.into_command_result().await?;
     Ok(i32::from_ne_bytes(result.return_code().to_ne_bytes()))
