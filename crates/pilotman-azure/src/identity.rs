@@ -60,13 +60,14 @@ fn login_options() -> Result<ClientOptions> {
 }
 
 /// Returns the options for requests to the managed identity's endpoint. That endpoint is local, so a proxy can't reach
-/// it. Azure serves it without TLS, so it works without CA certificates.
+/// it. Azure serves the endpoint without TLS, so the client needs no CA certificates.
 fn managed_identity_options() -> Result<ClientOptions> {
     let direct = || reqwest::Client::builder().no_proxy();
     client_options(direct()).or_else(|_| client_options(direct().tls_certs_only([])))
 }
 
-/// Returns options with an HTTP client. The SDK's default client panics if the system has no CA certificates.
+/// Returns options with our own HTTP client, because the SDK's default client panics if the system has no CA
+/// certificates.
 fn client_options(builder: reqwest::ClientBuilder) -> Result<ClientOptions> {
     let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT);
     let client = builder.build().map_err(|error| {

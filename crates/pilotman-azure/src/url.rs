@@ -57,7 +57,7 @@ pilotman_core::url_options! {
 }
 
 impl AzureBlob {
-    /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
+    /// Returns the options that a URL sets. [`URL_FORMAT`] lists the accepted forms and options.
     ///
     /// # Errors
     ///
@@ -138,7 +138,8 @@ fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
     }
 }
 
-/// Reads the location only once, but rereads the key or signature for each request.
+/// Returns the settings from a connection string. The location is read only once, but the key or signature is reread
+/// for each request.
 fn from_connection_string(source: secret::Secret, container: &str) -> Result<AzureBlob> {
     let text = source.read()?;
     let azure = AzureBlob::connection_string(&text, container)?;

@@ -23,8 +23,8 @@ pub(crate) enum Forms {
 pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
-    /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also have
-    /// three conditions that aren't claims; see [`is_met`].
+    /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also contain
+    /// any of three conditions that aren't claims; see [`is_met`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -172,8 +172,8 @@ pub(crate) fn all_variants() -> Vec<Variant> {
     crate::cases::all().iter().enumerate().flat_map(|(case_index, case)| case.variants(case_index)).collect()
 }
 
-/// Returns whether the backend meets a requirement of a case. `need` is the name of a claim, `no fencing`, `no lease`
-/// or `lose`. The last one means that the suite can force a loss.
+/// Returns whether the backend meets a requirement of a case. `need` is either the name of a claim or one of the
+/// conditions `no fencing`, `no lease` and `lose`. `lose` means that the suite can force a loss.
 fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
@@ -219,11 +219,12 @@ pub(crate) fn applicable_variants(under_test: &UnderTest, capabilities: &Capabil
     all_variants().into_iter().filter(applies).collect()
 }
 
-/// Selects the variants of a default run (the *quick tier*): one variant of each case. APIs and primitives alternate
-/// between cases. The `seed` changes where they start, so that backends with different seeds cover different variants.
-pub(crate) fn quick_tier(chosen: &[Variant], seed: usize) -> BTreeSet<String> {
+/// Selects the variants of a default run (the *quick tier*): one variant of each case. The selected API and primitive
+/// rotate from case to case. `seed` sets where the rotation starts, so that backends with different seeds cover
+/// different variants.
+pub(crate) fn quick_tier(applicable: &[Variant], seed: usize) -> BTreeSet<String> {
     let mut by_case = BTreeMap::<usize, Vec<&Variant>>::new();
-    for variant in chosen {
+    for variant in applicable {
         by_case.entry(variant.case_index).or_default().push(variant);
     }
     by_case.iter().map(|(case_index, variants)| variants[(case_index + seed) % variants.len()].name.clone()).collect()

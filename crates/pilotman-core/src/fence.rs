@@ -79,7 +79,7 @@ impl Fence {
         Self { lock: lock.clone(), source: format!("{backend}/{family}").into(), epoch: 0, token }
     }
 
-    /// Sets the epoch, which is 0 by default. All writers of a lock must use the same one.
+    /// Sets the epoch, which is 0 by default. All writers of a lock must use the same epoch.
     ///
     /// If the lock service loses its counters and issues smaller tokens, increment the epoch in every writer's
     /// configuration. The resource then accepts the new tokens.
@@ -109,8 +109,8 @@ impl Fence {
         self.token
     }
 
-    /// Fails if this fence is older than `seen_epoch` and `seen_token`. Use this if the resource stores the newest
-    /// fence itself.
+    /// Fails if this fence is older than the newest one that the resource has seen, given as `seen_epoch` and
+    /// `seen_token`. Use this if your own code stores the newest fence.
     ///
     /// # Errors
     ///

@@ -12,6 +12,7 @@ fn main() {
     use pilotman_core::Primitive;
     use rustix::fs::{FlockOperation, flock, fstat};
 
+    /// The number of acquire-and-release pairs in one round.
     const PAIRS: u32 = 200;
     const ROUNDS: usize = 500;
 
@@ -19,7 +20,7 @@ fn main() {
     let file = std::fs::File::create(directory.path().join("bare")).expect("a file");
     let permits = |count: u32| Primitive::Permit(count.try_into().expect("not zero"));
     let pair = |lock: Lock| move || drop(lock.release(&lock.take()));
-    let lock = |primitive| pair(common::lock(directory.path(), "bench", primitive));
+    let pair_for = |primitive| pair(common::lock(directory.path(), "bench", primitive));
     let lock_file = || flock(&file, FlockOperation::NonBlockingLockExclusive).expect("it is free");
     let unlock_file = || flock(&file, FlockOperation::Unlock).expect("it is held");
     type Case<'a> = (&'static str, Box<dyn FnMut() + 'a>);
@@ -33,11 +34,11 @@ fn main() {
                 unlock_file();
             }),
         ),
-        ("mutex", Box::new(lock(Primitive::Mutex))),
-        ("read", Box::new(lock(Primitive::Read))),
-        ("write", Box::new(lock(Primitive::Write))),
-        ("permit of 5", Box::new(lock(permits(5)))),
-        ("permit of 1 000 000", Box::new(lock(permits(1_000_000)))),
+        ("mutex", Box::new(pair_for(Primitive::Mutex))),
+        ("read", Box::new(pair_for(Primitive::Read))),
+        ("write", Box::new(pair_for(Primitive::Write))),
+        ("permit of 5", Box::new(pair_for(permits(5)))),
+        ("permit of 1 000 000", Box::new(pair_for(permits(1_000_000)))),
         ("mutex with token", Box::new(pair(common::fenced(directory.path(), "bench", Primitive::Mutex)))),
     ];
     // Takes the best of many short, interleaved rounds, so that background load affects all cases equally.

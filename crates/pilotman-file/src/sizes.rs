@@ -1,7 +1,7 @@
 //! Enforces a caller's permit count when callers open the same semaphore with different counts.
 //!
-//! A caller gets a permit only while the number of held permits is below its own count. It only tries to lock the first
-//! `count` files, so permits held beyond those must be counted separately.
+//! A caller gets a permit only while the number of held permits is below its own count. Each permit is a file, and the
+//! caller tries to lock only the first `count` files. So held permits with higher numbers must be counted separately.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};

@@ -19,7 +19,7 @@ pub(crate) enum Mode {
 }
 
 impl Mode {
-    /// Returns the server's name of the mode. Each permit is a separate lock.
+    /// Returns the server's name for the mode. A permit is `Exclusive`, because each permit is a separate lock.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Exclusive | Self::Permit(_) => "Exclusive",
@@ -58,7 +58,7 @@ impl MsSqlRequest {
     }
 }
 
-/// The index of the permit that a semaphore hold has; 0 for other locks.
+/// For a semaphore, the index of the held permit; 0 for other locks.
 pub(crate) type Cookie = i64;
 
 impl Request for MsSqlRequest {

@@ -1,5 +1,5 @@
 //! Catches panics in user code (wakers, listeners, log subscribers) on the threads that own the locks. If such a thread
-//! ended, so would its holds, and other waiters would not be notified.
+//! died, its holds would end, and waiters would not be notified.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -88,7 +88,8 @@ impl Backend for ZooKeeperBackend {
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // Add a margin: heartbeats reach the leader with a delay, and it checks for expired sessions once per tick.
+        // Add a margin: heartbeats reach the ensemble's leader with a delay, and the leader checks for expired sessions
+        // only once per tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
         capabilities.inspect = true;
         capabilities.list = true;

@@ -2,8 +2,9 @@
 //!
 //! Curator's semaphore has two queues. A waiter first acquires a mutex, the *gate*. It then creates a permit node,
 //! waits until the nodes ahead of it leave a permit free, and releases the gate. The gate only orders waiters; safety
-//! comes from each holder counting all older permit nodes. So a non-waiting attempt can skip the gate. Otherwise it
-//! would fail whenever another client briefly holds the gate. To stay fair, it leaves one permit for each waiter.
+//! comes from each holder counting all older permit nodes. So a non-waiting attempt can skip the gate. If the attempt
+//! needed the gate, it would fail whenever another client briefly held it. To stay fair, the attempt leaves one permit
+//! for each waiter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +105,7 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
         .map_err(|error| error.may_have_taken_effect())?
         .ok_or_else(failure::retry_in_new_session)?;
     let source = wait_in_queue(&node).await;
-    // Release the gate before the grant, so that a slow deletion doesn't use up the lease.
+    // Release the gate before the grant, so that a slow deletion of the gate's node doesn't use up the lease.
     gate.remove().await?;
     let Some(source) = source? else { return Ok(None) };
     none_if_deleted(&node, grant(&node, attempt, source).await)
@@ -120,7 +121,8 @@ async fn wait_for_grant(node: &Arc<AttemptNode>, attempt: &Attempt) -> Result<Op
     none_if_deleted(node, grant(node, attempt, source).await)
 }
 
-/// Creates the node, and waits for its turn. Returns `None` if the name is taken or another client deletes the node.
+/// Creates the node, and waits for its turn. Returns `None` if another client deletes the node, or if the node's name
+/// is taken because the server has run out of sequence numbers.
 async fn wait_in_queue(node: &Arc<AttemptNode>) -> Result<Option<GrantSource>> {
     let Some(created) = node.create().await? else {
         node.session.report_contended(node.state.id);

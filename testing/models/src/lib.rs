@@ -3,10 +3,10 @@
 //! | test | what is explored |
 //! |---|---|
 //! | `local_queue` | a lock's in-process queue, under every interleaving of its callers |
-//! | `redis_hand_off` | the hand-off of a mutex on one Redis: queue, notifications, leases, faults |
+//! | `redis_hand_off` | the hand-off of a mutex on one Redis server: queue, notifications, leases, faults |
 //! | `redlock_quorum` | the hand-off on a two-of-three quorum: votes, yielding to earlier waiters, renewals, faults |
 //! | `redlock_tokens` | whether a quorum's tokens keep increasing, even if a node loses its counter |
-//! | `redlock_quarantine` | how nodes are enrolled in a quorum, and when a node that lost its data may vote again |
+//! | `redlock_quarantine` | how nodes join a quorum, and when a node that lost its data can safely vote again |
 #![forbid(unsafe_code)]
 
 pub mod explore;

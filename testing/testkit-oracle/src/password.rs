@@ -46,10 +46,10 @@ impl Verifier {
         Challenge { half, encrypted_half: encrypt(&self.hash, &half), salt: random() }
     }
 
-    /// Derives the shared key from two halves: the server's in `challenge`, and the client's encrypted `half`. Both
-    /// sides get the same key only if the client used the right password.
-    pub(crate) fn shared_key(&self, challenge: &Challenge, half: &[u8]) -> Option<[u8; 32]> {
-        let half = decrypt(&self.hash, half).filter(|half| half.len() == 32)?;
+    /// Derives the shared key from two halves: the server's, which is in `challenge`, and the client's, which is
+    /// encrypted. Both sides get the same key only if the client used the right password.
+    pub(crate) fn shared_key(&self, challenge: &Challenge, client_half: &[u8]) -> Option<[u8; 32]> {
+        let half = decrypt(&self.hash, client_half).filter(|half| half.len() == 32)?;
         let material = hex(&[half.as_slice(), challenge.half.as_slice()].concat());
         let mut key = [0; 32];
         pbkdf2::pbkdf2_hmac::<Sha512>(material.as_bytes(), &challenge.salt, SESSION_ITERATIONS, &mut key);
@@ -64,7 +64,7 @@ pub(crate) struct Challenge {
     pub(crate) salt: [u8; 16],
 }
 
-/// Decrypts the client's password, which is padded and follows one random block.
+/// Decrypts the client's password. The plaintext is one random block, then the password, then padding.
 pub(crate) fn decrypt_password(key: &[u8; 32], ciphertext: &[u8]) -> Option<Vec<u8>> {
     let mut plaintext = decrypt(key, ciphertext)?;
     let padding = usize::from(*plaintext.last()?);

@@ -28,6 +28,7 @@ fn lock_of_outer_job_is_refused_at_once() {
         (&["-s", "x"], "run -s x true", 0),
         (&["--permits", "2", "x"], "run --permits 2 x true", 0),
         (&["x"], "run y true", 0),
+        // A mutex and a reader-writer lock of the same name are separate locks.
         (&["x"], "run -s x true", 0),
     ] {
         let output = nested(&scratch, outer, &format!("ME {inner}"));
@@ -64,8 +65,9 @@ fn nested_reader_does_not_deadlock_with_queued_writer() {
     assert!([0, 75].contains(&code(&output)), "{output:?}");
 }
 
-/// When the inner wrapper is killed, the outer guardian adopts the inner guardian, and both are in the same session.
-/// The same happens in a container whose PID 1 is a shell.
+/// When the inner wrapper is killed, the outer guardian adopts the inner guardian. The two guardians are in the same
+/// Unix session, so the kernel doesn't treat the stopped one as orphaned, and doesn't resume it. The same happens in a
+/// container whose PID 1 is a shell.
 #[cfg(target_os = "linux")]
 #[test]
 fn suspended_waiter_frees_its_locks_when_killed() {
@@ -162,7 +164,7 @@ fn lock_in_another_database_is_waited_for() {
 #[test]
 #[ignore = "long: waits for time limits"]
 fn nested_job_gets_one_sigterm_at_outer_limit() {
-    // Signals that arrive together merge, so one round can miss a duplicate.
+    // If two signals arrive together, they merge into one, so a single round could miss a duplicate SIGTERM.
     for inner in ["ME run y", "setsid ME run y", "ME run y ME run z"] {
         let scratch = Scratch::new();
         scratch.write("count", "trap '' TERM; sleep 30 & trap 'echo $1' TERM; until wait; do :; done");

@@ -36,8 +36,8 @@ impl Job {
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
     /// the run.
     ///
-    /// The work gets a [`CancelToken`] that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost,
-    /// and should then return promptly. The work can't be interrupted, so the lock is not released until it returns.
+    /// The work gets a [`CancelToken`] that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost.
+    /// The work should then return promptly: it can't be interrupted, and the lock is not released while it runs.
     ///
     /// # Errors
     ///
@@ -100,7 +100,7 @@ struct JobWatchdog {
     held: Held,
     deadline: Time,
     alarm: Option<crate::clock::Alarm>,
-    /// Keeps the [`CancelWaker`] registered with the hold, so that a loss wakes it.
+    /// Keeps the [`CancelWaker`] registered with the hold, so that a loss of the lock triggers the waker.
     _lost: Lost,
 }
 

@@ -36,7 +36,7 @@ pub(super) struct Renewer {
 
 struct Schedule {
     holds: BTreeMap<(Time, AttemptId), Weak<Hold>>,
-    /// When each hold is due, to find its key in `holds`.
+    /// The time at which each hold is due. It is needed to look up the hold in `holds`.
     times: foldhash::HashMap<AttemptId, Time>,
     /// When the loop wakes next.
     asleep_until: Time,
@@ -117,8 +117,8 @@ impl Renewer {
         either(pin!(Sleep::until(clock.clone(), next)), pin!(self.wake_loop.notified())).await;
     }
 
-    /// Returns the due holds, grouped by lease duration, and the next wakeup time. To form larger batches, it also
-    /// takes holds that will become due within a thirtieth of their lease.
+    /// Removes the due holds from the schedule. Returns them, grouped by lease duration, and the next wakeup time. To
+    /// form larger batches, also takes holds that will become due within a thirtieth of their lease.
     fn take_due(&self, now: Time) -> (HashMap<Duration, Vec<Arc<Hold>>>, Time) {
         let mut batches: HashMap<Duration, Vec<Arc<Hold>>> = HashMap::new();
         let mut due = lock(&self.due);

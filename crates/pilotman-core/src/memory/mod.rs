@@ -193,7 +193,8 @@ impl Backend for MemoryBackend {
                 Err(receiver) => receiver,
             };
             loop {
-                // Leases expire lazily, so the waiter has to wake up at the next expiry.
+                // An expired lease is noticed only when its lock is accessed, so the waiter has to wake up at the next
+                // expiry.
                 let expiry = self.space.with(&key, clock.now(), |entry| entry.next_expiry());
                 let expired = std::pin::pin!(Sleep::until(clock.clone(), expiry));
                 match either(std::pin::pin!(&mut receiver), expired).await {
@@ -284,7 +285,7 @@ impl Backend for MemoryBackend {
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
-        // Report a loss that happened before the watch started.
+        // Report a loss that happened before this call.
         if let Some(reason) = self.verify(hold) {
             self.environment().events.lost(hold.attempt.id, reason);
         }

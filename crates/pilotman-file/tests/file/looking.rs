@@ -1,4 +1,4 @@
-//! Tests status, lists and forced releases.
+//! Tests status checks, lock listings and force releases.
 
 use std::sync::Arc;
 
@@ -158,14 +158,15 @@ fn status_checks_do_not_fail_single_attempts() {
             is_done.store(true, Ordering::Relaxed);
             failed
         });
-        // On a busy machine, a status check may be preempted while it briefly holds the lock.
+        // On a busy machine, a status check may be preempted while it briefly holds the lock. So allow
+        // fewer than 1 in 500 attempts to fail.
         assert!(failed * 500 < TRIES, "{failed} of {TRIES} attempts on a {primitive} failed");
     }
 }
 
 #[test]
-fn record_of_a_dead_holder_is_not_shown_for_the_next() {
-    const TEST: &str = "looking::record_of_a_dead_holder_is_not_shown_for_the_next";
+fn record_of_a_dead_holder_is_not_shown_for_the_next_holder() {
+    const TEST: &str = "looking::record_of_a_dead_holder_is_not_shown_for_the_next_holder";
     if role().is_some() {
         std::mem::forget(lock_of(&recording_backend(&child_directory()), "a", Primitive::Mutex).take());
         std::process::exit(0);
@@ -176,7 +177,7 @@ fn record_of_a_dead_holder_is_not_shown_for_the_next() {
     let path = lock.backend.physical_name(&lock.spec.target).unwrap();
     let record = std::fs::read_to_string(format!("{path}.owner")).unwrap();
     assert!(record.contains("backup.sh"), "{record}");
-    // Lock it as flock(1) does.
+    // Take the lock as flock(1) does, without writing a new record.
     let file = std::fs::File::open(path).unwrap();
     rustix::fs::flock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let holders = inspect(&lock).holders;
@@ -284,7 +285,7 @@ fn force_release_spares_a_later_hold_in_the_fallback_directory() {
 fn status_check_is_not_shown_as_a_holder() {
     use std::time::{Duration, Instant};
 
-    /// Marks the file of a reader-writer lock as a status check does.
+    /// Marks the file of a reader-writer lock in the same way that a status check does.
     #[allow(unsafe_code)]
     fn mark(file: &std::fs::File) {
         let byte = libc::flock { l_type: libc::F_RDLCK as _, l_whence: 0, l_start: 0, l_len: 1, l_pid: 0 };
@@ -308,6 +309,7 @@ fn status_check_is_not_shown_as_a_holder() {
             start.elapsed()
         });
         let holders = inspect(&lock).holders;
+        // `inspect` waits only 50 ms for another status check to end.
         let was_too_slow = slow_check.join().unwrap() >= Duration::from_millis(50);
         assert!(holders.is_empty() || was_too_slow, "{holders:?}");
     }

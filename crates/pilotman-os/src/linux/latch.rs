@@ -20,7 +20,8 @@ use crate::sync::lock;
 
 /// The timeout for callers that retry anyway, and for shared threads that must not block.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_millis(2);
-/// The timeout for a single attempt. An acquire may overrun its own timeout slightly; this is well within that margin.
+/// The timeout for a single attempt. An acquire is allowed to overrun the caller's timeout slightly, and this value is
+/// well within that margin.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(20);
 /// The timeout for operations whose failure is reported to the caller.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,7 +45,7 @@ pub(crate) struct Latched<'a> {
 
 /// The result of an attempt to take a latch.
 enum LatchResult {
-    /// Taken. `true` if the last owner died, perhaps in the middle of a change.
+    /// The latch was taken. Contains `true` if its previous owner died, perhaps in the middle of a change.
     Taken(bool),
     /// Another process owns the latch. Contains the futex word.
     Owned(u32),
@@ -53,7 +54,7 @@ enum LatchResult {
 }
 
 impl Process {
-    /// Takes the latch of a bucket. While it waits, other threads of this process can take other latches.
+    /// Takes the latch of a bucket. While this thread waits, the process's other threads can take other latches.
     #[inline]
     pub(super) fn latch<'a>(&'a self, bucket: &'a Bucket, timeout: Duration) -> Result<Latched<'a>> {
         let next_free = lock(&self.next_free);
@@ -91,7 +92,8 @@ impl Process {
                 LatchResult::Owned(word) => self.sleep_on(&bucket.latch, word, remaining),
                 _ => std::thread::sleep(Duration::from_micros(50)),
             }
-            // Other processes may sleep on this latch, too.
+            // Other processes may be sleeping on this latch, too. Take it with `WAITERS` set, so that releasing it
+            // wakes one of them.
             waiters_bit = WAITERS;
             next_free = lock(&self.next_free);
             self.robust.begin(&bucket.latch);
@@ -136,8 +138,8 @@ impl Process {
         let limit = Timespec { tv_sec: 0, tv_nsec: i64::from(limit.subsec_nanos()) };
         let slept = futex::wait(latch, futex::Flags::empty(), expected, Some(&limit));
         if slept == Err(Errno::TIMEDOUT) && self.is_orphan(word & TID) {
-            // The latch was taken by a thread that briefly outlived its process's lock thread, which owns the robust
-            // futex list. The kernel doesn't mark such a latch as abandoned.
+            // The kernel marks a process's latches as abandoned when its lock thread ends, because that thread owns the
+            // robust futex list. This latch was missed: another thread of the dying process took it just afterwards.
             let _ = latch.compare_exchange(expected, DIED | WAITERS, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
@@ -160,8 +162,10 @@ impl Latched<'_> {
         Ok(found)
     }
 
-    /// Calls `visit` with each entry until it returns `false`. `visit` may remove the entry from the chain.
+    /// Calls `visit` with each entry, until a call returns `false`. `visit` is allowed to remove its entry from the
+    /// chain.
     pub(super) fn each(&self, mut visit: impl FnMut(u32, &Entry) -> bool) -> Result<()> {
+        // A link is the index of an entry plus one. Zero ends the chain.
         let mut link_value = self.bucket.head.load(Ordering::Relaxed);
         for _ in 0..=ENTRIES {
             let Some(index) = link_value.checked_sub(1) else { return Ok(()) };

@@ -48,12 +48,13 @@ pub(crate) fn list(options: &OsOptions) -> Result<Vec<Inspection>> {
             .with_advice("query each lock by its name"));
     }
     let session = physical::session();
-    let all = (GLOBAL, r"\BaseNamedObjects".to_owned());
-    let own = (LOCAL, format!(r"\Sessions\{session}\BaseNamedObjects"));
+    let global = (GLOBAL, r"\BaseNamedObjects".to_owned());
+    let local = (LOCAL, format!(r"\Sessions\{session}\BaseNamedObjects"));
+    // Windows session 0 has no directory of its own: its objects are in the global one.
     let directories = match (options.names, options.scope) {
-        (NameRule::Exact, _) if session != 0 => vec![all, own],
-        (_, Scope::Session) if session != 0 => vec![own],
-        _ => vec![all],
+        (NameRule::Exact, _) if session != 0 => vec![global, local],
+        (_, Scope::Session) if session != 0 => vec![local],
+        _ => vec![global],
     };
     let mut found: BTreeMap<String, Inspection> = BTreeMap::new();
     for (prefix, directory_path) in directories {

@@ -128,8 +128,8 @@ async fn lagging_member_does_not_show_a_held_lock_as_free() {
     assert_eq!((inspection.unwrap().holders.len(), is_listed, released.unwrap().len()), (1, true, 1));
 }
 
-/// A follower that is cut off from its leader answers reads and pings until it notices, which here takes twenty
-/// seconds. Meanwhile, the leader expires the session.
+/// A follower that is cut off from its leader keeps answering reads and pings until it notices the partition, which
+/// here takes twenty seconds. Meanwhile, the leader expires the session.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one server"]
 async fn loss_on_isolated_member_is_reported_before_next_grant() {
@@ -161,7 +161,7 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts an ensemble"]
-async fn lagging_member_does_not_show_a_resigned_leader() {
+async fn lagging_member_does_not_show_a_resigned_election_winner() {
     if is_skipped("zookeeper") {
         return;
     }

@@ -1,5 +1,5 @@
-//! Tests the backend against faulty servers, faulty networks and other clients. A test that breaks a server starts its
-//! own.
+//! Tests the backend against faulty servers, faulty networks and other clients. A test that needs to break a server
+//! starts a private one.
 #![cfg(target_os = "linux")]
 
 mod bad_input;

@@ -28,7 +28,7 @@ proptest! {
         option in prop_oneof![Just(""), Just("password="), Just("?password="), Just("?db="), Just("?password-file=/")],
         after in "[a-z0-9:@/?&=%.,#+\\[\\]-]{0,20}",
     ) {
-        // No message contains the letters QZXJ, so they can only come from the URL.
+        // QZXJ stands for a secret. No fixed message contains these letters, so they can only come from the URL.
         let url = format!("{scheme}://{before}{option}QZXJ{after}");
         if let Err(error) = Locks::open(&url) {
             prop_assert!(!format!("{error} {error:?}").contains("QZXJ"), "{error}");
@@ -53,7 +53,7 @@ proptest! {
         }
     }
 
-    /// A quorum accepts a URL as a node if and only if the Redis backend accepts it.
+    /// The redlock backend accepts a URL for one of its nodes if and only if the Redis backend accepts that URL.
     #[cfg(feature = "redis")]
     #[test]
     fn node_url_means_the_same_as_a_redis_url(

@@ -14,7 +14,7 @@ use crate::wire::types::Value;
 const GET: &str = "sp_getapplock";
 const RELEASE: &str = "sp_releaseapplock";
 
-/// The name and id of each principal that every database has. A lock belongs to one of them.
+/// The name and id of each principal that every database has. Each lock belongs to one of these principals.
 pub(super) const PRINCIPALS: [(&str, i64); 4] = [("public", 0), ("dbo", 1), ("guest", 2), ("db_owner", 16384)];
 
 /// The named and positional arguments of a call.

@@ -1,7 +1,7 @@
 //! Tests the SQL Server stand-in, at the byte level and through the real driver.
 //!
-//! `documented` checks the rules in Microsoft's documentation. `official` uses tedious, a Node.js driver, to compare
-//! replies with those recorded from SQL Server.
+//! The module `documented` checks that the stand-in follows Microsoft's documentation. The module `official` uses the
+//! Node.js driver `tedious` to compare replies with those recorded from SQL Server.
 
 mod attention;
 mod common;

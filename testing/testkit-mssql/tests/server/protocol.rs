@@ -1,7 +1,10 @@
 //! Tests the TDS protocol at the byte level.
 //!
-//! In `Token::Done`, kind 0xfd ends a statement, 0xfe a procedure, and 0xff a statement inside a procedure. The status
-//! bits are 0x01 (more follows), 0x02 (error) and 0x10 (row count).
+//! In `Token::Done`, kind 0xfd ends a statement, 0xfe ends a procedure, and 0xff ends a statement inside a procedure.
+//! The status bits are 0x01 (more follows), 0x02 (error) and 0x10 (row count).
+//!
+//! The number in `Token::EnvChange` says what changed: 1 (database), 4 (packet size), 7 (collation), 8 (transaction
+//! begun), 9 (transaction committed) or 18 (session reset). A message of kind 0x0e is a transaction request.
 
 use crate::common::TIMEOUT;
 use crate::common::raw::{
@@ -28,6 +31,7 @@ fn encryption_is_negotiated_as_documented() {
         for (client, expected) in (0..4).zip(answers) {
             let mut raw = RawClient::open(&server);
             raw.send(PRELOGIN, LAST, &prelogin(client));
+            // In the reply, option 1 is the encryption setting, and option 0 is the server's version.
             let (kind, body) = raw.message();
             assert_eq!((kind, body[option_offset(&body, 1)]), (REPLY, expected), "{setting:?}, client {client}");
             let version = option_offset(&body, 0);
@@ -68,6 +72,7 @@ fn reply_tokens_follow_ms_tds() {
         [Token::Error(1223), Token::Status(-999), done(0xfe, 0x03), Token::Columns(1), Token::Row, done(0xfd, 0x10)];
     assert_eq!(failed, expected);
     raw.lock("x", 0);
+    // The real `sp_getapplock` runs nine statements.
     let mut granted = vec![done(0xff, 0x01); 9];
     granted.extend([Token::Status(0), done(0xfe, 0)]);
     assert_eq!(raw.reply(), granted);
@@ -89,7 +94,7 @@ fn reply_tokens_follow_ms_tds() {
 }
 
 #[test]
-fn a_message_may_come_in_many_packets_and_in_single_bytes() {
+fn message_split_into_packets_or_single_bytes_is_accepted() {
     let server = server();
     let mut raw = RawClient::login(&server, 4096);
     let mut body = raw.headers();
@@ -220,7 +225,7 @@ fn corrupted_message_gets_a_reply_or_a_disconnect() {
         body.truncate(body.len() - random(2) * random(body.len()));
         let mut raw = RawClient::login(&server, 4096);
         raw.send(kind, LAST, &body);
-        // Expect a reply or a disconnect. A request that waited for a lock would time out here.
+        // Expect a reply or a disconnect. If a request waited for a lock, this read would time out.
         let mut first = [0];
         match std::io::Read::read(&mut raw.stream, &mut first) {
             Ok(0) => {}

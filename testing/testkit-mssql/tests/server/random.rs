@@ -22,12 +22,13 @@ const STEPS: usize = 400;
 /// A model of one session's holds and waits.
 #[derive(Default)]
 struct Session {
+    /// The key, mode and reference count of each hold.
     held: Vec<(Key, Mode, u32)>,
-    waits: Option<(Key, Mode, Ticket)>,
+    wait: Option<(Key, Mode, Ticket)>,
 }
 
 impl Session {
-    fn granted(&mut self, key: &Key, mode: Mode) {
+    fn record_grant(&mut self, key: &Key, mode: Mode) {
         match self.held.iter_mut().find(|(own, ..)| own == key) {
             Some((_, held, count)) => (*held, *count) = (held.union(mode), *count + 1),
             None => self.held.push((key.clone(), mode, 1)),
@@ -35,7 +36,7 @@ impl Session {
     }
 }
 
-/// Compares the table with the models. Checks that no holders conflict and that every waiter has a blocker.
+/// Compares the table with the models. Checks that holders don't conflict, and that every waiter has a blocker.
 fn check(table: &Table, sessions: &[Session], seed: u64) {
     let rows = table.rows();
     for (index, row) in rows.iter().enumerate() {
@@ -53,7 +54,7 @@ fn check(table: &Table, sessions: &[Session], seed: u64) {
             assert_eq!(table.count(owner, key), *count, "seed {seed}: {owner:?} {key:?}");
         }
         let waiting = rows.iter().filter(|row| row.owner == owner && !row.granted).count();
-        assert_eq!(waiting, usize::from(session.waits.is_some()), "seed {seed}: {owner:?} in {rows:#?}");
+        assert_eq!(waiting, usize::from(session.wait.is_some()), "seed {seed}: {owner:?} in {rows:#?}");
     }
 }
 
@@ -68,16 +69,16 @@ fn run(seed: u64) {
         let session = &mut sessions[usize::try_from(id).unwrap()];
         let key = &keys[usize::try_from(random.below(2)).unwrap()];
         let mode = MODES[usize::try_from(random.below(5)).unwrap()];
-        match (random.below(10), session.waits.take()) {
+        match (random.below(10), session.wait.take()) {
             (0, _) => {
                 table.forget(|other| other == owner);
                 session.held.clear();
             }
             (1..=4, Some((key, mode, ticket))) => match table.end_wait(&key, ticket) {
-                Waiting::Granted => session.granted(&key, mode),
+                Waiting::Granted => session.record_grant(&key, mode),
                 Waiting::Still | Waiting::Victim => {}
             },
-            (_, Some(waits)) => session.waits = Some(waits),
+            (_, Some(wait)) => session.wait = Some(wait),
             (1..=4, None) => {
                 let held = session.held.iter().position(|(own, ..)| own == key);
                 assert_eq!(table.release(owner, key).is_ok(), held.is_some(), "seed {seed}");
@@ -91,26 +92,26 @@ fn run(seed: u64) {
             (choice, None) => {
                 let expects_grant = table.would_grant(owner, key, mode);
                 match table.ask(owner, key, mode, choice > 6) {
-                    RequestOutcome::Granted => session.granted(key, mode),
-                    RequestOutcome::Waits(ticket) => session.waits = Some((key.clone(), mode, ticket)),
+                    RequestOutcome::Granted => session.record_grant(key, mode),
+                    RequestOutcome::Waits(ticket) => session.wait = Some((key.clone(), mode, ticket)),
                     RequestOutcome::Refused => {}
                 }
                 assert_eq!(
                     expects_grant,
-                    session.waits.is_none() && table.mode(owner, key).is_some_and(|held| held.covers(mode))
+                    session.wait.is_none() && table.mode(owner, key).is_some_and(|held| held.covers(mode))
                 );
             }
         }
         table.resolve_deadlocks();
         assert!(table.resolve_deadlocks().is_empty(), "seed {seed}");
         for session in &mut sessions {
-            if let Some((key, mode, ticket)) = session.waits.take() {
+            if let Some((key, mode, ticket)) = session.wait.take() {
                 match table.status(ticket) {
-                    Waiting::Still => session.waits = Some((key, mode, ticket)),
+                    Waiting::Still => session.wait = Some((key, mode, ticket)),
                     decided => {
                         assert_eq!(table.end_wait(&key, ticket), decided);
                         if decided == Waiting::Granted {
-                            session.granted(&key, mode);
+                            session.record_grant(&key, mode);
                         }
                     }
                 }

@@ -22,7 +22,7 @@ mod with_signalfd {
     use super::super::{Notice, Wrapper};
     use crate::run::clock::Moment;
 
-    /// Waits longer than this use a timer that keeps running during a system suspend.
+    /// A wait that is longer than this uses a timer that keeps running during a system suspend.
     const TIMERFD_THRESHOLD: Duration = Duration::from_secs(1);
 
     #[derive(Debug)]
@@ -85,7 +85,7 @@ mod with_signalfd {
     }
 }
 
-/// These systems can't wait for a signal with a timeout, so a thread provides the timeout.
+/// Systems other than Linux can't wait for a signal with a timeout, so a thread provides the timeout.
 #[cfg(not(target_os = "linux"))]
 mod with_sigwait {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -135,6 +135,7 @@ mod with_sigwait {
             drop(cancel_alarm);
             // The thread can't panic, and it ends at once.
             let _ = alarm.join();
+            // `wake_main_thread` sends `SIGCHLD`.
             let is_alarm = signal == Signal::SIGCHLD && timed_out.load(Ordering::SeqCst);
             Ok((!is_alarm).then_some(Notice::Signal(signal)))
         }
