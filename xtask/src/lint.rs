@@ -86,8 +86,8 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
     findings.extend(unsafe_code::check(&metadata.packages, &sources));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));
-    let lock = workspace::root().join("Cargo.lock");
-    findings.extend(dependencies::check_tree(&lock, &dependencies::tree()?));
+    let lockfile = workspace::root().join("Cargo.lock");
+    findings.extend(dependencies::check_tree(&lockfile, &dependencies::tree()?));
     findings.extend(links::check(&workspace::files("md")?)?);
     findings.extend(sources.iter().filter_map(length::check));
     findings.sort();

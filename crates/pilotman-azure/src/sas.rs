@@ -19,9 +19,9 @@ pub(crate) struct Sas {
 }
 
 impl Sas {
-    /// Parses a signature, with or without its question mark, or a URL that contains one.
+    /// Parses a signature, with or without a leading `?`. Also accepts a URL that contains a signature.
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        // Some tools leave a plus unencoded, which the service would read as a space.
+        // Some tools don't percent-encode a `+` in the `sig` parameter, and the service would read it as a space.
         let encode = |part: &str| if part.starts_with("sig=") { part.replace('+', "%2B") } else { part.to_owned() };
         let text = unquote(text);
         let query =
@@ -60,7 +60,8 @@ impl Sas {
         parse_time(&self.value("st")?)
     }
 
-    /// Returns which of these permissions are missing, or `None` if a policy sets them.
+    /// Returns the `needed` permissions that the signature lacks, or `None` if a stored access policy sets the
+    /// permissions.
     pub(crate) fn missing_permissions(&self, needed: &str) -> Option<String> {
         let granted = self.value("sp")?;
         Some(needed.chars().filter(|permission| !granted.contains(*permission)).collect())
@@ -93,6 +94,7 @@ impl Policy for Signer {
 
 /// Parses a SAS timestamp: a date, optionally with hours, minutes and seconds.
 fn parse_time(text: &str) -> Option<OffsetDateTime> {
+    // Complete the short forms `2030-01-02` (10 characters) and `2030-01-02T03:04Z` (17 characters).
     let full = match text.len() {
         10 => format!("{text}T00:00:00Z"),
         17 if text.ends_with('Z') => format!("{}:00Z", text.trim_end_matches('Z')),

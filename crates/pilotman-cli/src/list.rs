@@ -11,6 +11,7 @@ pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failu
     let mut all = locks.list()?;
     all.retain(|inspection| !args.held || !inspection.holders.is_empty());
     if args.physical && !args.json {
+        // The table shows the physical name of a lock that has no name.
         all.iter_mut().for_each(|inspection| inspection.name = None);
     }
     all.sort_by(|a, b| table::name(a).cmp(table::name(b)));

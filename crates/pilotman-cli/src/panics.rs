@@ -1,5 +1,5 @@
 //! Turns panics into errors. Replaces the default panic hook, which prints every panic, even one that the library
-//! catches. Printing would block on a terminal stopped with Ctrl-S.
+//! catches. Printing would block if the user had paused the terminal with Ctrl-S.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook};
@@ -16,7 +16,7 @@ pub(crate) fn silence() {
     }));
 }
 
-/// Runs `work`, and returns a panic as a failure.
+/// Runs `work`. If it panics, returns a `Failure` with the panic message.
 pub(crate) fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Failure> {
     catch_unwind(AssertUnwindSafe(work))
         .map_err(|_| Failure::internal("internal error, please report this bug", LAST_PANIC_MESSAGE.take()))

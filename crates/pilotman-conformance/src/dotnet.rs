@@ -55,7 +55,7 @@ fn every_dotnet_test_has_cases_or_a_reason() {
 }
 
 #[test]
-fn check_finds_wrong_rows() {
+fn invalid_rows_are_reported() {
     let names = BTreeSet::from([("5.2".to_owned(), "A".to_owned()), ("5.2".to_owned(), "B".to_owned())]);
     let found = |map: &str| problems(&names, map);
     let good = "[\"5.2\"]\nA = { cases = [\"async::mutex::basic\"] }\nB = { reason = \"because\" }";

@@ -318,7 +318,7 @@ macro_rules! option_setters {
 
 macro_rules! fenced_and_run_methods {
     () => {
-        /// Returns the same lock with guards that always have a fencing token.
+        /// Returns a version of this lock whose guards always have a fencing token.
         ///
         /// # Errors
         ///
@@ -327,8 +327,8 @@ macro_rules! fenced_and_run_methods {
             Ok(Fenced { inner: self.inner.fenced()?, cancel: self.cancel.clone() })
         }
 
-        /// Acquires the lock, runs `work`, and releases the lock. The work can't be interrupted, so it should check its
-        /// [`Held`] for a loss.
+        /// Acquires the lock, runs `work`, and releases the lock. `work` can't be interrupted, so it should use its
+        /// [`Held`] argument to check whether the lock was lost.
         ///
         /// # Errors
         ///
@@ -466,14 +466,14 @@ pub struct RwLock {
 
 /// Generates the four acquire methods for one mode of a reader-writer lock: read, write or upgradeable read.
 macro_rules! mode_methods {
-    ($guard:ident, $mode:literal, $now:ident, $within:ident, $forever:ident, $timeout:ident) => {
+    ($guard:ident, $mode:literal, $try_once:ident, $try_for:ident, $forever:ident, $timeout:ident) => {
         #[doc = concat!("Acquires a ", $mode, " without waiting. Returns `None` if the lock is taken.")]
         ///
         /// # Errors
         ///
         /// Any error of the `async` method.
-        pub fn $now(&self) -> Result<Option<$guard>> {
-            Ok(block_on(self.inner.$now())?.map($guard))
+        pub fn $try_once(&self) -> Result<Option<$guard>> {
+            Ok(block_on(self.inner.$try_once())?.map($guard))
         }
 
         #[doc = concat!("Acquires a ", $mode, ", waiting up to `limit`. Returns `None` on timeout.")]
@@ -481,8 +481,8 @@ macro_rules! mode_methods {
         /// # Errors
         ///
         /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
-        pub fn $within(&self, limit: Duration) -> Result<Option<$guard>> {
-            Ok(wait(self.cancel.as_ref(), self.inner.$within(limit))?.map($guard))
+        pub fn $try_for(&self, limit: Duration) -> Result<Option<$guard>> {
+            Ok(wait(self.cancel.as_ref(), self.inner.$try_for(limit))?.map($guard))
         }
 
         #[doc = concat!("Acquires a ", $mode, ", waiting as long as it takes.")]

@@ -15,7 +15,7 @@ fn lose(hold: &LoseHold<'_>) -> bool {
     hold.primitive == Primitive::Mutex && std::fs::remove_file(hold.physical).is_ok()
 }
 
-/// Removes the lock file in the main and in the fallback directory: with one of them left, the lock is still held.
+/// Removes the lock file from both the main and the fallback directory. The lock is held while either file remains.
 fn lose_both(hold: &LoseHold<'_>) -> bool {
     lose(hold) && std::fs::remove_file(hold.physical.replace("/main/", "/fallback/")).is_ok()
 }
@@ -38,7 +38,7 @@ fn main() -> std::process::ExitCode {
             _ => {}
         }
     });
-    let both =
+    let files_with_fallback =
         UnderTest::new("file-fallback", connect_with_fallback).lose(lose_both).names(1000).full_tier_only().each_case(
             || {
                 let namespace = tempfile::tempdir().expect("can't create a temporary directory");
@@ -46,5 +46,5 @@ fn main() -> std::process::ExitCode {
                 (namespace.path().display().to_string(), Box::new(namespace))
             },
         );
-    pilotman_conformance::main_all([files, both])
+    pilotman_conformance::main_all([files, files_with_fallback])
 }

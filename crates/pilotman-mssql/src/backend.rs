@@ -40,7 +40,7 @@ impl MsSqlBackend {
         self.sessions.open_sessions()
     }
 
-    /// Kills the sessions that hold the target. If `only` is set, spares the holders that it doesn't list.
+    /// Kills the sessions that hold the target. If `only` is set, kills only the holders in that list.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let resources = self.resources(target)?;
         self.sessions

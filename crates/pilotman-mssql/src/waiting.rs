@@ -1,9 +1,10 @@
 //! Waits for locks on the server.
 //!
-//! The server grants locks even to suspended processes, and has no idle timeout that would end their sessions. So after
-//! the waiting SQL batch gets the lock, it announces the grant in an early part of its reply, sleeps, and releases the
-//! lock again. The waiter *claims* the lock by cancelling the batch during that sleep. The waiter then checks whether
-//! it holds the lock, so a late claim can't cause a false grant.
+//! The server grants locks even to suspended processes, and has no idle timeout that would end their sessions. A
+//! suspended waiter would therefore block everyone else. To prevent that, the SQL batch that waits for the lock doesn't
+//! keep it: the batch announces the grant in an early part of its reply, sleeps, and releases the lock again. The
+//! waiter *claims* the lock by cancelling the batch during that sleep. The waiter then checks whether it holds the
+//! lock, so a late claim can't cause a false grant.
 
 use pilotman_core::backend::within;
 use pilotman_core::{Error, Result};
@@ -88,7 +89,8 @@ impl MsSqlSession {
     }
 }
 
-/// Reads the result of a [`wait_batch`] that ran to its end.
+/// Reads the result of a [`wait_batch`] that ran to its end. `sp_getapplock` returns 0 for an immediate grant, 1 for a
+/// grant after a wait, and -1 for a timeout.
 fn parse_status(rows: &[Row]) -> Result<bool> {
     match rows.first().and_then(|row| i32::try_from(row.first()?.number()?).ok()) {
         Some(0 | 1) => Ok(true),

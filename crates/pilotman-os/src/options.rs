@@ -23,10 +23,11 @@ pub struct OsOptions {
     /// Linux: the directory of the lock table. Default: `/dev/shm`. A missing directory is created with mode 0700, or
     /// 1777 with [`shared`](Self::shared).
     pub directory: Option<PathBuf>,
-    /// Windows: whether all sessions share the locks (`Global\`) or only this one (`Local\`). Default: all sessions.
+    /// Windows: whether the locks are shared by all Windows sessions (`Global\`) or only within the current session
+    /// (`Local\`). Default: all sessions.
     pub scope: Scope,
-    /// Windows: whether mutexes and semaphores use the kernel objects of the .NET DistributedLock library, so that its
-    /// holders and those of this crate exclude each other. A dead holder's locks are then freed late or never: see the
+    /// Windows: whether mutexes and semaphores use the kernel objects of the .NET DistributedLock library, so that
+    /// holders from both libraries exclude each other. A dead holder's locks are then freed late or never: see the
     /// crate documentation. Default: `false`.
     pub dotnet_compatible: bool,
     /// Windows: who can open the objects, as a security descriptor in Microsoft's text form (SDDL). Default: this user,

@@ -13,7 +13,7 @@ pub enum LockOwner {
     Transaction,
 }
 
-/// One application lock of one owner, held or waited for.
+/// An application lock that one owner holds or waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRow {
     /// `@Resource`, at most 255 characters.

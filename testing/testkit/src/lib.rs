@@ -1,6 +1,6 @@
 //! Starts real servers and processes for `pilotman`'s tests, and injects faults into them.
 //!
-//! - [`needs`](mod@needs): the programs and servers that the tests of each backend need, and their packages.
+//! - [`needs`](mod@needs): the programs and servers that each backend's tests need, and the packages to install.
 //! - [`servers`]: the servers that tests can start, and those that `cargo xtask test` has started.
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
 //! - [`proxy`]: a TCP proxy that drops, delays and cuts traffic.

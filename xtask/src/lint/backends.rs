@@ -25,7 +25,7 @@ pub(super) fn check(packages: &[Package]) -> Result<Vec<Finding>> {
                     findings.push(Finding::new(&package.manifest_path, 0, message));
                 }
             }
-            // The suite depends on the core, so the memory backend's tests may be in the suite's crate, not the core.
+            // The suite depends on the core, so also accept memory backend tests that live in the suite's crate.
             Some(Role::Core) => {
                 let tests = package.directory().join("tests/conformance.rs");
                 let in_suite_crate = package.directory().join("../pilotman-conformance/tests/memory.rs");

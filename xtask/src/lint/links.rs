@@ -23,7 +23,8 @@ pub(super) fn check(files: &[PathBuf]) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Checks the links whose text is a Rust path in backticks and whose target is a Rust file.
+/// Returns a finding for each link that names a Rust item in backticks, but points to a Rust file that doesn't define
+/// that item.
 fn missing_items(file: &Path, text: &str) -> Result<Vec<Finding>> {
     let is_identifier_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let mut findings = Vec::new();
@@ -104,9 +105,9 @@ fn anchors(text: &str) -> Vec<String> {
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut in_code_block = false;
     text.lines().enumerate().filter_map(move |(index, line)| {
-        let fence = line.trim_start().starts_with("```");
-        in_code_block ^= fence;
-        (!in_code_block && !fence).then_some((index + 1, line))
+        let is_code_fence = line.trim_start().starts_with("```");
+        in_code_block ^= is_code_fence;
+        (!in_code_block && !is_code_fence).then_some((index + 1, line))
     })
 }
 

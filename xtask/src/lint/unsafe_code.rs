@@ -9,7 +9,7 @@ const ALLOWED: [(&str, &str); 5] = [
     ("pilotman-bench", "a counting allocator"),
     ("pilotman-cli", "code that runs between fork and exec in the child"),
     ("pilotman-core", "fork detection"),
-    ("pilotman-file", "reading a token through a memory map"),
+    ("pilotman-file", "the memory-mapped waiter table, byte-range locks"),
     ("pilotman-os", "the shared-memory lock table, the kernel's robust futex list, Windows kernel objects"),
 ];
 

@@ -24,12 +24,12 @@ struct Middlebox {
     suffix: &'static str,
     status: StatusCode,
     code: &'static str,
-    answered: AtomicUsize,
+    intercept_count: AtomicUsize,
 }
 
 impl Middlebox {
     fn new(suffix: &'static str, status: StatusCode, code: &'static str) -> Arc<Self> {
-        Arc::new(Self { suffix, status, code, answered: AtomicUsize::new(0) })
+        Arc::new(Self { suffix, status, code, intercept_count: AtomicUsize::new(0) })
     }
 
     fn in_front_of(self: Arc<Self>, container: &BlobContainerClient) -> BlobContainerClient {
@@ -53,7 +53,7 @@ impl Policy for Middlebox {
         if request.method() != Method::Put || !request.url().path().ends_with(self.suffix) {
             return next[0].send(ctx, request, &next[1..]).await;
         }
-        self.answered.fetch_add(1, Ordering::SeqCst);
+        self.intercept_count.fetch_add(1, Ordering::SeqCst);
         let mut headers = Headers::new();
         headers.insert("x-ms-error-code", self.code);
         Ok(AsyncRawResponse::from_bytes(self.status, headers, Vec::new()))
@@ -78,11 +78,11 @@ async fn force_release_with_unknown_outcome_is_not_repeated() {
     let gateway = Middlebox::new("/a", StatusCode::GatewayTimeout, "");
     let admin = locks_with(AzureBlob::container_client(gateway.clone().in_front_of(&container)));
     assert!(!admin.force_release("a", Primitive::Mutex).await.unwrap_err().has_no_effect());
-    assert_eq!(gateway.answered.load(Ordering::SeqCst), 1);
+    assert_eq!(gateway.intercept_count.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn failed_write_of_record_names_its_cause() {
+async fn error_for_a_failed_record_write_includes_the_cause() {
     let (container, _) = new_container(&azurite(), "record").await;
     for (status, code, kind) in [
         (StatusCode::Conflict, "BlobImmutableDueToPolicy", ErrorKind::Misconfigured),
@@ -106,7 +106,7 @@ async fn diagnose_fails_while_the_service_is_busy() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
-/// Denies requests outside the folder `app/`, as a SAS for a directory or a role with a condition does.
+/// Denies requests outside the folder `app/`. This simulates a directory-scoped SAS, or a role with a condition.
 #[derive(Debug)]
 struct OneFolder;
 
@@ -132,8 +132,8 @@ async fn doctor_needs_no_permission_outside_the_prefix() {
     assert!(["use", "rights", "list"].into_iter().all(is_fine), "{findings:?}");
 }
 
-/// Lets a newer holder write the blob just before each upload. Also enforces Azure's rule that a write has only one
-/// condition, which Azurite doesn't.
+/// Lets a newer holder write the blob just before each upload. Also checks that each write has only one
+/// condition. Azure enforces that rule, but Azurite doesn't.
 #[derive(Debug)]
 struct NewerHolder(Url);
 

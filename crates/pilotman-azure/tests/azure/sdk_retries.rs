@@ -12,7 +12,7 @@ use crate::common::{azurite, lease_state, locks_with, new_container, sdk, wait_u
 use crate::faults::{proxy_in_front_of, with_port};
 
 #[tokio::test]
-async fn slow_release_reports_a_broken_lease() {
+async fn slow_release_still_reports_that_the_lease_was_lost() {
     let endpoint = azurite();
     let ((container, name), proxy) = (new_container(&endpoint, "slow").await, proxy_in_front_of(&endpoint));
     let locks = locks_with(AzureBlob::container_client(sdk(&with_port(&endpoint, proxy.port()), &name)));
@@ -22,13 +22,13 @@ async fn slow_release_reports_a_broken_lease() {
     let admin = crate::common::locks(&endpoint, &name);
     admin.force_release("a", Primitive::Mutex).await.unwrap();
     blob.acquire_lease(-1, None).await.unwrap();
-    // This is longer than the SDK's shortest pause before a retry.
+    // The delay exceeds the SDK's shortest pause before a retry (400 ms), so it could be mistaken for a hidden retry.
     proxy.delay(Duration::ZERO, Duration::from_millis(410));
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
 }
 
 #[tokio::test]
-async fn repeated_release_reports_no_loss_without_sdk_retries() {
+async fn release_retried_by_the_backend_instead_of_the_sdk_reports_no_loss() {
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "release").await, proxy_in_front_of(&endpoint));
     let url = sdk(&with_port(&endpoint, proxy.port()), &name).url().clone();
@@ -42,7 +42,7 @@ async fn repeated_release_reports_no_loss_without_sdk_retries() {
 }
 
 #[tokio::test]
-#[ignore = "long: a break period ends at the service"]
+#[ignore = "long: waits for the break period of a lease to end"]
 async fn repeated_force_release_spares_next_holder() {
     let endpoint = azurite();
     let ((container, name), proxy) = (new_container(&endpoint, "break").await, proxy_in_front_of(&endpoint));

@@ -71,7 +71,7 @@ fn first_in_first_out_between_clients(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client(), ctx.client(), ctx.client()], ctx.mutex_name());
     assert_served_in_order(4, || {
         let hold = clients[0].mutex(&name).take();
-        // The holder's own client queues first. A local hand-off would favour that client, so this keeps the order.
+        // Queue the holder's own client first. A local hand-off would serve that client first wherever it had queued.
         let waiters: Vec<_> = clients.iter().map(|client| client.mutex(&name).start_waiting()).collect();
         hold.release();
         acquisition_order(waiters)
@@ -132,8 +132,9 @@ fn others_get_a_turn(ctx: &Ctx) {
         stop.store(true, Ordering::SeqCst);
         hand_offs_waited.sort_unstable();
         println!("the other client waited {hand_offs_waited:?} hand-offs");
-        // After 16 local hand-offs, the lock is released to all clients. Without a queue at the backend, the other
-        // client may miss a few of these chances. Check the median, because a busy machine causes outliers.
+        // After 16 local hand-offs, the busy client releases the lock at the backend, where any client can get it. If
+        // the backend has no queue, the other client might miss some of these releases, so the bound is higher.
+        // Check the median, because a busy machine causes outliers.
         let (median, bound) = (hand_offs_waited[2], if ctx.capabilities.fifo { 40 } else { 600 });
         assert!(
             median <= bound,
@@ -184,7 +185,7 @@ fn many_names_at_once(ctx: &Ctx) {
     for batch in names.chunks(100) {
         let waiters: Vec<_> = match ctx.form {
             crate::api::Form::Async => {
-                // Waiting for each task to start would cost a busy machine milliseconds per name.
+                // Don't wait for each task to start: on a busy machine, that would take milliseconds per name.
                 batch.iter().map(|name| client.mutex(name).spawn(Wait::For(STEP_TIMEOUT * 3), || ())).collect()
             }
             crate::api::Form::Blocking => Vec::new(),
@@ -210,7 +211,7 @@ fn many_names_at_once(ctx: &Ctx) {
     }
 }
 
-/// Raises the open-file limit, in case each lock needs a file. Returns the reason on failure.
+/// Raises the open-file limit, in case each lock needs a file. Returns `None` on success, or else why it failed.
 fn raise_file_limit(locks: usize) -> Option<String> {
     #[cfg(unix)]
     {

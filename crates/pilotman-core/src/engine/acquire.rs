@@ -49,8 +49,8 @@ enum FirstAttempt {
     /// The lock is taken, or other tasks are ahead. Carries the caller's ticket, if any, which keeps its position in
     /// the lock queue.
     Contended(Option<u64>),
-    /// The caller has no usable answer, so the I/O thread must ask the backend. For example, the caller can't reach the
-    /// backend directly, or another task is already acquiring. Carries the ticket, if any.
+    /// The caller has no usable answer, so the I/O thread must ask the backend. This happens, for example, if the
+    /// caller can't reach the backend directly, or another task is already acquiring. Carries the ticket, if any.
     Undecided(Option<u64>),
     /// The attempt failed. If the `AttemptGuard` is present, the backend may still have granted the lock.
     Failed(Error, Option<AttemptGuard>),
@@ -63,8 +63,8 @@ impl LockQueue {
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
         // A *stray* is an earlier attempt of this process that is still being abandoned. It can make a free lock look
-        // taken, so a non-waiting call retries once the strays are gone. Check for strays before the request too: a
-        // stray can block the request and disappear before the reply arrives.
+        // taken, so a non-waiting call retries after the strays are gone. Check for strays both before and after the
+        // request: a stray can block the request and disappear before the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
         let mut answer = self.acquire_without_metrics(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
@@ -143,9 +143,9 @@ impl LockQueue {
             Ok(acquired)
         };
         let answer: Result<Option<Ownership>> = Box::pin(waited.instrument(span)).await;
-        let timed_out = matches!(wait, Wait::For(_)) && !matches!(answer, Ok(Some(_)));
+        let is_failed_timed_wait = matches!(wait, Wait::For(_)) && !matches!(answer, Ok(Some(_)));
         // If too few nodes could vote, report the missing quorum instead of contention.
-        if timed_out && answer.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unavailable) {
+        if is_failed_timed_wait && answer.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unavailable) {
             self.check_quorum()?;
         }
         answer
@@ -158,34 +158,34 @@ impl LockQueue {
             engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         }
         let is_yielding = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
-        let mut reserved = if is_yielding { None } else { self.queue().reserve() };
-        if reserved.is_none() && wait == Wait::No && engine.backend.is_left_free(&self.spec) {
-            reserved = self.queue().reserve_ahead_of_waiters();
+        let mut reserved_ticket = if is_yielding { None } else { self.queue().reserve() };
+        if reserved_ticket.is_none() && wait == Wait::No && engine.backend.is_left_free(&self.spec) {
+            reserved_ticket = self.queue().reserve_ahead_of_waiters();
         }
-        if reserved.is_none() {
-            // Other tasks are ahead, which normally means that the lock is taken. But if the backend is failing, they
-            // may only be waiting for it to recover.
+        if reserved_ticket.is_none() {
+            // Other tasks are ahead, which normally means that the lock is taken. But if the backend is failing, the
+            // lock might be free, and those tasks might just be waiting for the backend to recover.
             if self.is_failing() {
                 return Ok(FirstAttempt::Undecided(None));
             }
             self.note_contended();
             return Ok(FirstAttempt::Contended(None));
         }
-        let sent = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
+        let sent_at = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
         let attempt = engine.new_attempt(self, false);
         let outcome = catch_panic(|| match wait {
             Wait::No => local.try_acquire(&attempt),
             Wait::For(_) | Wait::Forever => local.begin_wait(&attempt),
         });
         match outcome {
-            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent).map(FirstAttempt::Acquired),
+            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent_at).map(FirstAttempt::Acquired),
             Ok(Outcome::Contended { .. }) => {
                 self.note_contended();
                 self.update(Queue::unreserve);
-                Ok(FirstAttempt::Contended(reserved))
+                Ok(FirstAttempt::Contended(reserved_ticket))
             }
             Err(error) => {
-                let attempt_guard = AttemptGuard::from_attempt(self, attempt, reserved);
+                let attempt_guard = AttemptGuard::from_attempt(self, attempt, reserved_ticket);
                 Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
             }
         }
@@ -205,21 +205,21 @@ impl LockQueue {
                 return Ok(FirstAttempt::Undecided(None));
             }
             let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::Undecided(None)) };
-            let (attempt, sent, reserved_ticket) =
+            let (attempt, sent_at, reserved_ticket) =
                 (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
             let limit = match wait {
-                // A retry only gets the remaining time.
-                Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent) + GRACE),
+                // If this loop repeats, the new attempt gets only the rest of the wait.
+                Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent_at) + GRACE),
                 Wait::No | Wait::Forever => operation_limit(self.spec.lease),
             };
             let reply = match wait {
                 Wait::No => direct.try_acquire(&attempt),
                 Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
             };
-            let answer = engine.request(attempt.id, sent.after(limit), attempt_guard, reply).await;
+            let answer = engine.request(attempt.id, sent_at.after(limit), attempt_guard, reply).await;
             return match answer {
                 Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
-                    match self.grant(attempt_guard.granted()?, grant, sent) {
+                    match self.grant(attempt_guard.granted()?, grant, sent_at) {
                         // The lease has already run out. The backend replied in time, so this process must have
                         // stalled. Try again instead of reporting an outage.
                         Err(error) if error.is_retryable() => Ok(FirstAttempt::Undecided(reserved_ticket)),
@@ -286,7 +286,7 @@ impl LockQueue {
         }
     }
 
-    /// Removes a waiter. If it was the last one, notifies the acquire task, which is no longer needed.
+    /// Removes a waiter. If it was the last one, tells the acquire task that there is nobody left to acquire for.
     fn cancel(&self, ticket: u64) {
         let (cancelled, is_empty) = {
             let mut queue = self.queue();
@@ -337,7 +337,8 @@ impl QueuedWait {
             (ticket, queue.len(), task)
         };
         lock_queue.metrics.queue_length(length);
-        // The first waiter logs later, once the backend confirms that the lock is taken.
+        // Log the wait now only if there is a known reason for it. Otherwise it is logged when the backend reports that
+        // the lock is taken.
         if length > 1 || lock_queue.is_at_hold_limit() || is_contended {
             lock_queue.log_waiting();
         }
@@ -368,11 +369,11 @@ impl Future for QueuedWait {
             this.leave();
             return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.add_context(runtime_ended()))));
         }
-        let contended = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
+        let timeout_result = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
         this.leave();
         // Accept a grant that raced with the timeout.
         this.receiver.close();
-        Poll::Ready(this.receiver.try_recv().unwrap_or_else(|_| contended.map(|()| None)))
+        Poll::Ready(this.receiver.try_recv().unwrap_or_else(|_| timeout_result.map(|()| None)))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::sync::{lock, wake_all};
 
 /// How a request has ended.
 pub(super) enum Answer<C, T> {
-    /// The backend replied. Carries the reply, and the guard that would have cleaned up after the request.
+    /// The backend replied. Carries the request's unused cleanup guard, and the reply.
     Received(C, T),
     /// The backend gave no answer in time.
     TimedOut,
@@ -40,10 +40,10 @@ struct Request<C> {
     is_polled_late: AtomicBool,
 }
 
-/// Stores the guard whose destructor cleans up if the reply is never received.
+/// Stores the cleanup guard: a value whose destructor cleans up after the request if the reply is never received.
 struct CleanupSlot<C> {
     /// `None` during a poll, so that the cleanup can't overtake a request that is still being sent.
-    kept: Option<C>,
+    guard: Option<C>,
     /// Whether the request has expired or been dropped.
     is_given_up: bool,
 }
@@ -59,22 +59,24 @@ impl Engine {
     ) -> Answer<C, Result<T>> {
         let request = Arc::new(Request {
             until,
-            cleanup: Mutex::new(CleanupSlot { kept: Some(cleanup), is_given_up: false }),
+            cleanup: Mutex::new(CleanupSlot { guard: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
             is_woken: AtomicBool::new(false),
             is_polled_late: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
         self.request_deadlines.watch(id, timed, until);
-        let _cancel_on_drop = CancelOnDrop(self, id, &request);
+        let _cancel_on_drop = CancelOnDrop { engine: self, id, request: &request };
         let waker = Waker::from(request.clone());
         let mut work = pin!(work);
         poll_fn(|cx| {
             request.begin_poll(cx.waker());
-            let Some(cleanup) = lock(&request.cleanup).kept.take() else { return Poll::Ready(request.expiry_answer()) };
+            let Some(cleanup) = lock(&request.cleanup).guard.take() else {
+                return Poll::Ready(request.expiry_answer());
+            };
             match catch_panic(|| Ok(work.as_mut().poll(&mut Context::from_waker(&waker)))) {
                 Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
-                Ok(Poll::Pending) => match request.keep(cleanup) {
+                Ok(Poll::Pending) => match request.store_guard(cleanup) {
                     None => Poll::Pending,
                     Some(expired_cleanup) => {
                         drop(expired_cleanup);
@@ -101,23 +103,23 @@ impl<C> Request<C> {
     }
 
     /// Stores the guard until the next poll, or returns it if the request expired during the current poll.
-    fn keep(&self, kept: C) -> Option<C> {
+    fn store_guard(&self, guard: C) -> Option<C> {
         let mut cleanup = lock(&self.cleanup);
         if cleanup.is_given_up {
-            return Some(kept);
+            return Some(guard);
         }
-        cleanup.kept = Some(kept);
+        cleanup.guard = Some(guard);
         None
     }
 
     /// Cancels the request and drops its cleanup guard.
     fn give_up(&self) {
-        let kept = {
+        let guard = {
             let mut cleanup = lock(&self.cleanup);
             cleanup.is_given_up = true;
-            cleanup.kept.take()
+            cleanup.guard.take()
         };
-        drop(kept);
+        drop(guard);
     }
 
     fn expiry_answer<T>(&self) -> Answer<C, T> {
@@ -157,14 +159,18 @@ impl<C: Send> Timed for Request<C> {
 }
 
 /// Cancels the request when the caller's future is dropped.
-struct CancelOnDrop<'a, C>(&'a Engine, AttemptId, &'a Request<C>);
+struct CancelOnDrop<'a, C> {
+    engine: &'a Engine,
+    id: AttemptId,
+    request: &'a Request<C>,
+}
 
 impl<C> Drop for CancelOnDrop<'_, C> {
     fn drop(&mut self) {
-        self.0.request_deadlines.forget(self.1);
-        // Clean up explicitly: a backend may keep the waker, and with it the request, alive until the server answers.
-        self.2.give_up();
-        let task = lock(&self.2.task).take();
+        self.engine.request_deadlines.forget(self.id);
+        // Clean up explicitly: a backend might hold the waker until the server answers, which keeps the request alive.
+        self.request.give_up();
+        let task = lock(&self.request.task).take();
         drop(task);
     }
 }
@@ -207,9 +213,9 @@ mod tests {
     fn dropped_request_cleans_up_even_if_the_backend_keeps_its_waker() {
         let (clock, engine) = engine();
         let (cleanup, weak_cleanup) = cleanup();
-        let mut kept = None;
+        let mut kept_waker = None;
         let work = poll_fn(|cx| {
-            kept = Some(cx.waker().clone());
+            kept_waker = Some(cx.waker().clone());
             Poll::<Result<()>>::Pending
         });
         let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
@@ -217,7 +223,7 @@ mod tests {
         assert!(weak_cleanup.upgrade().is_some());
         drop(request);
         assert!(weak_cleanup.upgrade().is_none());
-        assert!(kept.is_some());
+        assert!(kept_waker.is_some());
     }
 
     #[test]

@@ -77,7 +77,8 @@ impl MultiGuard {
         self.guards.iter().try_for_each(Guard::ensure_held)
     }
 
-    /// Completes when any of the locks is lost, with its name and the reason. Never completes after a release.
+    /// Completes when any of the locks is lost, and returns that lock's name and the reason. Never completes after a
+    /// release.
     ///
     /// # Cost
     ///
@@ -110,12 +111,12 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// The first error of any [`Guard::release`], if no lock was lost. The other locks are still released, in the
-    /// background if the server hangs.
+    /// The first error of any [`Guard::release`], if no lock was lost. The other locks are still released. If the
+    /// server hangs, their releases continue in the background.
     ///
     /// # Cancel safety
     ///
-    /// The locks are released in the background even if the future is dropped, polled or not.
+    /// The locks are released in the background even if the future is dropped, including before its first poll.
     ///
     /// # Cost
     ///

@@ -39,7 +39,7 @@ fn an_acquire_does_not_hang_when_the_runtime_is_gone() {
 
 #[tokio::test]
 async fn close_abandons_waits_before_closing_the_backend() {
-    // Repeat to expose a race between the two steps.
+    // Repeat to expose a race between abandoning the wait and closing the backend.
     for round in 0..50 {
         let space = format!("closing {round}");
         let (backend, script) = Scripted::remote_shared(&space);
@@ -61,7 +61,7 @@ async fn backend_closes_after_the_last_release() {
     let (backend, script) = Scripted::remote();
     let locks = Locks::new(backend);
     let guard = locks.mutex("a").acquire().await.unwrap();
-    // Use different options, so that the task waits at the backend instead of in the local queue.
+    // Give the waiter different options from the holder, so that it waits at the backend, not in the local queue.
     let waiting = tokio::spawn({
         let mutex = locks.mutex("a").hold_at_most(TIMEOUT);
         async move { mutex.acquire().await.map(drop) }

@@ -22,8 +22,8 @@ struct Events {
 
 impl Events {
     fn new() -> Self {
-        // Register a second, idle subscriber. With only one, `tracing` would disable an event for all threads if the
-        // first thread to log that event had no subscriber.
+        // Register a second, idle subscriber. If only one is registered, and a thread without a subscriber is the first
+        // to log an event, `tracing` disables that event for all threads.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
         SECOND.get_or_init(|| Dispatch::new(Self { max_level: Some(LevelFilter::OFF), ..Self::default() }));
         Self::default()
@@ -73,10 +73,10 @@ impl Subscriber for Events {
     fn exit(&self, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut text = EventFields::default();
-        event.record(&mut text);
-        let token = text.token.map(|token| format!(" {token}")).unwrap_or_default();
-        self.messages.lock().unwrap().push(text.message + &token);
+        let mut fields = EventFields::default();
+        event.record(&mut fields);
+        let token = fields.token.map(|token| format!(" {token}")).unwrap_or_default();
+        self.messages.lock().unwrap().push(fields.message + &token);
     }
 }
 

@@ -28,12 +28,12 @@ impl MappedTable {
         if !is_large_enough(stat.st_size) {
             check_file_size_limit(TABLE_BYTES as u64)?;
         }
-        // Allocate only if necessary: the call may wait for the file system's journal.
+        // Allocate only if necessary: `fallocate` might wait for the file system's journal.
         if !is_large_enough(stat.st_size) || !is_large_enough(stat.st_blocks.saturating_mul(512)) {
-            // This never shrinks the file, so processes may do it at the same time.
+            // `fallocate` never shrinks the file, so concurrent calls from several processes are safe.
             rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, TABLE_BYTES as u64)?;
         }
-        // SAFETY: a new shared mapping, placed by the kernel, of a file that has at least this length.
+        // SAFETY: the mapping is new, the kernel chooses its address, and the file is at least `TABLE_BYTES` long.
         #[allow(unsafe_code)]
         let memory = unsafe {
             rustix::mm::mmap(
@@ -64,7 +64,7 @@ impl MappedTable {
         let is_recorded = bucket.iter().any(|entry| entry.load(Ordering::SeqCst) == key)
             || bucket.iter().any(|entry| entry.compare_exchange(0, key, Ordering::SeqCst, Ordering::SeqCst).is_ok());
         if !is_recorded {
-            // The bucket is full, so evict an entry. Its waiter falls back on its timer.
+            // The bucket is full, so evict an entry. The evicted lock's waiter then wakes only when its timer fires.
             bucket[key as usize % BUCKET_ENTRIES].store(key, Ordering::SeqCst);
         }
         fence(Ordering::SeqCst);
@@ -77,8 +77,9 @@ impl MappedTable {
 
     /// Removes the key, and returns whether it was present.
     pub(super) fn take(&self, key: u64) -> bool {
-        // The unlock must be visible before the table is read. On x86, the atomic instructions in the unlock system
-        // call ensure that, and a fence would double the cost of this function.
+        // The caller has just unlocked the file, and other processes must see that before this reads the table. On x86,
+        // the atomic instructions in the unlock system call ensure this order, and a memory fence would double the cost
+        // of this function.
         if !cfg!(target_arch = "x86_64") {
             fence(Ordering::SeqCst);
         }

@@ -89,8 +89,8 @@ fn capabilities_report_the_backend_as_unverified() {
     assert!(capabilities.unverified.unwrap().contains("unverified against a real server"));
 }
 
-/// Each actionable finding, what triggers it, and what clears it. Tested on the fake database, which has the views that
-/// Oracle documents.
+/// Each row has a finding's code, what triggers the finding, and what clears it. Semicolons separate alternative
+/// triggers. The findings are tested on the fake database, which has the views that Oracle documents.
 const FINDINGS: [(&str, &str, &str); 13] = [
     ("connect time", "CONNECT_TIME 60 in the profile", "UNLIMITED"),
     ("driver", "the thin driver", "Oracle's client library"),
@@ -99,11 +99,11 @@ const FINDINGS: [(&str, &str, &str); 13] = [
     ("names", "the character set WE8MSWIN1252", "AL32UTF8"),
     ("profile", "no permission for USER_RESOURCE_LIMITS", "the usual permissions"),
     ("rights", "no SELECT on the views; no ALTER SYSTEM", "the advised grants"),
-    ("server", "a shared server; a pooled one; no permission for V$SESSION", "a dedicated one"),
+    ("server", "a shared server; a pooled server; no permission for V$SESSION", "a dedicated server"),
     ("sessions", "SESSIONS_PER_USER 10", "UNLIMITED"),
     ("tokens", "no permission to create the sequence; unsuitable settings", "the advised statement"),
     ("verified", "always reported, as a note", "nothing clears it"),
-    ("version", "no permission for its view", "the usual permissions"),
+    ("version", "no permission for the version view", "the usual permissions"),
     ("work", "CPU_PER_SESSION 6000", "UNLIMITED"),
 ];
 
@@ -140,8 +140,8 @@ async fn force_release_ends_and_returns_exactly_the_shown_holders() {
     assert_eq!(database.locks.entries().len(), 1);
 }
 
-/// The `pilotman` command hides holders of other primitives. This reader blocks the mutex, so inspecting the mutex must
-/// not label it as a reader.
+/// In the .NET layout, a reader blocks the mutex of the same name. An inspection of the mutex must not label that
+/// holder as a reader, because the `pilotman` command hides holders of other primitives.
 #[tokio::test]
 async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
     let database = Database::start();
@@ -152,9 +152,10 @@ async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
 }
 
 #[tokio::test]
-async fn doctor_and_tokens_check_the_sequence() {
+async fn sequence_settings_are_checked_by_doctor_and_when_creating_a_token() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
+    // The settings are the increment, the maximum, the CYCLE flag and the ORDER flag.
     for (settings, severity, expected_text, is_usable) in [
         ("1 9999999999999999999 Y Y", Severity::Warning, "can't be used", false),
         ("-1 9999999999999999999 N Y", Severity::Warning, "can't be used", false),
@@ -195,6 +196,7 @@ async fn missing_optional_permissions_are_noted() {
 #[tokio::test]
 async fn temporary_error_is_not_reported_as_a_missing_grant() {
     let database = Database::start();
+    // ORA-04031: out of shared memory.
     database.fail_at("DBMS_LOCK.RELEASE", 4031);
     assert_eq!(locks(&database).diagnose().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
@@ -202,6 +204,7 @@ async fn temporary_error_is_not_reported_as_a_missing_grant() {
 #[tokio::test]
 async fn doctor_fails_if_its_session_ends() {
     let database = Database::start();
+    // ORA-03113: the connection has ended.
     database.fail_at("all_sequences", 3113);
     assert_eq!(locks(&database).diagnose().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }

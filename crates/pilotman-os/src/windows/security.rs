@@ -40,7 +40,7 @@ impl Security {
     fn parse(text: &str) -> Result<Self> {
         let wide: Vec<u16> = text.encode_utf16().chain([0]).collect();
         let mut descriptor: Memory = ptr::null_mut();
-        // SAFETY: the text ends with a zero; the descriptor is allocated by the call and freed when this is dropped.
+        // SAFETY: `wide` ends with a NUL. The call allocates the descriptor, and `Security` frees it on drop.
         #[allow(unsafe_code)]
         let parsed = unsafe {
             ConvertStringSecurityDescriptorToSecurityDescriptorW(

@@ -28,17 +28,18 @@ fn locks(directory: &Path, shared: bool) -> Locks {
 
 /// Returns whether this process can become two other users.
 fn can_switch_users() -> bool {
-    // Being root is not enough: a user namespace might map no other user.
-    let becomes = |user: &u32| Command::new("true").uid(*user).gid(*user).status().is_ok_and(|status| status.success());
-    let root = rustix::process::geteuid().is_root() && [FIRST_USER, SECOND_USER].iter().all(becomes);
-    if !root {
+    // Being root is not enough: in a user namespace, the other user ids might not be mapped.
+    let can_become =
+        |user: &u32| Command::new("true").uid(*user).gid(*user).status().is_ok_and(|status| status.success());
+    let can_switch = rustix::process::geteuid().is_root() && [FIRST_USER, SECOND_USER].iter().all(can_become);
+    if !can_switch {
         println!("skipped: needs root to become two other users");
     }
-    root
+    can_switch
 }
 
-/// Returns a directory in which any user can create files, as in `/tmp`. It is in `/dev/shm`, because other users may
-/// have no access to the directory for temporary files.
+/// Returns a directory in which any user can create files, as in `/tmp`. It is in `/dev/shm`, because other users
+/// might have no access to this user's temporary directory.
 fn world_writable_directory() -> tempfile::TempDir {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     set_mode(directory.path(), 0o1777);
@@ -50,13 +51,13 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 /// A process of another user. It performs one role and prints the result.
-struct User {
+struct UserProcess {
     child: Child,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
 }
 
-impl User {
+impl UserProcess {
     fn start(test: &str, role: &str, user: u32, directory: &Path) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([test, "--exact", "--nocapture", "--test-threads=1"])
@@ -88,7 +89,7 @@ impl User {
     }
 }
 
-impl Drop for User {
+impl Drop for UserProcess {
     fn drop(&mut self) {
         // The child may have exited already.
         let _ = self.child.kill();
@@ -98,7 +99,7 @@ impl Drop for User {
 
 /// Runs a role as this user, and returns its first message.
 fn run_role(test: &str, role: &str, user: u32, directory: &Path) -> String {
-    User::start(test, role, user, directory).next_message()
+    UserProcess::start(test, role, user, directory).next_message()
 }
 
 fn token(message: &str) -> u64 {
@@ -157,7 +158,7 @@ fn users_exclude_each_other_in_new_shared_directory() {
     }
     let top = world_writable_directory();
     let directory = top.path().join("above/locks");
-    let mut holder = User::start(TEST, "hold", FIRST_USER, &directory);
+    let mut holder = UserProcess::start(TEST, "hold", FIRST_USER, &directory);
     let first = token(&holder.next_message());
     // All users have access, despite the first user's umask of 077.
     let modes = [&directory, &top.path().join("above")].map(|path| {
@@ -166,12 +167,12 @@ fn users_exclude_each_other_in_new_shared_directory() {
         stat.mode() & 0o7777
     });
     assert_eq!(modes, [0o1777, 0o755]);
-    let left: Vec<_> = std::fs::read_dir(top.path().join("above")).unwrap().collect();
-    assert_eq!(left.len(), 1, "{left:?}");
+    let entries: Vec<_> = std::fs::read_dir(top.path().join("above")).unwrap().collect();
+    assert_eq!(entries.len(), 1, "{entries:?}");
 
     assert_eq!(run_role(TEST, "try", SECOND_USER, &directory), "contended");
     assert!(run_role(TEST, "private", SECOND_USER, &directory).contains("belongs to another user"));
-    let mut waiter = User::start(TEST, "wait", SECOND_USER, &directory);
+    let mut waiter = UserProcess::start(TEST, "wait", SECOND_USER, &directory);
     assert_eq!(waiter.next_message(), "waits");
     let observer = locks(&directory, true);
     let holders = observer.inspect("a", pilotman_core::Primitive::Mutex).unwrap().holders;
@@ -182,10 +183,10 @@ fn users_exclude_each_other_in_new_shared_directory() {
     assert!(second > first);
     drop(waiter);
 
-    // A waiter also notices the death of another user's holder.
-    let mut holder = User::start(TEST, "hold", SECOND_USER, &directory);
+    // A waiter also notices when a holder that runs as another user dies.
+    let mut holder = UserProcess::start(TEST, "hold", SECOND_USER, &directory);
     let third = token(&holder.next_message());
-    let mut waiter = User::start(TEST, "wait", FIRST_USER, &directory);
+    let mut waiter = UserProcess::start(TEST, "wait", FIRST_USER, &directory);
     assert_eq!(waiter.next_message(), "waits");
     holder.child.kill().unwrap();
     assert!(token(&waiter.next_message()) > third);
@@ -214,12 +215,13 @@ fn table_of_other_user_works_after_reboot() {
     let before = token(&run_role(TEST, "try", FIRST_USER, top.path()));
     let table = top.path().join("pilotman-os-1-shared");
     let file = std::fs::File::options().write(true).open(&table).unwrap();
-    // Simulate a reboot by changing the header's boot id. The other user can't remove the table, and so must reset it.
+    // Simulate a reboot by changing the header's boot id, at offset 8. The second user can't remove the table, and so
+    // must reset it.
     file.write_all_at(&[1; 8], 8).unwrap();
-    // Set the table's last token ahead of the clock.
+    // Set the table's last token, at offset 64, higher than a token derived from the current time would be.
     let before = before + 1_000_000_000_000;
     file.write_all_at(&before.to_le_bytes(), 64).unwrap();
-    let mut holder = User::start(TEST, "hold", SECOND_USER, top.path());
+    let mut holder = UserProcess::start(TEST, "hold", SECOND_USER, top.path());
     assert!(token(&holder.next_message()) > before);
     assert_eq!(run_role(TEST, "try", FIRST_USER, top.path()), "contended");
     assert_eq!(std::fs::metadata(&table).unwrap().uid(), FIRST_USER, "the file must not be replaced");

@@ -8,7 +8,8 @@ use crate::common::{
     client, create_node, locks, locks_with, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
 
-/// Each of the 511 rows is `[name, physical name]` from the .NET library, or `[name]` if both are equal.
+/// Each of the file's 511 rows has a name and the physical name that the .NET library derives from it. If the two are
+/// equal, the row has only the name.
 #[test]
 fn names_are_those_of_the_dotnet_library() {
     let locks = locks(1);

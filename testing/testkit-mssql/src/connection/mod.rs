@@ -138,12 +138,13 @@ impl Connection {
         is_open
     }
 
-    fn execute(&mut self, request: &Request, reset: bool, mut fault: Option<Fault>) -> bool {
+    /// Runs a parsed request and sends its reply. Returns `false` if the connection has ended.
+    fn execute(&mut self, request: &Request, resets_session: bool, mut fault: Option<Fault>) -> bool {
         let mut reply = Reply::new(matches!(request.body, Body::Call(_)));
         let error = fault.take_if(|fault| matches!(fault, Fault::Error(_)));
         let mut flush = |part: &[u8]| self.outgoing.send_partial_reply(part, fault.take());
         let mut run = Run::new(&self.server, &self.session, &mut self.state, &mut reply, &mut flush);
-        if reset {
+        if resets_session {
             run.reset();
         }
         let result = match &error {
@@ -153,7 +154,7 @@ impl Connection {
             }
             _ => run.execute_request(&request.body, request.transaction),
         };
-        if reset {
+        if resets_session {
             reply.reset_ack();
         }
         match result {

@@ -175,7 +175,8 @@ impl Sender {
     /// Sends bytes without packet framing, encrypting them if TLS is on.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.gate.pass();
-        // Shutting down ends the holders' sessions, which frees their locks. Waiters must not receive those grants.
+        // Send nothing during a shutdown. It ends the holders' sessions, and the server then grants their locks to
+        // waiters. Those grants must not reach the clients.
         if self.gate.ended() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
@@ -208,7 +209,7 @@ impl Sender {
     }
 }
 
-/// Splits `body` into packet payloads, and flags the last one.
+/// Splits `body` into payloads for packets of at most `size` bytes. The `bool` is `true` for the last payload.
 pub(crate) fn split_into_payloads(body: &[u8], size: usize) -> Vec<(&[u8], bool)> {
     let max_payload = size.saturating_sub(HEADER_LENGTH).max(1);
     let count = body.len().div_ceil(max_payload).max(1);

@@ -7,7 +7,7 @@ use pilotman_testkit_oracle::{Settings, StandIn};
 
 const DRIVER: &str = "oracledb==26.2.0";
 
-/// Installs the driver into the build directory, and returns its path.
+/// Installs the driver below the build directory, and returns the directory to use as `PYTHONPATH`.
 fn install_driver() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python");
     let mut pip = Command::new("python3");

@@ -1,4 +1,4 @@
-//! Test helpers: the real driver and the backend's statements.
+//! Test helpers that run the backend's SQL statements through the real Oracle driver.
 #![allow(dead_code, missing_docs, unreachable_pub)]
 
 use std::sync::mpsc;
@@ -18,7 +18,7 @@ pub const CONVERT: &str =
     "BEGIN :answer := SYS.DBMS_LOCK.CONVERT(lockhandle => :handle, lockmode => :lockmode, timeout => :timeout); END;";
 pub const RELEASE: &str = "BEGIN :answer1 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle1); END;";
 pub const RELEASE_TWO: &str = "BEGIN :answer1 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle1); :answer2 := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle2); END;";
-/// Releases a lock that nobody holds, to check that the user has permission to call `DBMS_LOCK`.
+/// Checks that the user has permission to call `DBMS_LOCK`, by releasing an arbitrary lock id that nobody holds.
 pub const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
 /// Allocates the handle for a name without requesting the lock.
 pub const REFRESH: &str = "DECLARE handle VARCHAR2(128); BEGIN SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; END;";

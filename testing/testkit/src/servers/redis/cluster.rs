@@ -146,8 +146,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts to move a slot. If a request then names a key that node `from` doesn't have, that node redirects the
-    /// client to node `to` with an `ASK` reply.
+    /// Starts to move a slot. During the move, node `from` answers requests for keys that it doesn't have with an `ASK`
+    /// redirect to node `to`.
     ///
     /// # Errors
     ///
@@ -223,6 +223,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sends the command to each node in turn, and returns the first successful reply.
     fn call_any(&self, command: &[&str]) -> io::Result<Reply> {
         let mut last_error = io::Error::other("the cluster has no nodes");
         for node in &self.nodes {

@@ -20,7 +20,7 @@ const JAVA: Program =
 /// Only used to detect that the package with ZooKeeper's JARs is installed.
 const SERVER: Program =
     Program { command: "zkServer.sh", package: Package::Debian("zookeeper"), also_in: &["/usr/share/zookeeper/bin"] };
-/// The main JAR on Debian. Its manifest lists its dependencies, except [`EXTRA_JARS`], which logging and TLS need.
+/// The main JAR on Debian. Its manifest lists its dependencies, but omits the [`EXTRA_JARS`] for logging and TLS.
 const MAIN_JAR: &str = "/usr/share/java/zookeeper.jar";
 const EXTRA_JARS: [&str; 2] = ["/usr/share/java/slf4j-simple.jar", "/usr/share/java/netty-codec.jar"];
 
@@ -76,7 +76,7 @@ pub(super) const ENSEMBLE: ServerKind = ServerKind {
     },
 };
 
-/// Returns the server name that [`VERSION_VARIABLE`] selects, or `zookeeper` (Debian's version) by default.
+/// Returns the name of the version that [`VERSION_VARIABLE`] selects. The default is `zookeeper`, Debian's version.
 pub fn selected() -> String {
     std::env::var(VERSION_VARIABLE).unwrap_or_else(|_| "zookeeper".to_owned())
 }
@@ -95,7 +95,7 @@ struct Java {
     main_class: String,
 }
 
-/// Returns how to run the server with this name, after checking that it is installed.
+/// Checks that the named ZooKeeper version is installed, and returns how to run it.
 fn java(name: &str, find: impl Fn(&Program) -> io::Result<PathBuf>) -> io::Result<Java> {
     find(&SERVER)?;
     if !Path::new(MAIN_JAR).exists() {
