@@ -43,14 +43,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let backends = select_backends(&options.backend)?;
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
-    let (sender, built) = mpsc::channel();
+    let (sender, built_programs) = mpsc::channel();
     // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
     let (build, tests) = thread::scope(|scope| {
         let build = scope.spawn(|| {
+            // Move the sender into this thread, so that the channel closes when the build ends.
             let sender = sender;
             build::build(&packages, &sender, &interrupt)
         });
-        let tests = run_tests(options, &backends, built, &interrupt);
+        let tests = run_tests(options, &backends, built_programs, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
     build?;
@@ -73,7 +74,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 fn run_tests(
     options: &Options,
     backends: &[&BackendNeeds],
-    built: mpsc::Receiver<build::Program>,
+    built_programs: mpsc::Receiver<build::Program>,
     interrupt: &Interrupt,
 ) -> Result<Summary> {
     let skipped = prepare(backends, options)?;
@@ -84,7 +85,7 @@ fn run_tests(
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
     // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
     let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
-    run::run(built, &Settings { concurrency, arguments, environment: &environment, interrupt })
+    run::run(built_programs, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }
 
 /// Runs the doctests through cargo.

@@ -45,6 +45,7 @@ fn measure_held_locks() -> Result<(), pilotman_bench::Failure> {
 
     let locks = Locks::connect("memory://")?;
     let names: Vec<String> = (0..COUNT).map(|number| format!("invoice:{number}")).collect();
+    // Warm up, so that one-time allocations are not counted.
     pilotman_bench::release_blocking(locks.mutex("first").acquire()?)?;
 
     let before = IN_USE.load(Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! Caches Entra ID tokens and refreshes them in the background before they expire. While the cached token is valid, a
-//! slow or failing credential delays no request. The SDK alone would make requests wait for a refresh during a token's
-//! last five minutes.
+//! slow or failing credential delays no storage request. The SDK alone would make storage requests wait for a refresh
+//! during a token's last five minutes.
 
 use std::fmt;
 use std::future::Future;
@@ -20,7 +20,7 @@ use crate::failure;
 
 /// How long before its expiry a token is refreshed.
 const REFRESH_BEFORE: Duration = Duration::from_secs(5 * 60);
-/// The minimum remaining lifetime for a token to be sent.
+/// A token is sent only if it stays valid for longer than this.
 const MIN_VALIDITY: Duration = Duration::from_secs(5);
 /// The time limit for a refresh while the last token is valid.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ struct State {
     request: Option<SharedRequest>,
     /// When the credential last responded.
     answered_at: Option<OffsetDateTime>,
-    /// The error of the last request, if it failed.
+    /// The error of the last request to the credential, if it failed.
     last_error: Option<Arc<SdkError>>,
 }
 
@@ -65,7 +65,8 @@ impl State {
         self.is_rejected || self.token.as_ref().is_none_or(|token| token.expires_on <= now + REFRESH_BEFORE)
     }
 
-    /// Returns whether it is too early for another request. Ignores the last response if the clock was set back.
+    /// Returns whether it is too early to ask the credential again. Ignores the last response if the clock was set
+    /// back.
     fn is_too_soon_to_refresh(&self, now: OffsetDateTime) -> bool {
         let pause = if self.valid_token(now).is_some() { REFRESH_PAUSE } else { NO_TOKEN_PAUSE };
         self.answered_at.is_some_and(|at| at <= now && now < at + pause)
@@ -84,12 +85,12 @@ impl Bearer {
         Arc::new(Self { credential, state: Arc::default() })
     }
 
-    /// Returns whether requests can be sent without waiting for the credential.
+    /// Returns whether storage requests can be sent without waiting for the credential.
     pub(crate) fn has_token(&self) -> bool {
         lock(&self.state).valid_token(OffsetDateTime::now_utc()).is_some()
     }
 
-    /// Marks the token as rejected by the service, so that the next request gets another one.
+    /// Marks the token as rejected by the service, so that the next storage request gets another token.
     pub(crate) fn reject_token(&self) {
         let mut state = lock(&self.state);
         // Keep a freshly issued token: asking again would not produce a better one.
@@ -98,7 +99,7 @@ impl Bearer {
         }
     }
 
-    fn next(&self, scopes: &[&str]) -> Next {
+    fn next_step(&self, scopes: &[&str]) -> Next {
         let now = OffsetDateTime::now_utc();
         let mut task = None;
         let mut state = lock(&self.state);
@@ -145,14 +146,14 @@ impl Bearer {
                 Ok(answer) => answer.map_err(Arc::new),
                 Err(_) => Err(Arc::new(timed_out(limit))),
             };
-            guard.end(&answer);
+            guard.record_answer(&answer);
             // The callers may have given up. The state keeps the response.
             let _ = sender.send(answer);
         };
-        let ended = receiver.map(|answer| {
+        let request = receiver.map(|answer| {
             answer.unwrap_or_else(|_| Err(Arc::new(credential_error("the task that requests the token has ended"))))
         });
-        (ended.boxed().shared(), task)
+        (request.boxed().shared(), task)
     }
 }
 
@@ -163,7 +164,7 @@ struct RequestGuard {
 }
 
 impl RequestGuard {
-    fn end(&self, answer: &Answer) {
+    fn record_answer(&self, answer: &Answer) {
         let mut state = lock(&self.state);
         if state.scopes != self.scopes {
             return;
@@ -218,7 +219,7 @@ fn copy_error(error: &SdkError) -> SdkError {
 #[async_trait::async_trait]
 impl TokenCredential for Bearer {
     async fn get_token(&self, scopes: &[&str], _: Option<TokenRequestOptions<'_>>) -> azure_core::Result<AccessToken> {
-        let answer = match self.next(scopes) {
+        let answer = match self.next_step(scopes) {
             Next::Ready(token) => return Ok(token),
             Next::Wait(request) => request.await,
             Next::Failed(error) => Err(error),
@@ -306,9 +307,9 @@ mod tests {
         answer.map(|token| token.token.secret().to_owned())
     }
 
-    async fn wait_for_calls(script: &ScriptedCredential, times: usize) {
+    async fn wait_for_calls(script: &ScriptedCredential, expected_calls: usize) {
         tokio::time::timeout(TIMEOUT, async {
-            while script.calls() < times {
+            while script.calls() < expected_calls {
                 tokio::task::yield_now().await;
             }
         })
@@ -350,10 +351,10 @@ mod tests {
         let (script, bearer) =
             ScriptedCredential::with_replies(&[Reply::ValidFor(60), Reply::Refuse, Reply::ValidFor(3600)]);
         assert_eq!(token(&bearer).await.unwrap(), "token-1");
-        for times in [2, 3] {
+        for expected_calls in [2, 3] {
             shift_last_response(&bearer, REFRESH_PAUSE);
             assert_eq!(token(&bearer).await.unwrap(), "token-1", "the old token is still valid");
-            wait_for_calls(&script, times).await;
+            wait_for_calls(&script, expected_calls).await;
             tokio::task::yield_now().await;
         }
         assert_eq!(token(&bearer).await.unwrap(), "token-3");
@@ -372,15 +373,15 @@ mod tests {
     #[tokio::test]
     async fn credential_error_shows_whether_it_is_transient() {
         let (script, bearer) = ScriptedCredential::with_replies(&[Reply::Refuse, Reply::Unreachable]);
-        for (times, is_temporary) in [(1, false), (1, false), (2, true)] {
-            if times == 2 {
+        for (expected_calls, is_temporary) in [(1, false), (1, false), (2, true)] {
+            if expected_calls == 2 {
                 shift_last_response(&bearer, NO_TOKEN_PAUSE);
             }
             let error = token(&bearer).await.unwrap_err();
             assert!(matches!(error.kind(), SdkKind::Credential), "{error}");
             assert!(failure::service_error(&error).is_none(), "not an error of the storage service");
             assert_eq!(failure::has_transient_cause(&error), is_temporary, "{error}");
-            assert_eq!(script.calls(), times, "the credential is not called in quick succession");
+            assert_eq!(script.calls(), expected_calls, "the credential is not called in quick succession");
         }
     }
 

@@ -75,7 +75,7 @@ impl Votes {
         self.count(|vote| matches!(vote, Vote::Conflicted))
     }
 
-    /// Returns the number of nodes that could not be reached, refused, or are in quarantine.
+    /// Returns the number of nodes that were unreachable, refused the request, or are in quarantine.
     pub fn failed(&self) -> usize {
         self.count(|vote| matches!(vote, Vote::Failed(_) | Vote::SetAside))
     }
@@ -122,8 +122,8 @@ impl fmt::Display for Vote {
 impl fmt::Display for Votes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} nodes granted it, {} needed", self.granted(), self.nodes.len(), self.needed)?;
-        for (at, NodeVote { node, vote }) in self.nodes.iter().enumerate() {
-            write!(f, "{}{node}: {vote}", if at == 0 { " (" } else { "; " })?;
+        for (index, NodeVote { node, vote }) in self.nodes.iter().enumerate() {
+            write!(f, "{}{node}: {vote}", if index == 0 { " (" } else { "; " })?;
         }
         if self.nodes.is_empty() { Ok(()) } else { f.write_str(")") }
     }
@@ -134,7 +134,10 @@ mod tests {
     use super::*;
 
     fn votes(nodes: &[Vote]) -> Votes {
-        Votes::new(nodes.len() / 2 + 1, nodes.iter().enumerate().map(|(at, vote)| (format!("n{at}"), vote.clone())))
+        Votes::new(
+            nodes.len() / 2 + 1,
+            nodes.iter().enumerate().map(|(index, vote)| (format!("n{index}"), vote.clone())),
+        )
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Finds the live process that holds a lock. The kernel lists only the process that acquired it, which may have exited
-//! (and had its pid reused) after a descendant inherited the lock.
+//! Finds the live process that holds a lock. The kernel lists only the process that acquired the lock. That process
+//! may have exited (and had its pid reused) after a descendant inherited the lock.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -44,7 +44,7 @@ fn locks_of(pid: u32) -> std::io::Result<Vec<(FileId, u32)>> {
     for entry in std::fs::read_dir(format!("/proc/{pid}/fdinfo"))?.flatten() {
         // The file may have been closed meanwhile.
         let Ok(info) = std::fs::read_to_string(entry.path()) else { continue };
-        let lines = info.lines().filter_map(|info| parse_line(info.strip_prefix("lock:")?));
+        let lines = info.lines().filter_map(|line| parse_line(line.strip_prefix("lock:")?));
         locks.extend(lines.map(|(id, lock)| (id, lock.pid)));
     }
     Ok(locks)

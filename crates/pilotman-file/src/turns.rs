@@ -18,10 +18,10 @@ const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 /// The free turns of one mutex. Times are Unix milliseconds, which are the same in all time namespaces.
 #[derive(Debug)]
 pub(crate) struct Turns {
-    lock_path: LockPath,
+    marker_path: LockPath,
     /// The milliseconds from the start of one free turn to the start of the next. `None` if this process starts none.
     period: Option<u64>,
-    /// An offset, so that the locks of a directory are not all left free at once.
+    /// Shifts the start of each period, so that the locks of a directory are not all left free at once.
     period_offset: u64,
     /// When this process last acquired the lock.
     held_since: AtomicU64,
@@ -32,12 +32,12 @@ pub(crate) struct Turns {
 }
 
 impl Turns {
-    /// Creates the state for a mutex. `lock_path` is the marker file.
-    pub(crate) fn new(lock_path: LockPath, turns: Option<FreeTurns>) -> Self {
+    /// Creates the state for a mutex.
+    pub(crate) fn new(marker_path: LockPath, turns: Option<FreeTurns>) -> Self {
         let period = turns.map(|turns| turns.period().as_millis() as u64);
         Self {
-            period_offset: period.map_or(0, |period| lock_path.key() % period),
-            lock_path,
+            period_offset: period.map_or(0, |period| marker_path.key() % period),
+            marker_path,
             period,
             held_since: AtomicU64::new(0),
             free_until: AtomicU64::new(0),
@@ -47,8 +47,8 @@ impl Turns {
 
     /// Reads the marker file. Returns whether a free turn is in progress.
     pub(crate) fn refresh(&self) -> bool {
-        let Ok(stat) = rustix::fs::statat(CWD, &self.lock_path.raw, AtFlags::SYMLINK_NOFOLLOW) else { return false };
-        // The types differ between systems.
+        let Ok(stat) = rustix::fs::statat(CWD, &self.marker_path.raw, AtFlags::SYMLINK_NOFOLLOW) else { return false };
+        // The types of the `stat` fields differ between systems.
         #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss)]
         let began = stat.st_mtime.max(0) as u64 * 1000 + stat.st_mtime_nsec as u64 / 1_000_000;
         // Ignore a start in the future: it was written before the clock was set back.
@@ -89,7 +89,7 @@ impl Turns {
         }
     }
 
-    /// Starts a free turn if one is due and others wait. Call it before a release.
+    /// Starts a free turn if one was scheduled, or if one is due and others wait. Call this before a release.
     pub(crate) fn begin_if_due(&self, shared: &Shared, somebody_waits: impl FnOnce() -> bool) {
         let begins_on_release = self.period.is_some() && self.begins_on_release.swap(false, Ordering::Relaxed);
         if (begins_on_release || self.is_due() && somebody_waits())
@@ -100,10 +100,10 @@ impl Turns {
     }
 
     fn begin(&self, shared: &Shared) -> Result<()> {
-        let file = open::open_or_create(&self.lock_path, shared.trust, Access::Write, None)?;
+        let file = open::open_or_create(&self.marker_path, shared.trust, Access::Write, None)?;
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW as _ };
         rustix::fs::futimens(file.fd(), &Timestamps { last_access: now, last_modification: now })
-            .map_err(|errno| -> Error { failed("can't set the time of", &self.lock_path.path, errno) })?;
+            .map_err(|errno| -> Error { failed("can't set the time of", &self.marker_path.path, errno) })?;
         self.refresh();
         Ok(())
     }

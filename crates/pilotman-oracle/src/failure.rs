@@ -7,7 +7,7 @@ use crate::options::Oracle;
 use crate::request::Mode;
 
 /// Appended to any advice that suggests a `GRANT` on a `SYS` object, because Amazon RDS has no `SYS` login that could
-/// run it.
+/// run that `GRANT`.
 pub(crate) const RDS_GRANT: &str = "(Amazon RDS: use rdsadmin.rdsadmin_util.grant_sys_object)";
 
 /// A `DBMS_LOCK` return code.
@@ -173,11 +173,11 @@ mod tests {
 
     #[test]
     fn missing_grant_error_has_the_statement_to_run() {
-        for code in [
+        for pls_error in [
             "PLS-00201: identifier 'SYS.DBMS_LOCK' must be declared",
             "PLS-00904: insufficient privilege to access object SYS.DBMS_LOCK",
         ] {
-            let server_message = format!("ORA-06550: line 1, column 18:\n{code}\nORA-06550: line 1");
+            let server_message = format!("ORA-06550: line 1, column 18:\n{pls_error}\nORA-06550: line 1");
             let error = map_statement_error(&oracle(), Failure::server(6550, server_message));
             assert_eq!(error.kind(), ErrorKind::Misconfigured);
             assert!(error.to_string().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{error}");

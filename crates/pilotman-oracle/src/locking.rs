@@ -77,9 +77,9 @@ impl Session for OracleSession {
         }
     }
 
-    /// The database grants a lock to a waiting session even if its process is stopped. That process would block all
-    /// others, because a session can't set its own idle timeout. So a waiter first waits for its turn without keeping
-    /// the lock, and then claims the lock with another request.
+    /// The database grants a lock to a waiting session even if the client process is stopped. A session can't set its
+    /// own idle timeout, so the stopped process would keep the lock and block all others. A waiter therefore first
+    /// waits for its turn without keeping the lock, and then claims the lock with another request.
     async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Arc<str>>>> {
         let mut turns = 0;
         while !stop.is_requested() {
@@ -118,6 +118,7 @@ impl Session for OracleSession {
     }
 
     fn releases_at_once(&self) -> usize {
+        // Four blocks, each of which takes one round trip.
         4 * MAX_RELEASES_PER_BLOCK
     }
 
@@ -155,7 +156,7 @@ impl Session for OracleSession {
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
-        // The drivers don't expose their sockets.
+        // The drivers don't expose their sockets, so a closed connection is noticed only by the next call.
         Box::pin(future::pending())
     }
 

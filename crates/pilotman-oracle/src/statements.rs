@@ -7,10 +7,11 @@ use crate::request::Mode;
 /// The maximum number of locks that one block releases.
 pub(crate) const MAX_RELEASES_PER_BLOCK: usize = 16;
 
-/// Releases a lock that nobody holds, which requires only the permission to use the package.
+/// Releases a dummy lock, whose id is the highest that a program can choose. Nobody holds that lock, and the call needs
+/// only the permission to use `DBMS_LOCK`.
 const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); END;";
 
-/// Sets up a session and queries its ids. It makes the session compare names byte by byte, whatever the client's
+/// Sets up a session and queries its ids. The session then compares names byte by byte, whatever the client's
 /// settings.
 pub(crate) fn set_up_session(module: &str) -> Call {
     Call::new(
@@ -90,7 +91,7 @@ pub(crate) fn release<'a>(handles: impl Iterator<Item = &'a str>) -> Call {
         .fold(call, |call, (nth, handle)| call.out_number(format!("answer{nth}")).text(format!("handle{nth}"), handle))
 }
 
-/// Calls `ALLOCATE_UNIQUE` for a lock name again, so that it doesn't expire. The database may forget a name that nobody
+/// Calls `ALLOCATE_UNIQUE` again, so that a lock name doesn't expire. The database may forget a name that nobody
 /// has requested for ten days, and would then give its lock another id.
 pub(crate) fn refresh(name: &str) -> Call {
     Call::new(
@@ -129,8 +130,8 @@ pub(crate) fn open_time() -> Call {
     .out_text("time")
 }
 
-/// Advances a sequence by `step`, by briefly making that its increment. Any client that takes a number meanwhile
-/// advances it by `step` again. The name of the sequence must be quoted.
+/// Advances a sequence by `step`, by briefly setting its increment to `step`. Any client that takes a number meanwhile
+/// advances the sequence by `step` again. The name of the sequence must be quoted.
 pub(crate) fn raise(sequence: &str, step: u64) -> Call {
     Call::new(format!(
         "DECLARE token NUMBER; BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE {sequence} INCREMENT BY {step}'; EXECUTE IMMEDIATE \
@@ -143,13 +144,13 @@ pub(crate) fn reset_increment(sequence: &str) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE {sequence} INCREMENT BY 1'; END;"))
 }
 
-/// Creates a sequence that starts at `first`. Its name must be quoted. In a cluster, numbers are in order only
-/// with `ORDER`.
+/// Creates a sequence that starts at `first`. Its name must be quoted. The `ORDER` clause keeps the numbers in order
+/// across the instances of a cluster.
 pub(crate) fn create_sequence(sequence: &str, first: u64) -> Call {
     Call::new(format!("BEGIN EXECUTE IMMEDIATE '{}'; END;", sequence_ddl(sequence, first)))
 }
 
-/// Returns the statement that creates a sequence. Error messages quote it too.
+/// Returns the statement that creates a sequence. Error messages also show this statement.
 pub(crate) fn sequence_ddl(sequence: &str, first: u64) -> String {
     format!("CREATE SEQUENCE {sequence} START WITH {first} INCREMENT BY 1 NOCYCLE CACHE 20 ORDER")
 }

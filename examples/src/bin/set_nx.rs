@@ -1,4 +1,4 @@
-//! Shares a lock with a program that doesn't use pilotman and locks with a plain `SET key value NX PX`.
+//! Shares a lock with a program that uses a plain `SET key value NX PX` instead of pilotman.
 //!
 //! Run `cargo example set_nx`. It shows that neither client can acquire the lock while the other holds it.
 

@@ -61,7 +61,7 @@ pub(crate) fn forget(group: u32) -> io::Result<()> {
 }
 
 fn lock() -> MutexGuard<'static, Option<Child>> {
-    // Ignore poisoning: at worst, a panic has left one line to the watchdog unwritten.
+    // Ignore poisoning: at worst, a panic has kept one line from reaching the watchdog.
     WATCHDOG.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

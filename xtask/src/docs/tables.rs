@@ -35,8 +35,8 @@ impl Tables {
 }
 
 fn generate(name: &str) -> Result<String> {
-    let json = || pilotman(&["backends", "--json"]);
-    let backends = |table| backends::table(&json()?, table);
+    let backends_json = || pilotman(&["backends", "--json"]);
+    let backends = |table| backends::table(&backends_json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
         ["bench"] => bench_table(&report::read(&bench::figures_path())?),
         ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::figures_path())?, &all_budgets()?)),
@@ -48,8 +48,8 @@ fn generate(name: &str) -> Result<String> {
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
         ["backends", "unverified"] => backends(Table::Unverified),
-        ["urls"] => urls::for_all_backends(&json()?),
-        ["urls", kind] => urls::for_backend(&json()?, kind),
+        ["urls"] => urls::for_all_backends(&backends_json()?),
+        ["urls", kind] => urls::for_backend(&backends_json()?, kind),
         ["example", name] => example(name),
         ["metrics"] => fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md"))
             .context("cannot read metrics.md"),

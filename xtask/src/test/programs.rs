@@ -7,7 +7,7 @@ use pilotman_testkit::servers;
 
 use crate::workspace;
 
-/// Returns cargo's target directory, which is also where packages are installed.
+/// Returns cargo's target directory, which is also where npm and conda-forge packages are installed.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Ports of the .NET DistributedLock library's Azure tests, under similar names. The tests that start with `behavior_`
+//! Azure tests ported from the .NET library DistributedLock, under similar names. The tests that start with `behavior_`
 //! come from its `AzureBehaviorTest`, which checks assumptions about the service.
 
 use std::time::{Duration, Instant};
@@ -55,8 +55,8 @@ async fn lock_on_different_blob_client_types() {
         assert_eq!(lease_state(&container.blob_client(blob)).await, Some(LeaseState::Leased));
         assert!(locks.mutex(blob).try_acquire().await.unwrap().is_none());
         guard.release().await.unwrap();
-        let left = (blob != "none-yet").then_some(LeaseState::Available);
-        assert_eq!(lease_state(&container.blob_client(blob)).await, left, "an existing blob remains");
+        let expected_state = (blob != "none-yet").then_some(LeaseState::Available);
+        assert_eq!(lease_state(&container.blob_client(blob)).await, expected_state, "an existing blob remains");
     }
 }
 
@@ -73,7 +73,7 @@ async fn wrapper_create_if_not_exists() {
     guard.release().await.unwrap();
     assert!(!container.blob_client("new").exists().await.unwrap(), "the holder that created the blob deletes it");
 
-    // The next holder deletes a blob that a crashed program left behind, if it has the `__DistributedLock` mark.
+    // If a crashed program left behind a blob with the `__DistributedLock` mark, the next holder deletes the blob.
     let marked = pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions {
         metadata: Some([("__DistributedLock".to_owned(), "x".to_owned())].into()),
         ..Default::default()
@@ -155,11 +155,11 @@ async fn can_acquire_if_container_leased() {
 async fn successful_renewal() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "renewal").await;
-    let (clock, skip) = clock();
+    let (clock, skip_ahead) = clock();
     let locks = locks_with_clock(&clock, key_options(&endpoint, &name));
     let guard = locks.mutex("a").lease(AzureBackend::SHORTEST_LEASE).acquire().await.unwrap();
     for renewals in 1..=4 {
-        skip.send(AzureBackend::SHORTEST_LEASE / 3).unwrap();
+        skip_ahead.send(AzureBackend::SHORTEST_LEASE / 3).unwrap();
         wait_until("the lease is renewed", async || guard.renewals() >= renewals).await;
     }
     assert_eq!(guard.state(), HoldState::Held);
@@ -209,8 +209,8 @@ async fn exits_despite_long_sleep_time() {
     let locks = locks_with(key_options(&endpoint, &name));
     let guard = locks.mutex("a").acquire().await.unwrap();
     let start = Instant::now();
-    let waiting = locks_with(key_options(&endpoint, &name)).mutex("a").retry(Duration::from_secs(3600));
-    let error = waiting.acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
+    let mutex = locks_with(key_options(&endpoint, &name)).mutex("a").retry(Duration::from_secs(3600));
+    let error = mutex.acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     guard.release().await.unwrap();

@@ -71,8 +71,8 @@ fn semaphore_admits_one_holder_per_permit() {
 #[test]
 fn all_locks_are_acquired_or_none() {
     let scratch = Scratch::new();
-    let show = ["--", "sh", "-c", "echo $PILOTMAN_NAME"];
-    let output = scratch.run(&[&["run", "--all", "c,a,b,a"], &show[..]].concat());
+    let print_name = ["--", "sh", "-c", "echo $PILOTMAN_NAME"];
+    let output = scratch.run(&[&["run", "--all", "c,a,b,a"], &print_name[..]].concat());
     assert_eq!(out(&output), "a,b,c\n");
 
     let _holder = scratch.hold("b", &[]);
@@ -102,14 +102,14 @@ fn wait_ends_at_its_timeout() {
 fn second_job_waits_and_then_runs() {
     let scratch = Scratch::new();
     let holder = scratch.hold("x", &[]);
-    let waiter = thread::scope(|scope| {
+    let output = thread::scope(|scope| {
         let waiter = scope.spawn(|| scratch.run(&["run", "--json", "x", "--", "sh", "-c", "echo ran"]));
         thread::sleep(Duration::from_millis(200));
         drop(holder);
         waiter.join().unwrap()
     });
-    assert_eq!((code(&waiter), out(&waiter).as_str()), (0, "ran\n"));
-    let events = events(&err(&waiter));
+    assert_eq!((code(&output), out(&output).as_str()), (0, "ran\n"));
+    let events = events(&err(&output));
     assert_eq!(kinds(&events), ["waiting", "acquired", "released", "exit"]);
     let owner = events[0]["holders"][0]["owner"].as_str().unwrap();
     assert!(owner.contains("pid") && owner.contains("sh"), "{owner}");

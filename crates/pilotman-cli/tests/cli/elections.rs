@@ -1,4 +1,4 @@
-//! Tests elections while candidates are killed, frozen and cut off, against the bounds in `docs/elections.md`.
+//! Tests that elections meet the time bounds in `docs/elections.md` while candidates are killed, frozen and cut off.
 
 use std::fs::File;
 use std::process::Child;
@@ -20,7 +20,7 @@ use crate::common::*;
 const LOSS_DETECTION_TIME: Duration = Duration::from_secs(3);
 /// The time allowed for starting or stopping a job, not counting scheduler stalls.
 const REACTION_TIME: Duration = Duration::from_millis(500);
-/// How long a candidate may pause before it campaigns again, after its term has ended or after an outage.
+/// The longest pause before a candidate campaigns again, after its term has ended or after an outage.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 struct Backend {
@@ -49,11 +49,12 @@ const FAULTS: [Fault; 5] = [Fault::Crash, Fault::Freeze, Fault::Partition, Fault
 struct Client {
     process: Child,
     proxies: Vec<Proxy>,
+    /// The ids of the frozen processes.
     frozen: Vec<i32>,
 }
 
 impl Client {
-    fn start(scratch: &Scratch, backend: &Backend, arguments: &[&str], output: &str) -> Self {
+    fn start(scratch: &Scratch, backend: &Backend, arguments: &[&str], output_file: &str) -> Self {
         let proxies: Vec<_> = backend.ports.iter().map(|port| Proxy::in_front_of(*port).unwrap()).collect();
         let mut url = backend.url.clone();
         for (port, proxy) in backend.ports.iter().zip(&proxies) {
@@ -61,7 +62,7 @@ impl Client {
         }
         let append = |name| File::options().create(true).append(true).open(scratch.path(name)).unwrap();
         let mut command = scratch.pilotman(arguments);
-        command.env("PILOTMAN_BACKEND", url).stdout(append(output)).stderr(append("errors"));
+        command.env("PILOTMAN_BACKEND", url).stdout(append(output_file)).stderr(append("errors"));
         Self { process: command.spawn().unwrap(), proxies, frozen: Vec::new() }
     }
 
@@ -166,8 +167,9 @@ fn run(backend: &Backend, mut seed: u64) {
     let (mut thaws, mut newest_token, mut slowest) = (Vec::new(), 0, Duration::ZERO);
 
     for round in (0..).take_while(|round| *round < FAULTS.len() || start.elapsed().as_secs() < seconds) {
-        let settled = now() + Duration::from_millis(200 + random(1_000) as u64);
-        let leader = Step::wait_for(&scratch, "a term", |step| step.time > settled && step.token >= newest_token);
+        let earliest_fault_time = now() + Duration::from_millis(200 + random(1_000) as u64);
+        let leader =
+            Step::wait_for(&scratch, "a term", |step| step.time > earliest_fault_time && step.token >= newest_token);
         candidates.iter_mut().for_each(|candidate| candidate.assert_running(&scratch));
         let fault = FAULTS.get(round).copied().unwrap_or_else(|| FAULTS[random(FAULTS.len())]);
         let ends_term = round < FAULTS.len() || random(2) == 0;
@@ -215,16 +217,16 @@ fn run(backend: &Backend, mut seed: u64) {
     // The first step of each term.
     let mut terms: Vec<Step> = Vec::new();
     for step in steps {
-        let same = terms.iter().find(|term| term.token == step.token);
-        assert!(same.is_none_or(|term| term.candidate == step.candidate), "two leaders share a token: {step:?}");
+        let own_term = terms.iter().find(|term| term.token == step.token);
+        assert!(own_term.is_none_or(|term| term.candidate == step.candidate), "two leaders share a token: {step:?}");
         if let Some(next) = terms.iter().find(|term| term.token > step.token) {
-            let was_paused = thaws
-                .iter()
-                .any(|(who, at)| *who == step.candidate && (*at..*at + reaction_limit()).contains(&step.time));
+            let was_paused = thaws.iter().any(|(victim, thaw)| {
+                *victim == step.candidate && (*thaw..*thaw + reaction_limit()).contains(&step.time)
+            });
             let is_within_detection_time =
                 !has_lease && step.time - next.time <= LOSS_DETECTION_TIME + reaction_limit();
             assert!(was_paused || is_within_detection_time, "{step:?} came after {next:?}");
-        } else if same.is_none() {
+        } else if own_term.is_none() {
             terms.push(step);
         }
     }

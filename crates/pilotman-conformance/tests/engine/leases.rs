@@ -52,6 +52,7 @@ fn a_reconnect_renews_all_holds_in_batches_by_deadline() {
     world.advance(SECOND);
     world.faults.report_reconnected();
     world.settle();
+    // A batch has at most 1000 holds. The first batch includes the 500 holds with the shortest lease.
     let renewed = |guards: &[Guard]| guards.iter().filter(|guard| guard.renewals() == 1).count();
     assert_eq!((renewed(&guards), renewed(&guards[2000..])), (1000, 500));
     world.advance(100 * MILLI);
@@ -107,13 +108,13 @@ fn hung_renewal_times_out_and_is_retried() {
     let guard = world.take("a");
     world.faults.hang(Operation::Renew);
     world.advance_to(12 * SECOND - MILLI);
-    assert_eq!(guard.state(), HoldState::Held, "an operation may take 2 s");
+    assert_eq!(guard.state(), HoldState::Held, "the renewal times out only after 2 s");
     world.advance_to(12 * SECOND);
     assert_eq!(guard.state(), HoldState::AtRisk);
     world.advance_to(14 * SECOND);
     let tries = world.calls(Operation::Renew);
     assert!(tries >= 2, "{tries}");
-    // The current attempt succeeds when the fault is healed.
+    // The pending renewal succeeds when the fault is healed.
     world.faults.heal();
     world.settle();
     assert_eq!(guard.state(), HoldState::Held);
@@ -145,11 +146,12 @@ fn a_lease_starts_when_its_request_is_sent() {
     let guard = world.spawn(async move { mutex.try_acquire().await.unwrap().unwrap() });
     world.advance_to(1900 * MILLI);
     let guard = world.run(guard).unwrap();
-    // Check a renewal, because there the engine sets the start of the lease. On acquire, the memory backend sets it.
+    // Test this with a renewal. The engine sets the start of a renewed lease, but the memory backend sets the start of
+    // the first lease.
     world.faults.delay(Operation::Renew, 1500 * MILLI);
-    let renewal = 10 * SECOND + 1900 * MILLI;
-    world.advance_to(renewal + 1500 * MILLI);
-    assert_eq!(world.times(Operation::Renew), [renewal.as_millis() as u64]);
+    let renewal_time = 10 * SECOND + 1900 * MILLI;
+    world.advance_to(renewal_time + 1500 * MILLI);
+    assert_eq!(world.times(Operation::Renew), [renewal_time.as_millis() as u64]);
     assert_eq!(guard.remaining(), Some(LEASE - DRIFT - 1500 * MILLI));
 }
 
@@ -159,7 +161,7 @@ fn a_reply_after_the_deadline_does_not_revive_a_lost_hold() {
     let guard = world.take("a");
     world.faults.fail(Operation::Renew, outage());
     world.advance_to(28 * SECOND + 200 * MILLI);
-    // The next attempt reaches the server in time, but its reply comes after the deadline.
+    // The next renewal reaches the server in time, but its reply comes after the deadline.
     world.faults.delay_replies(Operation::Renew, 1700 * MILLI);
     world.advance_to(LEASE - DRIFT);
     assert_eq!(guard.state(), HoldState::Lost);
@@ -171,10 +173,10 @@ fn a_reply_after_the_deadline_does_not_revive_a_lost_hold() {
 #[test]
 fn a_reported_loss_is_visible_at_once() {
     let world = world();
-    for leased in [true, false] {
-        let name = format!("{leased}");
+    for has_lease in [true, false] {
+        let name = format!("{has_lease}");
         let mutex = world.locks.mutex(&name);
-        let mutex = if leased { mutex.lease(LEASE) } else { mutex };
+        let mutex = if has_lease { mutex.lease(LEASE) } else { mutex };
         world.faults.clear_log();
         let guard = world.run(mutex.acquire()).unwrap();
         let id = world.faults.log_of(Operation::Enqueue)[0].ids[0];

@@ -18,7 +18,7 @@
 //! # A wait
 //!
 //! 1. If the lock is taken, the caller joins the queue (`acquire::QueuedWait`).
-//! 2. [`LockQueue::apply`] starts one [acquire task](acquire_task) for the lock. It waits at the backend.
+//! 2. [`LockQueue::apply`] starts one [acquire task](acquire_task) for the lock. That task waits at the backend.
 //! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
 //! 4. At the timeout, [`time_limit::TimeLimit`] ends the wait. It reports [contention] only if the lock was known to be
 //!    taken: the backend said so, or this process held it. Otherwise it reports an outage.
@@ -306,7 +306,7 @@ impl Engine {
         self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().hold_count() > 0)
     }
 
-    /// Closes the backend if `close` has been called and this was the last hold.
+    /// Closes the backend if `close` has been called and no hold remains.
     fn close_backend_if_unused(self: &Arc<Self>) {
         let is_unused = self.is_closed() && !self.has_holds();
         if is_unused && !self.backend_closed.swap(true, Ordering::AcqRel) {

@@ -38,7 +38,7 @@ struct Holding {
 struct Waiter {
     attempt: Attempt,
     events: Events,
-    granted: oneshot::Sender<Grant>,
+    grant_sender: oneshot::Sender<Grant>,
 }
 
 impl WaitQueue {
@@ -69,7 +69,7 @@ impl State {
         self.queue.as_ref()?.upgrading.as_ref().map(|(id, _)| *id)
     }
 
-    fn waiters(&self) -> usize {
+    fn waiter_count(&self) -> usize {
         self.queue.as_ref().map_or(0, |queue| queue.waiting.len())
     }
 
@@ -126,16 +126,16 @@ impl Entry<'_> {
                 self.state.queue().upgrading = None;
             } else if is_only_holder {
                 self.become_writer(id);
-                if let Some((_, upgraded)) = self.state.queue().upgrading.take() {
+                if let Some((_, upgrade_sender)) = self.state.queue().upgrading.take() {
                     // If the upgrade was just cancelled, the hold remains a write lock until its release.
-                    let _ = upgraded.send(());
+                    let _ = upgrade_sender.send(());
                 }
             }
         }
         while let Some(waiter) = self.next_admitted() {
-            let Waiter { attempt, events, granted } = waiter;
+            let Waiter { attempt, events, grant_sender } = waiter;
             let grant = self.grant(&attempt, events);
-            if granted.send(grant).is_err() {
+            if grant_sender.send(grant).is_err() {
                 self.state.holders.retain(|holder| holder.id != attempt.id);
             }
         }
@@ -147,11 +147,11 @@ impl Entry<'_> {
     /// Removes and returns the first waiter if it can acquire the lock now.
     fn next_admitted(&mut self) -> Option<Waiter> {
         let queue = self.state.queue.as_mut()?;
-        while queue.waiting.front().is_some_and(|first| first.granted.is_closed()) {
+        while queue.waiting.front().is_some_and(|first| first.grant_sender.is_closed()) {
             queue.waiting.pop_front();
         }
-        let first = queue.waiting.front()?.attempt.spec.target.primitive;
-        if !self.state.admits(first) {
+        let primitive = queue.waiting.front()?.attempt.spec.target.primitive;
+        if !self.state.admits(primitive) {
             return None;
         }
         self.state.queue().waiting.pop_front()
@@ -169,7 +169,7 @@ impl Entry<'_> {
             let grant = Grant { token: Some(holder.token), ..Grant::default() };
             return Outcome::Granted(grant);
         }
-        if self.state.waiters() == 0 && self.state.admits(attempt.spec.target.primitive) {
+        if self.state.waiter_count() == 0 && self.state.admits(attempt.spec.target.primitive) {
             return Outcome::Granted(self.grant(attempt, events.clone()));
         }
         let expiry = self.next_expiry();
@@ -182,8 +182,8 @@ impl Entry<'_> {
         if let Outcome::Granted(grant) = self.try_acquire(attempt, events) {
             return Ok(grant);
         }
-        let (granted, receiver) = oneshot::channel();
-        self.state.queue().waiting.push_back(Waiter { attempt: attempt.clone(), events: events.clone(), granted });
+        let (grant_sender, receiver) = oneshot::channel();
+        self.state.queue().waiting.push_back(Waiter { attempt: attempt.clone(), events: events.clone(), grant_sender });
         Err(receiver)
     }
 
@@ -221,11 +221,13 @@ impl Entry<'_> {
     /// Requests an upgrade. Returns `None` if there is no such holder.
     pub(super) fn upgrade(&mut self, id: AttemptId) -> Option<oneshot::Receiver<()>> {
         self.state.holder(id)?;
-        let (upgraded, receiver) = oneshot::channel();
-        self.state.queue().upgrading = Some((id, upgraded));
+        let (upgrade_sender, receiver) = oneshot::channel();
+        self.state.queue().upgrading = Some((id, upgrade_sender));
         Some(receiver)
     }
 
+    /// Upgrades a hold if it is the only one, and returns whether it was upgraded. Returns `None` if there is no such
+    /// hold.
     pub(super) fn try_upgrade(&mut self, id: AttemptId) -> Option<bool> {
         self.state.holder(id)?;
         let is_only_holder = self.state.holders.len() == 1;
@@ -251,7 +253,7 @@ impl Entry<'_> {
             name: Some(name.to_owned()),
             physical: name.to_owned(),
             holders: self.state.holders.iter().map(|holder| holder.describe(now)).collect(),
-            waiters: Some(self.state.waiters()),
+            waiters: Some(self.state.waiter_count()),
             token: self.state.holders.iter().map(|holder| holder.token).max(),
         }
     }

@@ -51,7 +51,7 @@ struct Hold {
 
 #[derive(Debug)]
 struct Wait {
-    /// A unique id of this wait.
+    /// A unique id of this wait. It is 0 until `Locks::wait` assigns it.
     ticket: u64,
     session: u64,
     mode: Mode,
@@ -69,7 +69,7 @@ struct Lock {
 struct State {
     ids: BTreeMap<String, i64>,
     names: HashMap<i64, String>,
-    allocated: i64,
+    allocated_count: i64,
     locks: HashMap<i64, Lock>,
     last_ticket: u64,
     ended_sessions: Vec<u64>,
@@ -94,7 +94,7 @@ impl Lock {
         self.converters.iter().chain(&self.waiters).any(|wait| wait.ticket == ticket)
     }
 
-    fn leave(&mut self, ticket: u64) {
+    fn leave_queue(&mut self, ticket: u64) {
         self.converters.retain(|wait| wait.ticket != ticket);
         self.waiters.retain(|wait| wait.ticket != ticket);
         self.grant_queued();
@@ -164,8 +164,8 @@ impl Locks {
         if let Some(id) = state.ids.get(name) {
             return *id;
         }
-        let id = FIRST_ALLOCATED_ID + state.allocated;
-        state.allocated += 1;
+        let id = FIRST_ALLOCATED_ID + state.allocated_count;
+        state.allocated_count += 1;
         state.ids.insert(name.to_owned(), id);
         state.names.insert(id, name.to_owned());
         id
@@ -239,16 +239,16 @@ impl Locks {
                 if !state.locks.get(&id).is_some_and(|lock| lock.is_queued(ticket)) {
                     return Ok(SUCCESS);
                 }
-                let left = deadline
+                let time_left = deadline
                     .map_or(Duration::from_secs(60), |deadline| deadline.saturating_duration_since(Instant::now()));
-                if left.is_zero() {
+                if time_left.is_zero() {
                     break Ok(TIMEOUT);
                 }
-                state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+                state = self.changed.wait_timeout(state, time_left).unwrap_or_else(PoisonError::into_inner).0;
             }
         };
         if let Some(lock) = state.locks.get_mut(&id) {
-            lock.leave(ticket);
+            lock.leave_queue(ticket);
         }
         self.changed.notify_all();
         answer

@@ -1,4 +1,4 @@
-//! Tests against a database that kills sessions, freezes or forgets lock names.
+//! Tests against a database that freezes, kills sessions or forgets lock names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,11 +50,11 @@ async fn exclusion_survives_killed_sessions_under_load() {
                 if is_done.load(Ordering::SeqCst) && intervals.len() >= 3 {
                     break;
                 }
-                let name = round % NAMES;
+                let lock_index = round % NAMES;
                 // A killed session is reported by the acquire or by the guard.
-                let Ok(guard) = locks.mutex(format!("m-{name}")).acquire().await else { continue };
+                let Ok(guard) = locks.mutex(format!("m-{lock_index}")).acquire().await else { continue };
                 let from = Instant::now();
-                let holders = database.holders(&format!("m-{name}"));
+                let holders = database.holders(&format!("m-{lock_index}"));
                 let own_sessions = database.sessions_of(&module);
                 if !holders.iter().any(|holder| own_sessions.contains(holder)) {
                     // The session was killed after the grant.
@@ -63,7 +63,7 @@ async fn exclusion_survives_killed_sessions_under_load() {
                 tokio::time::sleep(Duration::from_millis(3)).await;
                 let to = Instant::now();
                 if matches!(guard.release().await, Ok(Release::Released)) {
-                    intervals.push((name, from, to));
+                    intervals.push((lock_index, from, to));
                 }
             }
             intervals
@@ -145,7 +145,8 @@ async fn held_name_is_refreshed_and_loss_is_reported_if_forgotten() {
     until("the name is refreshed", || refresh_count() == 1).await;
     guard.ensure_held().unwrap();
     database.locks.forget("m");
-    // The response to the refresh may still be pending. The next one is due half a day later.
+    // The next refresh is due half a day after the response to the first, which may still be pending. So keep advancing
+    // the clock.
     let loss = async {
         loop {
             clock.advance(Duration::from_secs(13 * 3600));
@@ -197,6 +198,7 @@ async fn session_can_be_ended_while_logins_hang() {
     let locks = locks_with(&database, with_min_heartbeat(options()).connect_timeout(Duration::from_millis(500)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     let session = holder(&database, "m");
+    // The backend runs at most eight logins at once.
     database.hang_logins(8);
     for nth in 1..=8 {
         // An upgradeable read needs its own session.

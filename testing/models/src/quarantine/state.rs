@@ -12,6 +12,7 @@ use crate::explore::fingerprint;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Lock {
     pub(super) owner: u8,
+    /// The ticks until the lock expires.
     pub(super) left: u8,
 }
 
@@ -76,8 +77,8 @@ pub(super) struct Node {
     /// The remaining time of each locking client's vote.
     pub(super) votes: [u8; CLIENTS],
     pub(super) progress: [Progress; CLIENTS],
-    /// Whether each locking client has seen this node out of quarantine. Tracked only until it has seen a quorum of
-    /// such nodes.
+    /// Whether each locking client has seen this node out of quarantine. Tracked only until the client has seen a
+    /// quorum of such nodes.
     pub(super) seen_unquarantined: [bool; CLIENTS],
     /// The name in traces. Comparisons ignore it.
     pub(super) name: char,
@@ -124,8 +125,9 @@ pub struct State {
     pub(super) enrolling: [EnrollPhase; CLIENTS],
     /// Whether each locking client has seen a quorum of nodes out of quarantine.
     pub(super) has_seen_quorum: [bool; CLIENTS],
-    /// How many more data losses may happen. `restarts` counts down in the same way.
+    /// The number of data losses that can still happen.
     pub(super) losses: u8,
+    /// The number of restarts that can still happen.
     pub(super) restarts: u8,
     enrolling_clients: usize,
 }
@@ -165,8 +167,8 @@ impl State {
     }
 
     /// Starts an enrolling client's next phase on all nodes.
-    pub(super) fn start_phase(&mut self, client: usize, enrolling: EnrollPhase) {
-        self.enrolling[client] = enrolling;
+    pub(super) fn start_phase(&mut self, client: usize, phase: EnrollPhase) {
+        self.enrolling[client] = phase;
         self.nodes.iter_mut().for_each(|node| node.progress[client] = Progress::Due);
     }
 
@@ -180,6 +182,7 @@ impl State {
         }
     }
 
+    /// Advances the time by one tick. If `keeps_nonces` is set (a deliberate bug), nonces outlive their quarantines.
     pub(super) fn tick(&mut self, keeps_nonces: bool) {
         for node in &mut self.nodes {
             node.lock = node.lock.filter(|lock| lock.left > 1).map(|lock| Lock { left: lock.left - 1, ..lock });
@@ -199,8 +202,8 @@ impl State {
         let mut best: Option<(u64, Self)> = None;
         // The two enrolling clients are interchangeable only if both are enabled.
         let both_enroll = self.enrolling_clients > 1;
-        let all = [(false, false), (true, false), (false, true), (true, true)];
-        for (swap_locking, swap_enrolling) in all.into_iter().take(if both_enroll { 4 } else { 2 }) {
+        let swaps = [(false, false), (true, false), (false, true), (true, true)];
+        for (swap_locking, swap_enrolling) in swaps.into_iter().take(if both_enroll { 4 } else { 2 }) {
             let mut candidate = self.clone();
             if swap_locking {
                 candidate.swap_locking();

@@ -1,6 +1,6 @@
 //! Checks liveness by continuing from each state without faults: all messages arrive, and holders release at once.
-//! Waiters refresh their queue entries in every tick. While they lack a quorum, they offer to give their votes up to
-//! earlier waiters (to *yield*).
+//! Waiters refresh their queue entries in every tick. While they lack a quorum, they offer to *yield*, that is, to
+//! pass their votes to earlier waiters.
 
 use super::state::{Phase, State};
 use super::{Act, Action, Mode, Mutant, NODES, Plan, QUORUM, Quorum};
@@ -11,11 +11,12 @@ const MAX_TICKS: u8 = 60;
 /// The maximum number of steps in one tick.
 const MAX_STEPS_PER_TICK: usize = 300;
 
-/// The number of ticks needed to grant the lock to all waiters (`served`), and until nothing is left on the nodes or in
-/// flight (`quiet`).
+/// How long a run without faults takes to recover.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RecoveryTicks {
+    /// The ticks until all waiters have been granted the lock.
     pub(super) served: u8,
+    /// The ticks until nothing is left on the nodes or in flight.
     pub(super) quiet: u8,
 }
 
@@ -26,7 +27,7 @@ impl Quorum {
         let mut state = state.clone();
         let mut recovery_cache = self.recovery_cache.borrow_mut();
         let mut ticks = loop {
-            let waits = state.clients.iter().any(|client| client.waits());
+            let has_waiter = state.clients.iter().any(|client| client.waits());
             let busy =
                 state.clients.iter().any(|client| matches!(client.phase, Phase::Acquiring | Phase::Holding { .. }));
             if !busy && state.has_nothing_in_flight() && state.is_empty() {
@@ -37,14 +38,14 @@ impl Quorum {
                 break *ticks;
             }
             if path.len() > usize::from(MAX_TICKS) {
-                break RecoveryTicks { served: if waits { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
+                break RecoveryTicks { served: if has_waiter { MAX_TICKS } else { 0 }, quiet: MAX_TICKS };
             }
-            path.push((state_hash, waits));
+            path.push((state_hash, has_waiter));
             self.run_tick(&mut state)?;
         };
-        while let Some((state_hash, waits)) = path.pop() {
+        while let Some((state_hash, has_waiter)) = path.pop() {
             ticks.quiet = (ticks.quiet + 1).min(MAX_TICKS);
-            ticks.served = if waits { (ticks.served + 1).min(MAX_TICKS) } else { 0 };
+            ticks.served = if has_waiter { (ticks.served + 1).min(MAX_TICKS) } else { 0 };
             recovery_cache.insert(state_hash, ticks);
         }
         let mut slowest = self.slowest.borrow_mut();

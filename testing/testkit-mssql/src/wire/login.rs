@@ -51,6 +51,7 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<Login> {
     let flags_3 = header.u8()?;
     let _zone = header.u32()?;
     let _language = header.u32()?;
+    // Reads the offset and length of the next variable-length field.
     let mut field = || -> io::Result<(usize, usize)> { Ok((header.u16()?.into(), header.u16()?.into())) };
     let host = text(body, field()?)?;
     let user = text(body, field()?)?;
@@ -61,7 +62,7 @@ pub(crate) fn parse(body: &[u8]) -> io::Result<Login> {
     let _library = field()?;
     let _locale = field()?;
     let database = text(body, field()?)?;
-    let token = if flags_3 & USES_EXTENSIONS != 0 { token(body, extension)? } else { None };
+    let token = if flags_3 & USES_EXTENSIONS != 0 { parse_access_token(body, extension)? } else { None };
     let integrated = flags_2 & 0x80 != 0;
     Ok(Login { version, packet_size, host, user, password, program, database, token, integrated })
 }
@@ -81,7 +82,7 @@ fn decode_password(bytes: &[u8]) -> io::Result<String> {
     utf16(&bytes)
 }
 
-fn token(body: &[u8], extension: (usize, usize)) -> io::Result<Option<String>> {
+fn parse_access_token(body: &[u8], extension: (usize, usize)) -> io::Result<Option<String>> {
     let offset = Bytes::new(slice(body, extension, 1)?).u32()?;
     let start = usize::try_from(offset).map_err(|_| malformed("the login extensions lie outside the message"))?;
     let mut features =
@@ -95,7 +96,7 @@ fn token(body: &[u8], extension: (usize, usize)) -> io::Result<Option<String>> {
         let data = features.take(length)?;
         if feature == FEATURE_FEDERATED_AUTH {
             let mut data = Bytes::new(data);
-            // The upper seven bits select the authentication library. 1 means that the client supplies a token.
+            // The upper seven bits select the authentication library. The value 1 means a client-supplied token.
             if data.u8()? >> 1 != 1 {
                 return Err(malformed("federated logins are supported only with an access token"));
             }

@@ -26,15 +26,18 @@ impl SessionPackages<'_> {
     fn lock_id(&self, arguments: &Arguments) -> Result<Result<i64, i64>, OraError> {
         if let Some(id) = arguments.named.get("ID") {
             let id = id.number()?;
+            // Higher ids are reserved for `ALLOCATE_UNIQUE`.
             return Ok(if (0..=1_073_741_823).contains(&id) { Ok(id) } else { Err(PARAMETER_ERROR) });
         }
         let handle = arguments.get("LOCKHANDLE")?.text()?;
+        // A handle starts with the ten digits of an allocated id.
         let id = handle.get(..10).and_then(|id| id.parse().ok()).filter(|id| self.lock_handle(*id) == handle);
         Ok(id.ok_or(ILLEGAL_HANDLE))
     }
 }
 
-/// Formats a time since 1970 as `J SSSSS FF6`.
+/// Formats a time since 1970 as `J SSSSS FF6`: Julian day, seconds since midnight and microseconds. 1 January 1970 is
+/// Julian day 2 440 588.
 fn julian_time(time: Duration) -> Val {
     let (days, seconds) = (time.as_secs() / 86_400 + 2_440_588, time.as_secs() % 86_400);
     Val::Text(format!("{days} {seconds:05} {:06}", time.subsec_micros()))
@@ -122,6 +125,7 @@ impl Packages for SessionPackages<'_> {
                 let sequence = column.strip_suffix(".NEXTVAL").ok_or(OraError(904, "ORA-00904".into()))?;
                 let next = state.sequences.get_mut(sequence);
                 let next = next.ok_or(OraError(2289, "ORA-02289: sequence does not exist".into()))?;
+                // The pair is the sequence's last number and its increment.
                 next.0 += next.1;
                 Ok(Val::Number(next.0))
             }
