@@ -13,8 +13,9 @@ use crate::report::quantile;
 pub(crate) const CONTENDERS: usize = 16;
 /// How long a contender holds the lock.
 const HOLD_TIME: Duration = Duration::from_millis(1);
-/// How long one round takes, without and with contention.
+/// How long one round takes without contention.
 const ROUND: Duration = Duration::from_millis(40);
+/// How long one round takes with contention.
 const CONTENDED_ROUND: Duration = Duration::from_millis(700);
 
 /// One client of one lock.
@@ -105,7 +106,7 @@ struct Hold {
     released: Instant,
 }
 
-/// Lets the clients contend for one round. Every third client pauses between its holds.
+/// Runs one round in which the clients contend for the lock. Every third client pauses between its holds.
 pub(crate) async fn contend<C: Client>(clients: &mut Vec<C>) -> Result<Contention> {
     let (start, mut tasks) = (Instant::now(), JoinSet::new());
     for (index, mut client) in clients.drain(..).enumerate() {

@@ -8,6 +8,7 @@ mod pair;
 fn main() -> Result<(), pilotman_bench::Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        // The argument of `measure` is the number of rounds.
         [] => pair::measure(61),
         // A quick run for development.
         ["short"] => pair::measure(5),

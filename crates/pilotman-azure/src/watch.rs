@@ -1,4 +1,4 @@
-//! Watches holds with an infinite lease. They are not renewed, so nothing else would notice their loss.
+//! Watches the holds that have an infinite lease. They are not renewed, so nothing else would notice their loss.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -14,7 +14,7 @@ pub enum LossReason {
     Gone,
     /// The connection or session that carried the hold ended.
     SessionEnded,
-    /// The lock file or table was replaced or removed. Another client may hold the lock in the new file or table.
+    /// The lock file or table was replaced or removed. Another client might hold the lock in the new file or table.
     Replaced,
     /// `hold_at_most` was reached.
     HoldLimit,

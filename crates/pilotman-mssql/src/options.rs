@@ -50,10 +50,10 @@ pub struct MsSql {
 pub enum TlsMode {
     /// No encryption, not even for the password. Use it only for a server on the same machine.
     Disable,
-    /// Encrypts only the login, unless the server requires more. The certificate is checked as by [`Self::Require`].
+    /// Encrypts only the login, unless the server requires more. Checks the certificate as [`Self::Require`] does.
     LoginOnly,
     /// Encrypts the connection. Any server certificate is accepted, unless a [certificate authority](MsSql::ca) is set;
-    /// then the certificate is checked as by [`Self::VerifyFull`].
+    /// then the certificate is checked as in [`Self::VerifyFull`].
     Require,
     /// Encrypts the connection, and requires a trusted certificate for the host. This is the default, as in Microsoft's
     /// drivers.
@@ -269,7 +269,7 @@ impl MsSql {
         self
     }
 
-    /// Sets a prefix for all names, which is added before they are mapped. Default: none.
+    /// Sets a prefix that is added to each lock name before the name is mapped. Default: none.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.naming.prefix = prefix.into();
         self
@@ -282,8 +282,8 @@ impl MsSql {
         self
     }
 
-    /// Sets the fencing token sequence, as `sequence` or `schema.sequence`. The first request for a token creates it.
-    /// Default: `dbo.pilotman_fencing_token`.
+    /// Sets the name of the sequence that generates fencing tokens, as `sequence` or `schema.sequence`. The first
+    /// request for a token creates the sequence. Default: `dbo.pilotman_fencing_token`.
     ///
     /// # Errors
     ///
@@ -293,12 +293,12 @@ impl MsSql {
         Ok(self)
     }
 
-    /// Returns the schema of the sequence, if it is set.
+    /// Returns the schema of the sequence, if its name includes one.
     pub(crate) fn sequence_schema(&self) -> Option<&str> {
         self.token_sequence.split_once('.').map(|(schema, _)| schema)
     }
 
-    /// Returns the quoted name of the sequence for SQL.
+    /// Returns the name of the sequence, quoted for use in SQL.
     pub(crate) fn quoted_sequence(&self) -> String {
         OBJECT_NAMES.quote(&self.token_sequence)
     }

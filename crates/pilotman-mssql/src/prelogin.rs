@@ -18,7 +18,7 @@ use crate::transport::{END_OF_MESSAGE, Encrypted, HEADER_LENGTH, Stream, TlsSock
 const PRELOGIN: u8 = 0x12;
 const REPLY: u8 = 0x04;
 
-// The values of the encryption option.
+// The values of the encryption option. `OFF` means that only the login is encrypted.
 const OFF: u8 = 0;
 const NOT_SUPPORTED: u8 = 2;
 const REQUIRED: u8 = 3;
@@ -100,8 +100,8 @@ async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Resul
     Ok(Box::new(encrypted))
 }
 
-/// Sends the pre-login message. Returns the response, rewritten so that the driver sees no encryption, and the server's
-/// actual encryption option.
+/// Sends the pre-login message. Returns the response and the server's encryption option. In the returned response,
+/// that option is overwritten so that the driver sees no encryption.
 async fn exchange_prelogin(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     prelogin: &[u8],
@@ -119,7 +119,8 @@ async fn exchange_prelogin(
     Ok((packet(REPLY, &body), server_encryption))
 }
 
-/// Returns the offset of the encryption option's value.
+/// Returns the offset of the encryption option's value. Each entry of the option table has five bytes: the token, a
+/// two-byte offset and a two-byte length.
 fn encryption_offset(body: &[u8]) -> Option<usize> {
     let entry = body.chunks_exact(5).take_while(|entry| entry[0] != END).find(|entry| entry[0] == ENCRYPTION)?;
     let offset = usize::from(u16::from_be_bytes([entry[1], entry[2]]));

@@ -110,8 +110,8 @@ fn read(address: &mut Address) -> Result<Oracle> {
     Ok(oracle.sessions(sessions))
 }
 
-/// Returns the source of a secret. A file is read now, to report errors early, and again for each session, because it
-/// may change.
+/// Returns the source of a secret. A file is read now, to report errors early, and again for each session, because its
+/// contents can change.
 fn source(secret: Secret) -> Result<Source<String>> {
     let value = secret.read()?;
     Ok(match secret {

@@ -1,5 +1,5 @@
-//! Queries each member's session timeout limits. A member with a lower limit permanently shortens a session that moves
-//! to it, and the driver doesn't report that.
+//! Queries the session timeout limits of each member (server) of the ensemble. If a session moves to a member with a
+//! lower limit, the session's timeout is shortened permanently, and the driver doesn't report the change.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Parses the messages of a connected client and builds the replies.
 //!
-//! A `ub` is the protocol's variable-length unsigned integer. A read whose result is discarded skips a field that the
-//! stand-in doesn't need.
+//! A `ub` is the protocol's variable-length unsigned integer. Where the code discards a value that it has read, it is
+//! skipping a field that the stand-in doesn't need.
 
 use std::collections::HashMap;
 
@@ -29,7 +29,7 @@ pub(crate) const TYPE_CURSOR: u8 = 102;
 const UTF8: u64 = 873;
 const UTF16: u16 = 2000;
 
-/// The message field version of Oracle Database 19c.
+/// The version of the message layout that Oracle Database 19c uses.
 const FIELDS_19C: u8 = 12;
 
 const DIRECTION_OUT: u8 = 0x10;
@@ -170,8 +170,9 @@ fn read_function(function: u8, reader: &mut Reader<'_>, cursors: &Cursors) -> Re
             }
             Call::Login { is_second: function == 115, user, pairs }
         }
+        // Execute a statement, given as text or as a cursor.
         94 => Call::Execute(read_execute(reader, cursors)?),
-        // Execute an existing cursor again.
+        // Execute an existing cursor again (4), or execute it again and fetch (78).
         4 | 78 => {
             let cursor = reader.ub()? as u16;
             let executions = if function == 4 { reader.ub()? } else { reader.ub().map(|_| 1)? };
@@ -342,7 +343,7 @@ pub(crate) fn block(cursor: u16, types: &[u8], outs: &[Cell], inputs: &[bool]) -
     writer
 }
 
-/// Builds the reply to a block that has opened `opened_cursor` in the first of its `binds`.
+/// Builds the reply to a block that returns `opened_cursor` in its first bind. `binds` is the number of binds.
 pub(crate) fn ref_cursor(cursor: u16, binds: usize, opened_cursor: u16, columns: &[Column]) -> Writer {
     let mut writer = Writer::new(DIRECTIONS);
     writer.u8(0).ub(binds as u64).ubs(&[0, 1, 0, 0, 0]).u8(DIRECTION_OUT).raw(&vec![DIRECTION_IN; binds - 1]).u8(ROW);

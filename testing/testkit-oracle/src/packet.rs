@@ -30,13 +30,13 @@ pub(crate) struct Packet {
 }
 
 /// Reads one packet; `None` at the end of the stream.
-pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<Packet>> {
+pub(crate) fn read(stream: &mut impl Read, length_format: Length) -> io::Result<Option<Packet>> {
     let mut header = [0; HEADER_SIZE];
     if stream.read(&mut header[..1])? == 0 {
         return Ok(None);
     }
     stream.read_exact(&mut header[1..])?;
-    let size = match length {
+    let size = match length_format {
         Length::Short => u16::from_be_bytes([header[0], header[1]]).into(),
         Length::Long => u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize,
     };
@@ -57,12 +57,12 @@ pub(crate) fn read(stream: &mut impl Read, length: Length) -> io::Result<Option<
 }
 
 /// Encodes `body` as packets that are no larger than `max_size`.
-pub(crate) fn write(kind: u8, length: Length, body: &[u8], max_size: usize) -> Vec<u8> {
+pub(crate) fn write(kind: u8, length_format: Length, body: &[u8], max_size: usize) -> Vec<u8> {
     let prefix_size = if kind == DATA { HEADER_SIZE + 2 } else { HEADER_SIZE };
     let mut bytes = Vec::new();
     for part in body.chunks(max_size - prefix_size) {
         let size = (part.len() + prefix_size) as u32;
-        match length {
+        match length_format {
             Length::Short => bytes.extend_from_slice(&[(size >> 8) as u8, size as u8, 0, 0]),
             Length::Long => bytes.extend_from_slice(&size.to_be_bytes()),
         }

@@ -66,7 +66,7 @@ pub struct Session {
 pub struct StandIn {
     shared: Arc<Shared>,
     address: SocketAddr,
-    listener: Option<JoinHandle<()>>,
+    listener_thread: Option<JoinHandle<()>>,
 }
 
 /// The state that all connections share.
@@ -82,7 +82,7 @@ pub(crate) struct Shared {
 
 #[derive(Default)]
 struct State {
-    last_connection: u64,
+    last_connection_number: u64,
     connections: BTreeMap<u64, TcpStream>,
     threads: Vec<JoinHandle<()>>,
     /// The logged-in sessions, each with the number of its connection.
@@ -121,8 +121,8 @@ impl StandIn {
             state: Mutex::default(),
         });
         let listening = Arc::clone(&shared);
-        let listener = thread::Builder::new().spawn(move || listening.listen(&listener))?;
-        Ok(Self { shared, address, listener: Some(listener) })
+        let listener_thread = thread::Builder::new().spawn(move || listening.listen(&listener))?;
+        Ok(Self { shared, address, listener_thread: Some(listener_thread) })
     }
 
     /// Returns the listening address.
@@ -183,8 +183,8 @@ impl StandIn {
         self.shared.injector.freeze();
     }
 
-    /// Resumes a frozen server and every connection that a [`Fault::Stall`] blocks. The rest of each stalled reply is
-    /// then sent.
+    /// Resumes a frozen server, and every connection that is blocked by a [`Fault::Stall`]. The rest of each stalled
+    /// reply is then sent.
     pub fn thaw(&self) {
         self.shared.injector.thaw();
     }
@@ -194,7 +194,7 @@ impl StandIn {
         self.shared.injector.inject(reply, fault);
     }
 
-    /// Returns the number of connections that [`Fault::Stall`] blocks.
+    /// Returns the number of connections that are blocked by a [`Fault::Stall`].
     #[must_use]
     pub fn stalled(&self) -> usize {
         self.shared.injector.stalled()
@@ -205,13 +205,13 @@ impl StandIn {
         self.shared.database.deny(privilege);
     }
 
-    /// Returns the statements received so far that the stand-in doesn't know. They were answered with an error.
+    /// Returns the unrecognized statements received so far. They were answered with an error.
     #[must_use]
     pub fn unknown_statements(&self) -> Vec<String> {
         self.shared.database.unknown_statements()
     }
 
-    /// Returns the protocol errors so far. Each closed its connection.
+    /// Returns the protocol errors so far. Each one caused its connection to be closed.
     #[must_use]
     pub fn protocol_errors(&self) -> Vec<String> {
         self.shared.state().protocol_errors.clone()
@@ -223,7 +223,7 @@ impl Drop for StandIn {
         self.shared.injector.stop();
         // Wakes the listener.
         drop(TcpStream::connect(self.address));
-        self.listener.take().map(JoinHandle::join);
+        self.listener_thread.take().map(JoinHandle::join);
         let (connections, sessions, threads) = {
             let mut state = self.shared.state();
             (mem::take(&mut state.connections), mem::take(&mut state.sessions), mem::take(&mut state.threads))
@@ -253,8 +253,8 @@ impl Shared {
                 continue;
             };
             let mut state = self.state();
-            state.last_connection += 1;
-            let number = state.last_connection;
+            state.last_connection_number += 1;
+            let number = state.last_connection_number;
             state.connections.insert(number, registered);
             state.threads.retain(|thread| !thread.is_finished());
             let shared = Arc::clone(self);

@@ -42,7 +42,7 @@ struct Lease {
 pub(super) enum Table {
     /// Each backend's URL, its kinds of lock, and how its clients wait.
     Locks,
-    /// Each backend's lease, when it frees a dead holder's lock, and whether it supports each command and records.
+    /// Each backend's lease, when it frees a dead holder's lock, its commands, and whether it can store records.
     Holds,
     /// Each backend's fencing tokens, and how long they are guaranteed to keep increasing.
     Tokens,

@@ -13,7 +13,7 @@ pub(crate) struct BareQuorum {
     // Requests that are still unanswered when a majority has confirmed stay here, and are polled in the next round.
     // If they were dropped instead, they might never be sent.
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Result<bool, Failure>)>>,
-    // Numbers each acquire and each release, so that a late reply doesn't count for the next one.
+    // Increases with each acquire and each release, so that a late reply doesn't count for a later round.
     round: u64,
 }
 

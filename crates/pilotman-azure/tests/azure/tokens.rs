@@ -50,25 +50,25 @@ async fn first_token_removes_the_delete_on_release_marker() {
 }
 
 #[tokio::test]
-async fn holder_can_write_metadata_between_tokens() {
+async fn metadata_written_by_holder_survives_the_next_token() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "between").await;
     let locks = locks_with(key_options(&endpoint, &name));
     let blob = container.blob_client("a");
     let mutex = locks.mutex("a").fenced().unwrap();
     let guard = mutex.acquire().await.unwrap();
-    let (first, id) = (guard.token(), guard.lease_id());
+    let (first_token, lease_id) = (guard.token(), guard.lease_id());
     // The waiter joins the queue before the hold is released.
     let mut waiter = Box::pin(mutex.acquire());
     assert!(futures_util::poll!(waiter.as_mut()).is_pending());
     let mut metadata = blob.get_properties(None).await.unwrap().metadata().unwrap();
     metadata.insert("mine".to_owned(), "1".to_owned());
-    let options = BlobClientSetMetadataOptions { lease_id: id.clone(), ..Default::default() };
+    let options = BlobClientSetMetadataOptions { lease_id: lease_id.clone(), ..Default::default() };
     blob.set_metadata(&metadata, Some(options)).await.unwrap();
     guard.release().await.unwrap();
     let next = crate::common::with_timeout("the lock is handed off", waiter).await.unwrap();
-    assert!(id.is_some() && next.lease_id() == id, "the hand-off within a process keeps the lease");
-    assert_eq!(next.token(), first + 1);
+    assert!(lease_id.is_some() && next.lease_id() == lease_id, "the hand-off within a process keeps the lease");
+    assert_eq!(next.token(), first_token + 1);
     let found = blob.get_properties(None).await.unwrap().metadata().unwrap();
     assert_eq!(found.get("mine").map(String::as_str), Some("1"), "the holder's metadata should be preserved");
     assert_eq!(found.get("pilotman_token").cloned(), Some(next.token().to_string()));
@@ -97,6 +97,7 @@ async fn invalid_counter_is_an_error() {
     }
 }
 
+/// Acquires and releases the lock, and returns the fencing token of that hold.
 async fn token(locks: &Locks) -> u64 {
     let guard = locks.mutex("a").fenced().unwrap().acquire().await.unwrap();
     let token = guard.token();
@@ -126,7 +127,8 @@ async fn tokens_increase_after_counter_is_deleted_or_rolled_back() {
     let first = token(&ours).await;
     set_counter(0).await;
     assert!(token(&locks(&endpoint, &name)).await > first);
-    // If the lost counter was ahead of the service's clock, only the client's memory of it keeps tokens increasing.
+    // A lost counter restarts from the service's clock. If the counter was ahead of that clock, tokens keep increasing
+    // only because the client remembers its last token.
     set_counter(first * 2).await;
     let ahead = token(&ours).await;
     assert!(!doctor_reports_tokens().await);

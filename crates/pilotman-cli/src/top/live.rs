@@ -20,7 +20,7 @@ use crate::exit::{Ending, Failure};
 /// How often the main loop redraws and checks for query results and signals.
 const TICK: Duration = Duration::from_millis(200);
 
-/// A query that takes longer counts as an outage.
+/// A query that takes longer than this counts as an outage.
 const SLOW_QUERY_THRESHOLD: Duration = Duration::from_secs(2);
 
 pub(super) fn watch(
@@ -37,7 +37,7 @@ pub(super) fn watch(
     let mut screen = Screen::take().map_err(terminal_error)?;
     let input = read_input()?;
     loop {
-        match queries.answer()? {
+        match queries.take_answer()? {
             Some(Ok(inspections)) => history.add(inspections, Instant::now()),
             Some(Err(error)) if history.last_answer().is_none() && is_permanent(&error) => return Err(error.into()),
             Some(Err(_)) | None => {}
@@ -95,10 +95,10 @@ enum State {
 
 impl QueryThread {
     fn start(locks: Locks, query: Query) -> Result<Self, Failure> {
-        let (requests, requested) = mpsc::channel();
-        let (answer, answers) = mpsc::channel();
+        let (requests, request_receiver) = mpsc::channel();
+        let (answer_sender, answers) = mpsc::channel();
         let work = move || {
-            while requested.recv().is_ok() && answer.send(query.fetch(&locks)).is_ok() {}
+            while request_receiver.recv().is_ok() && answer_sender.send(query.fetch(&locks)).is_ok() {}
         };
         thread::Builder::new().name("pilotman-top".into()).spawn(work).map_err(Failure::no_thread)?;
         Ok(Self { requests, answers, state: State::New, error: None })
@@ -111,14 +111,14 @@ impl QueryThread {
             State::Asked(_) => false,
             State::Answered(at) => at.elapsed() >= interval,
         };
-        // If the thread has ended, `answer` reports that.
+        // If the thread has ended, `take_answer` reports that.
         if is_due && self.requests.send(()).is_ok() {
             self.state = State::Asked(Instant::now());
         }
     }
 
     /// Returns the new answer, if any.
-    fn answer(&mut self) -> Result<Option<Result<Vec<Inspection>, Error>>, Failure> {
+    fn take_answer(&mut self) -> Result<Option<Result<Vec<Inspection>, Error>>, Failure> {
         match self.answers.try_recv() {
             Ok(answer) => {
                 self.state = State::Answered(Instant::now());

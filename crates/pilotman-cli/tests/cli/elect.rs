@@ -12,8 +12,8 @@ fn command_runs_while_its_process_leads() {
     let scratch = Scratch::new();
     let mut observer = scratch.pilotman(&["elect", "--observe", "--json", "x"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(observer.stdout.take().unwrap()).lines();
-    let mut next = || serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
-    assert_eq!(next()["value"], serde_json::Value::Null);
+    let mut next_event = || serde_json::from_str::<serde_json::Value>(&lines.next().unwrap().unwrap()).unwrap();
+    assert_eq!(next_event()["value"], serde_json::Value::Null);
 
     let mut command = scratch.pilotman(&[
         "elect",
@@ -27,18 +27,18 @@ fn command_runs_while_its_process_leads() {
     ]);
     command.stdin(Stdio::piped());
     let mut leader = Running::start(command, "");
-    let event = next();
+    let event = next_event();
     assert_eq!((&event["value"], event["token"].to_string()), (&"one".into(), leader.ready_text.trim().to_owned()));
-    // An election uses the mutex of the same name.
+    // An election uses the mutex of the same name, so `run -n` exits with 75 (not acquired).
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
     let second = scratch.pilotman(&["elect", "--value", "two", "x", "--", "sh", "-c", "echo leads; sleep 30"]);
     let second = std::thread::spawn(|| Running::start(second, "leads"));
     drop(leader.wrapper.stdin.take());
     assert_eq!(leader.finish().0.code(), Some(7));
-    let mut event = next();
+    let mut event = next_event();
     while event["value"].is_null() {
-        event = next();
+        event = next_event();
     }
     assert_eq!(event["value"], "two");
     drop(second.join().unwrap());
@@ -90,6 +90,7 @@ fn sighup_ends_restarts_only_if_the_job_dies_of_it() {
 fn candidate_with_an_invalid_value_fails_without_waiting() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
+    // A value must have 1 to 2048 bytes. Exit status 78 means misconfigured.
     for value in [String::new(), "x".repeat(2049)] {
         let mut standby = scratch.pilotman(&["elect", "--value", &value, "x", "--", "true"]).spawn().unwrap();
         until("the refusal", || standby.try_wait().unwrap().is_some());

@@ -20,8 +20,8 @@ fn default_url(server: &Shared) -> String {
     server.url().to_owned()
 }
 
-/// Returns the URL with a lease that is longer than any wait here, so a waiter that gets the lock only when the lease
-/// expires fails the test.
+/// Returns the URL with a lease that is longer than any wait in these tests. A test therefore fails if a waiter has to
+/// wait for the lease to expire.
 fn with_long_lease(server: &Shared) -> String {
     format!("{}?lease=5m", server.url())
 }

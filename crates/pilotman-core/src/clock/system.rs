@@ -13,8 +13,8 @@ const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The operating system's monotonic clock.
 ///
-/// On Linux, time and timers use `CLOCK_BOOTTIME`, which keeps running during suspend just as the server's clock does.
-/// Other systems use [`std::time::Instant`], which may stop during suspend.
+/// On Linux, time and timers use `CLOCK_BOOTTIME`, which keeps running while this machine is suspended, as the lock
+/// server's clock does. Other systems use [`std::time::Instant`], which may stop during suspend.
 ///
 /// One thread per process fires the alarms. It starts on first use.
 #[derive(Debug, Default, Clone, Copy)]
@@ -40,16 +40,16 @@ impl Clock for SystemClock {
             wake_all([waker]);
             return Alarm { at, id: Alarm::UNSET_ID };
         };
-        let mut set = lock(&timer_thread.set);
-        let alarm = set.alarms.add(at, waker);
-        timer_thread.fire_no_later_than(&mut set, at);
+        let mut alarm_set = lock(&timer_thread.alarm_set);
+        let alarm = alarm_set.alarms.add(at, waker);
+        timer_thread.fire_no_later_than(&mut alarm_set, at);
         alarm
     }
 
     fn disarm(&self, alarm: Alarm) {
         // Leave the timer set: one spurious wakeup is cheaper than a system call for every cancelled timeout.
         let waker =
-            TimerThread::get().ok().and_then(|timer_thread| lock(&timer_thread.set).alarms.wakers.remove(&alarm));
+            TimerThread::get().ok().and_then(|timer_thread| lock(&timer_thread.alarm_set).alarms.wakers.remove(&alarm));
         // Wakers run arbitrary code, so drop this one outside the mutex.
         drop(waker);
     }
@@ -61,7 +61,7 @@ impl Clock for SystemClock {
 
 /// The state shared between the timer thread and its callers.
 struct TimerThread {
-    set: Mutex<AlarmSet>,
+    alarm_set: Mutex<AlarmSet>,
     timer: platform::Timer,
 }
 
@@ -103,7 +103,7 @@ impl TimerThread {
             })
             .map_err(|error| start_error("a thread", error))?;
         let timer_thread: &'static Self = Box::leak(Box::new(Self {
-            set: Mutex::new(AlarmSet { alarms: Alarms::default(), fires_at: Time::NEVER }),
+            alarm_set: Mutex::new(AlarmSet { alarms: Alarms::default(), fires_at: Time::NEVER }),
             timer,
         }));
         // This can't fail: the thread keeps the receiver until the message arrives.
@@ -113,9 +113,9 @@ impl TimerThread {
     }
 
     /// Makes the timer fire no later than `at`. Skips the system call if it already does.
-    fn fire_no_later_than(&self, set: &mut AlarmSet, at: Time) {
-        if at < set.fires_at {
-            set.fires_at = at;
+    fn fire_no_later_than(&self, alarm_set: &mut AlarmSet, at: Time) {
+        if at < alarm_set.fires_at {
+            alarm_set.fires_at = at;
             self.timer.set(at);
         }
     }
@@ -124,11 +124,11 @@ impl TimerThread {
         loop {
             self.timer.wait();
             let due = {
-                let mut set = lock(&self.set);
-                set.fires_at = Time::NEVER;
-                let due = set.alarms.take_due(platform::now());
-                if let Some(next) = set.alarms.earliest() {
-                    self.fire_no_later_than(&mut set, next);
+                let mut alarm_set = lock(&self.alarm_set);
+                alarm_set.fires_at = Time::NEVER;
+                let due = alarm_set.alarms.take_due(platform::now());
+                if let Some(next) = alarm_set.alarms.earliest() {
+                    self.fire_no_later_than(&mut alarm_set, next);
                 }
                 due
             };
@@ -165,8 +165,8 @@ mod platform {
             let nanos = at.as_nanos().max(1);
             let it_value = Timespec { tv_sec: (nanos / 1_000_000_000) as i64, tv_nsec: (nanos % 1_000_000_000) as _ };
             let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
-            let set = timerfd_settime(&self.0, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval, it_value });
-            debug_assert!(set.is_ok(), "{set:?}");
+            let result = timerfd_settime(&self.0, TimerfdTimerFlags::ABSTIME, &Itimerspec { it_interval, it_value });
+            debug_assert!(result.is_ok(), "{result:?}");
         }
 
         pub(super) fn wait(&self) {

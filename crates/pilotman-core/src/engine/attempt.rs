@@ -12,7 +12,7 @@ use crate::backend::{Attempt, Outcome, operation_limit};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
-/// An attempt whose outcome is not known yet. Dropping the guard abandons the attempt in the background.
+/// An attempt whose outcome is not known yet. Dropping this value abandons the attempt in the background.
 pub(super) struct AttemptGuard {
     lock_queue: Arc<LockQueue>,
     attempt: Option<Attempt>,
@@ -20,29 +20,30 @@ pub(super) struct AttemptGuard {
     sent: Time,
     /// Set if the attempt has a *reservation*: the lock queue has set room aside for its hold. The value is the ticket
     /// that keeps the caller's position in that queue.
-    reserved: Option<u64>,
-    /// Counts the attempt as open in its lock queue, for as long as it may block other attempts of this process.
+    reserved_ticket: Option<u64>,
+    /// Counts the attempt as open in its lock queue, for as long as it could block other attempts of this process.
     open_attempt: Option<Pending>,
     /// Makes `close` wait for the attempt.
     _pending: Pending,
 }
 
 impl AttemptGuard {
+    /// Starts an attempt without a reservation. `waits` is whether the caller will wait if the lock is held.
     pub(super) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
         Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, waits), None)
     }
 
     /// Starts an attempt with a reservation. Returns `None` if another task is ahead.
     pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
-        let reserved = lock_queue.queue().reserve()?;
-        Some(Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, false), Some(reserved)))
+        let reserved_ticket = lock_queue.queue().reserve()?;
+        Some(Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, false), Some(reserved_ticket)))
     }
 
-    pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved: Option<u64>) -> Self {
+    pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved_ticket: Option<u64>) -> Self {
         Self {
             attempt: Some(attempt),
             sent: lock_queue.engine.clock.now(),
-            reserved,
+            reserved_ticket,
             open_attempt: Some(lock_queue.begin_attempt()),
             _pending: lock_queue.engine.releaser.begin(),
             lock_queue: lock_queue.clone(),
@@ -60,25 +61,26 @@ impl AttemptGuard {
         }
     }
 
+    /// Returns when the operation timeout started.
     pub(super) fn sent(&self) -> Time {
         self.sent
     }
 
     /// Returns the queue ticket, if any.
     pub(super) fn reserved_ticket(&self) -> Option<u64> {
-        self.reserved
+        self.reserved_ticket
     }
 
     /// Disarms the guard after a grant. The new hold takes over the reservation.
     pub(super) fn granted(mut self) -> Result<Attempt> {
-        self.reserved = None;
+        self.reserved_ticket = None;
         self.attempt.take().ok_or_else(|| Error::new(ErrorKind::Internal, "the attempt is gone"))
     }
 
     /// Disarms the guard of an attempt that is known to have had no effect. Returns its queue ticket, if any.
     pub(super) fn disarm(mut self) -> Option<u64> {
         self.attempt = None;
-        self.reserved
+        self.reserved_ticket
     }
 
     /// Restarts the operation timeout after a reply from the backend.
@@ -153,7 +155,7 @@ impl Drop for AttemptGuard {
                 _pending: releaser.begin(),
             });
         }
-        if self.reserved.is_some() {
+        if self.reserved_ticket.is_some() {
             self.lock_queue.update(Queue::unreserve);
         }
     }

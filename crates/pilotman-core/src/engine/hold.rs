@@ -25,13 +25,13 @@ pub(crate) struct Hold {
     pub(super) at_risk: AtomicBool,
     renewals: AtomicU64,
     release_requests: AtomicU16,
-    /// A caller has asked to be notified of a loss, so the backend watches the hold.
+    /// Whether a caller has asked to be notified of a loss. If so, the backend watches the hold.
     pub(super) observed: AtomicBool,
-    /// Each local hand-off needs a new token from the backend.
+    /// Whether each local hand-off needs a new token from the backend.
     pub(super) needs_token: bool,
-    /// The hold must not be handed off locally, because an upgrade was requested or creating a token failed.
+    /// Whether local hand-offs are disabled, because an upgrade was requested or a token couldn't be created.
     pub(super) is_hand_off_disabled: AtomicBool,
-    /// The limit on consecutive local hand-offs was reached, so other processes should get the lock next.
+    /// Whether the limit on consecutive local hand-offs was reached. If so, other processes should get the lock next.
     pub(super) reached_hand_off_limit: AtomicBool,
     /// Whether the hold is currently included in the `holds` gauge.
     pub(super) is_in_gauge: AtomicBool,
@@ -151,7 +151,7 @@ impl Hold {
             if self.epoch.load(Ordering::Acquire) != epoch {
                 return (HoldState::Released, None);
             }
-            // Other handles must still see the loss after the guard is dropped.
+            // A `HoldHandle` must still see the loss after the guard is dropped.
             if let Some(reason) = &status.loss {
                 return (HoldState::Lost, Some(reason.clone()));
             }
@@ -199,8 +199,8 @@ impl Hold {
 
     /// Counts and logs a loss that the release detected, unless the loss is already known.
     pub(super) fn report_loss_at_release(&self, reason: &LossReason) {
-        // Only the first release request can detect a loss. A repeated one may find the hold gone just because the
-        // first one removed it.
+        // Only the first release request can detect a loss. A retry might find the hold gone only because the first
+        // request removed it.
         if self.release_requests.load(Ordering::Relaxed) <= 1 && self.status().loss.is_none() {
             self.lock_queue.metrics.lost(reason.as_str());
             self.log_loss(reason);

@@ -51,9 +51,9 @@ struct State {
     log: Vec<Statement>,
     /// The number of requests from each session.
     requests: HashMap<u64, u64>,
-    /// The next PL/SQL block that contains this text fails with this error instead of running.
+    /// A text and an error. The next PL/SQL block that contains the text fails with the error instead of running.
     error_before_block: Option<(&'static str, OraError)>,
-    /// The next dynamic statement that ends with this text fails with this error, in the middle of its block.
+    /// A text and an error. The next dynamic statement that ends with the text fails with the error, inside its block.
     error_inside_block: Option<(&'static str, OraError)>,
     /// The error that the next block returns after it has run.
     error_after_block: Option<OraError>,
@@ -169,7 +169,7 @@ impl Database {
         self.state().sequences.clear();
     }
 
-    /// Makes this number of future logins hang until the database stops.
+    /// Makes the next `count` logins hang until the database stops.
     pub(crate) fn hang_logins(&self, count: usize) {
         self.state().logins_to_hang = count;
     }
@@ -179,7 +179,7 @@ impl Database {
         self.state().hanging_logins
     }
 
-    /// Blocks until the database stops, if [`Self::hang_logins`] applies to this login. Returns whether it blocked.
+    /// If [`Self::hang_logins`] applies to this login, blocks until the database stops. Returns whether it blocked.
     fn hang_if_requested(&self) -> bool {
         {
             let mut state = self.state();
@@ -237,7 +237,7 @@ impl Database {
         entries.map(|entry| entry.session).collect()
     }
 
-    /// Returns the holds and waits of names with this prefix.
+    /// Returns an entry for each holder and waiter of the locks whose names start with `prefix`.
     pub(crate) fn lock_entries(&self, prefix: &str) -> Vec<LockEntry> {
         self.locks.entries().into_iter().filter(|entry| entry.name.starts_with(prefix)).collect()
     }
@@ -373,7 +373,8 @@ impl Database {
         Ok(json!({"serial": serial}))
     }
 
-    /// Checks and returns the bind variables of a statement: all must be given, in the order of their first occurrence.
+    /// Returns the bind variables of a statement. Fails unless the request gives all of them, in the order in which
+    /// they first occur in the statement.
     fn parse_binds(request: &Json) -> Result<(InBinds, OutBinds), OraError> {
         let text = request["text"].as_str().unwrap_or_default();
         let given = request["binds"].as_array().cloned().unwrap_or_default();
@@ -410,7 +411,7 @@ impl Database {
         if let Some((_, error)) = error_before_block {
             return Err(error);
         }
-        // A missing permission for a package fails before anything runs.
+        // If the user lacks permission for a package, the block fails before any of it runs.
         if text.contains("DBMS_LOCK") && !self.state().rights.dbms_lock {
             let message = "ORA-06550: line 1, column 18:\nPLS-00201: identifier 'SYS.DBMS_LOCK' must be declared\n\
                            ORA-06550: line 1, column 7:\nPL/SQL: Statement ignored";
@@ -429,8 +430,8 @@ impl Database {
             })
         };
         let outs: Vec<Json> = outs.iter().map(out).collect::<Result<_, OraError>>()?;
-        let is_muted = self.state().mute_trigger.take_if(|mute_trigger| text.contains(*mute_trigger)).is_some();
-        if is_muted {
+        let should_mute = self.state().mute_trigger.take_if(|mute_trigger| text.contains(*mute_trigger)).is_some();
+        if should_mute {
             self.mute(sid);
         }
         Ok(json!({"outs": outs}))

@@ -1,5 +1,5 @@
-//! Tests how soon a loss is reported. The documented times come from these tests; run them with `--no-capture` to see
-//! them.
+//! Tests how soon a loss is reported. The documented times come from these tests; run them with `--no-capture` to
+//! print the times.
 
 use std::time::{Duration, Instant};
 
@@ -113,7 +113,7 @@ async fn transparent_failover_is_a_loss() {
 }
 
 #[tokio::test]
-async fn release_of_a_vanished_lock_loses_the_other_holds() {
+async fn other_holds_are_lost_when_a_release_finds_its_lock_gone() {
     let database = Database::start();
     let locks = locks(&database);
     let (first, second) = (locks.mutex("m").acquire().await.unwrap(), locks.mutex("n").acquire().await.unwrap());

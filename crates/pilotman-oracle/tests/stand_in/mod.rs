@@ -27,7 +27,7 @@ pub(crate) fn under_test() -> UnderTest {
         })
         .names(500)
         .waiters(300)
-        // Opening a session takes several messages and a few thousand hashes.
+        // A new waiter is slow to join the queue: its login takes several messages and a few thousand hashes.
         .settle(Duration::from_millis(700))
         .lose(kill_holder)
         .leak_check(check_leftovers)
@@ -40,7 +40,7 @@ fn connect(place: &str) -> BackendWithoutViews {
     let port = place.trim_start_matches('p').parse().unwrap_or(1u16);
     let oracle = Oracle::new(format!("127.0.0.1:{port}/STANDIN")).expect("a valid connect string");
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
-    // Each upgradeable read needs its own session, and one case holds many.
+    // Each upgradeable read needs its own session, and one case holds many such reads.
     let mut sessions = SessionOptions::default();
     sessions.max_sessions = 256;
     BackendWithoutViews(OracleBackend::new(oracle.sessions(sessions)).expect("valid options"))

@@ -35,6 +35,7 @@ async fn expiry_is_reported_before_next_grant() {
     let losses: Vec<_> = holds.iter().map(watch_loss).collect();
     let waits =
         [waiter(&others.mutex(&name)), waiter(others.rw_lock(&name).writer()), waiter(&others.semaphore(&name, 1))];
+    // Three holders and three waiters.
     wait_for_queue(&client, &format!("/{name}"), 6).await;
     proxy.requests(Flow::Hold);
     proxy.replies(Flow::Hold);
@@ -115,22 +116,22 @@ async fn waiter_survives_disconnects_and_expired_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_server_loses_hold_and_blocks_no_caller() {
+async fn hold_expires_and_timeouts_apply_while_server_is_frozen() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("frozen");
     let ours = locks_with(options(server.port()).session_timeout(ms(3000)));
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let loss = watch_loss(&guard);
     server.freeze().unwrap();
-    let frozen = Instant::now();
+    let frozen_at = Instant::now();
     wait_for_state(&guard, HoldState::AtRisk).await;
-    // Timeouts still apply.
+    // Timeouts still apply. The limit below is the 300 ms timeout plus the 2 s that one operation can take.
     let start = Instant::now();
     assert!(ours.mutex("other").try_acquire_for(ms(300)).await.map_or(true, |guard| guard.is_none()));
     assert!(start.elapsed() < ms(2300), "an acquire with a 300 ms timeout took {:?}", start.elapsed());
     let (reason, reported) = tokio::time::timeout(WAIT_LIMIT, loss).await.unwrap().unwrap();
     assert_eq!(reason, LossReason::Expired);
-    assert!(reported - frozen < ms(3000), "reported after the timeout: {:?}", reported - frozen);
+    assert!(reported - frozen_at < ms(3000), "reported after the timeout: {:?}", reported - frozen_at);
     server.thaw().unwrap();
     drop(guard);
     let next = locks(server.port());
@@ -160,7 +161,7 @@ async fn hold_survives_server_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn close_ends_while_server_is_frozen() {
+async fn close_returns_while_server_is_frozen() {
     let mut server = Server::start(&[]).unwrap();
     let ours = locks(server.port());
     let guard = ours.mutex("m").acquire().await.unwrap();
@@ -171,8 +172,8 @@ async fn close_ends_while_server_is_frozen() {
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
-/// A waiter that is cut off from the server keeps its node until its session ends. It is listed as the holder while it
-/// blocks others.
+/// A waiter that is cut off from the server keeps its node until its session ends. While the waiter blocks others, it
+/// is listed as the holder.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_waiter_blocks_others_only_until_session_ends() {
     let port = zookeeper();
@@ -186,10 +187,10 @@ async fn silent_waiter_blocks_others_only_until_session_ends() {
     proxy.replies(Flow::Hold);
     reader.release().await.unwrap();
     if others.rw_lock(&name).try_read().await.unwrap().is_none() {
-        let inspection = others.inspect(&name, Primitive::Read).await.unwrap().holders;
+        let holders = others.inspect(&name, Primitive::Read).await.unwrap().holders;
         assert!(
-            inspection.iter().all(|holder| holder.primitive == Some("write") && holder.owner.contains("pid")),
-            "{inspection:?}"
+            holders.iter().all(|holder| holder.primitive == Some("write") && holder.owner.contains("pid")),
+            "{holders:?}"
         );
     }
     let (reader, _) = wait_for_grant(waiter(others.rw_lock(&name).reader())).await;

@@ -49,6 +49,7 @@ impl Run<'_> {
         let outcome = match result {
             Ok(outcome) => outcome,
             Err(Stop::Failed(error)) => {
+                // The status of a failed call is negative, and depends on the error's severity (`class`).
                 let status = -i32::from(error.class.min(99)) - 4;
                 Outcome::failed(status, error)
             }

@@ -75,13 +75,13 @@ impl Run<'_> {
             column("request_session_id", Type::Int),
         ];
         let mut rows = Vec::new();
-        // Every session holds a shared lock on its database, so that nobody drops it.
+        // Every session holds a shared lock on its database, so that nobody drops the database.
         for session in self.server.sessions() {
             let database = self.database_id(&session.activity().database);
             rows.push(vec![text("DATABASE"), database, text(""), text("S"), text("GRANT"), number(session.id)]);
         }
-        let held = self.server.locks().rows();
-        rows.extend(held.iter().map(|row| self.lock_row(row)));
+        let holds_and_waits = self.server.locks().rows();
+        rows.extend(holds_and_waits.iter().map(|row| self.lock_row(row)));
         Ok(View { columns, rows })
     }
 
@@ -150,6 +150,7 @@ fn description(key: &Key) -> String {
     // The documented length is in UTF-16 units, so a surrogate pair may be split.
     let units: Vec<u16> = key.resource.encode_utf16().take(32).collect();
     let start: String = char::decode_utf16(units).map(|decoded| decoded.unwrap_or(LONE_SURROGATE)).collect();
+    // The 32-bit FNV-1a hash.
     let hash =
         key.resource.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     format!("{principal}:[{start}]:({hash:08x})")
