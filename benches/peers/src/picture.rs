@@ -3,8 +3,9 @@
 use crate::report::{Kind, PILOTMAN, Row, number};
 
 const WIDTH: u32 = 720;
-/// The x coordinate of the bars, and the length of a row's longest bar.
+/// The x coordinate at which the bars start.
 const BAR_X: f64 = 330.0;
+/// The length of a row's longest bar.
 const MAX_BAR_LENGTH: f64 = 330.0;
 
 /// Returns an SVG picture. It has its own background, so it is readable on light and dark pages.

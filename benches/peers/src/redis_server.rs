@@ -35,7 +35,7 @@ async fn connect(url: &str) -> Result<MultiplexedConnection> {
 /// `SET NX PX` and a release script, sent to all nodes at once.
 struct Bare {
     nodes: Vec<MultiplexedConnection>,
-    script: String,
+    script_sha: String,
     key: String,
 }
 
@@ -50,7 +50,7 @@ impl Client for Bare {
     async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
         self.send(cmd("SET").arg(&self.key).arg(OWNER).arg("NX").arg("PX").arg(LEASE.as_millis() as u64)).await?;
         work.await;
-        self.send(cmd("EVALSHA").arg(&self.script).arg(1).arg(&self.key).arg(OWNER)).await
+        self.send(cmd("EVALSHA").arg(&self.script_sha).arg(1).arg(&self.key).arg(OWNER)).await
     }
 }
 
@@ -85,17 +85,18 @@ struct Setup {
 }
 
 impl Setup {
-    async fn start(count: usize, options: &str) -> Result<Self> {
-        let nodes = (0..count).map(|_| Node::start(&[])).collect::<std::io::Result<Vec<_>>>()?;
+    async fn start(node_count: usize, options: &str) -> Result<Self> {
+        let nodes = (0..node_count).map(|_| Node::start(&[])).collect::<std::io::Result<Vec<_>>>()?;
         let urls: Vec<String> = nodes.chunks(1).map(url).collect();
-        let (mut connections, mut script) = (Vec::new(), String::new());
+        let (mut connections, mut script_sha) = (Vec::new(), String::new());
         for url in &urls {
             let mut connection = connect(url).await?;
-            script = cmd("SCRIPT").arg("LOAD").arg(RELEASE_SCRIPT).query_async(&mut connection).await?;
+            script_sha = cmd("SCRIPT").arg("LOAD").arg(RELEASE_SCRIPT).query_async(&mut connection).await?;
             connections.push(connection);
         }
         let manager = LockManager::new(urls);
-        let bare = |task| Bare { nodes: connections.clone(), script: script.clone(), key: format!("bare:{task}") };
+        let bare =
+            |task| Bare { nodes: connections.clone(), script_sha: script_sha.clone(), key: format!("bare:{task}") };
         Ok(Self {
             bare: (0..TASKS).map(bare).collect(),
             ours: Pilotman::tasks(&(url(&nodes) + options), TASKS).await?,

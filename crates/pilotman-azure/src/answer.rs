@@ -1,5 +1,5 @@
-//! Distinguishes the service's responses from those of a proxy, gateway or login page. The latter can have any status
-//! and say nothing about a lock, so they count as transient failures.
+//! Distinguishes the service's responses from those of a proxy, gateway or login page. A response that is not from the
+//! service can have any status and says nothing about a lock, so it counts as a transient failure.
 
 use std::fmt;
 

@@ -65,8 +65,8 @@ impl Properties {
             .any(|name| name.eq_ignore_ascii_case(MARKER_KEY) || name.to_ascii_lowercase().starts_with(KEY_PREFIX))
     }
 
-    /// Returns whether holders write their names to the blob. They do so only for empty lock blobs, to leave other
-    /// programs' blobs unchanged.
+    /// Returns whether holders write their names to the blob. They do so only if it is an empty blob that is marked as
+    /// a lock, so that other programs' blobs stay unchanged.
     pub(crate) fn records_owner(&self) -> bool {
         self.size == 0 && self.is_lock()
     }
@@ -108,14 +108,14 @@ impl Blob {
     }
 
     /// Acquires the lease, or restarts it if `id` is already the current lease id. Returns the blob's ETag and the
-    /// service's time in seconds.
+    /// service's time in seconds since 1970.
     pub(crate) async fn acquire(&self, id: &str, lease: Option<Duration>) -> Answer<(String, u64)> {
         let options = BlobClientAcquireLeaseOptions { proposed_lease_id: Some(id.to_owned()), ..Default::default() };
-        let answer = require_lease(id, self.client.acquire_lease(seconds(lease), Some(options)).await)?;
+        let answer = require_lease(id, self.client.acquire_lease(lease_seconds(lease), Some(options)).await)?;
         Ok((etag_of(answer.headers()), header_time(answer.headers(), "date")))
     }
 
-    /// Creates an empty blob, and fails if it exists.
+    /// Creates an empty blob. Fails if the blob already exists.
     pub(crate) async fn create(&self, metadata: Metadata) -> Answer<Properties> {
         let options = BlobClientUploadOptions {
             if_none_match: Some(Etag::from("*")),
@@ -176,7 +176,7 @@ impl Blob {
     /// Breaks the current lease if the blob has not changed. The service refuses new leases for `period`.
     pub(crate) async fn break_lease(&self, etag: &str, period: Duration) -> Answer<()> {
         let options = BlobClientBreakLeaseOptions {
-            break_period: Some(seconds(Some(period))),
+            break_period: Some(lease_seconds(Some(period))),
             if_match: etag_condition(etag),
             ..Default::default()
         };
@@ -185,7 +185,7 @@ impl Blob {
 }
 
 /// Returns the lease duration in seconds, rounded up. `None` becomes -1, a lease that never ends.
-fn seconds(lease: Option<Duration>) -> i32 {
+fn lease_seconds(lease: Option<Duration>) -> i32 {
     let Some(lease) = lease else { return -1 };
     i32::try_from(lease.as_secs() + u64::from(lease.subsec_nanos() > 0)).unwrap_or(i32::MAX)
 }
@@ -196,10 +196,10 @@ mod tests {
 
     #[test]
     fn leases_are_rounded_up_to_seconds() {
-        assert_eq!(seconds(None), -1);
-        assert_eq!(seconds(Some(Duration::from_secs(15))), 15);
-        assert_eq!(seconds(Some(Duration::from_millis(15_001))), 16);
-        assert_eq!(seconds(Some(Duration::MAX - Duration::from_secs(1))), i32::MAX);
+        assert_eq!(lease_seconds(None), -1);
+        assert_eq!(lease_seconds(Some(Duration::from_secs(15))), 15);
+        assert_eq!(lease_seconds(Some(Duration::from_millis(15_001))), 16);
+        assert_eq!(lease_seconds(Some(Duration::MAX - Duration::from_secs(1))), i32::MAX);
     }
 
     #[test]

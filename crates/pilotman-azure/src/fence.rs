@@ -14,11 +14,13 @@
 //! The blob's `fenced_by` metadata entry holds the newest fence of each lock. The upload succeeds only if the blob has
 //! not changed since that entry was read (`If-Match`).
 //!
-//! **If the write depends on what you read**, pass the `ETag` from that read as `if_match` in the options. Otherwise an
-//! earlier holder could have written in between. If the blob has changed, the error is retryable: read the blob again.
+//! **If the write depends on what you read**, pass the `ETag` from that read as `if_match` in the options. Otherwise
+//! you could overwrite what an earlier holder wrote after your read. If the blob has changed, the error is retryable:
+//! read the blob again.
+//!
 //! A conditional upload stores a random id in the metadata entry `fenced_upload`. If the response is lost, that id
-//! shows whether the upload succeeded. Another writer can replace that id, so check [`Error::has_no_effect`] before you
-//! repeat a change.
+//! shows whether the upload succeeded. But another writer can replace the id, and then a successful upload returns an
+//! error. So check [`Error::has_no_effect`] before you repeat a change.
 
 use azure_core::http::Etag;
 use azure_core::http::headers::ETAG;
@@ -123,8 +125,9 @@ struct Version {
     modified: Option<OffsetDateTime>,
 }
 
-/// The caller's conditions for an upload. Azure evaluates only one condition of a write, and the fence needs that one.
-/// So this module checks the caller's conditions itself, against the version that the upload replaces.
+/// The caller's conditions for an upload. Azure evaluates only one condition per write, and the fence check needs a
+/// condition of its own. So this module checks the caller's conditions itself, against the version that the upload
+/// replaces.
 #[derive(Default, PartialEq)]
 struct Conditions {
     if_match: Option<Etag>,

@@ -14,7 +14,7 @@ use crate::under_test::UnderTest;
 
 const TASK_VARIABLE: &str = "PILOTMAN_CONFORMANCE_TAKER";
 
-/// A process that acquires a lock. It is killed when this is dropped.
+/// A process that acquires a lock. Dropping this value kills the process.
 pub(crate) struct ChildProcess {
     child: Child,
     commands: Option<ChildStdin>,
@@ -48,17 +48,17 @@ impl ChildProcess {
         // too tight for a busy machine.
         let needs_short_lease = matches!(task, Task::Hold) && ctx.capabilities.lease.is_some();
         let lease = needs_short_lease.then(|| ctx.lease().as_millis() as u64);
-        let mut command = json!({
+        let mut task_json = json!({
             "backend": ctx.under_test.name, "place": ctx.place, "name": name, "kind": kind_name, "permits": permits, "others": others,
             "lease_ms": lease, "fenced": ctx.capabilities.fencing != pilotman_core::Fencing::None,
         });
         if let Task::Count { rounds, file } = task {
-            command["rounds"] = json!(rounds);
-            command["file"] = json!(file.to_str().expect("the temporary path should be UTF-8"));
+            task_json["rounds"] = json!(rounds);
+            task_json["file"] = json!(file.to_str().expect("the temporary path should be UTF-8"));
         }
         let program = std::env::current_exe().expect("can't find the test binary");
         let mut child = Command::new(program)
-            .env(TASK_VARIABLE, command.to_string())
+            .env(TASK_VARIABLE, task_json.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -140,9 +140,10 @@ impl Drop for ChildProcess {
 
 /// If this is a child process, performs its task.
 pub(crate) fn run_if_child(backends: &[UnderTest]) -> Option<ExitCode> {
-    let command = std::env::var(TASK_VARIABLE).ok()?;
-    let result =
-        serde_json::from_str(&command).map_err(|error| error.to_string()).and_then(|command| run(backends, &command));
+    let task_json = std::env::var(TASK_VARIABLE).ok()?;
+    let result = serde_json::from_str(&task_json)
+        .map_err(|error| error.to_string())
+        .and_then(|task_json| run(backends, &task_json));
     Some(match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -152,8 +153,8 @@ pub(crate) fn run_if_child(backends: &[UnderTest]) -> Option<ExitCode> {
     })
 }
 
-fn run(backends: &[UnderTest], command: &Value) -> Result<(), String> {
-    let text = |field: &str| command[field].as_str().map(str::to_owned).ok_or(format!("no {field}"));
+fn run(backends: &[UnderTest], task_json: &Value) -> Result<(), String> {
+    let text = |field: &str| task_json[field].as_str().map(str::to_owned).ok_or(format!("no {field}"));
     let backend = text("backend")?;
     let under_test = backends.iter().find(|one| one.name == backend).ok_or(format!("no backend {backend}"))?;
     let kind = match text("kind")?.as_str() {
@@ -161,20 +162,20 @@ fn run(backends: &[UnderTest], command: &Value) -> Result<(), String> {
         "reader" => Kind::Reader,
         "writer" => Kind::Writer,
         "upgradeable" => Kind::Upgradeable,
-        "permit" => {
-            Kind::Permit(command["permits"].as_u64().and_then(|permits| u32::try_from(permits).ok()).ok_or("permits")?)
-        }
+        "permit" => Kind::Permit(
+            task_json["permits"].as_u64().and_then(|permits| u32::try_from(permits).ok()).ok_or("permits")?,
+        ),
         "all" => {
-            let others = command["others"].as_array().ok_or("no others")?;
+            let others = task_json["others"].as_array().ok_or("no others")?;
             Kind::All(others.iter().filter_map(Value::as_str).map(str::to_owned).collect())
         }
         other => return Err(format!("unknown kind {other}")),
     };
     let mut options = LockOptions::default();
-    options.lease = command["lease_ms"].as_u64().map(Duration::from_millis);
+    options.lease = task_json["lease_ms"].as_u64().map(Duration::from_millis);
     let locks = Locks::builder_shared(under_test.backend(&text("place")?)).options(options).build();
     let client = Client { locks, api: Api::Blocking };
-    let fenced = command["fenced"] == json!(true) && !matches!(kind, Kind::Upgradeable | Kind::All(_));
+    let fenced = task_json["fenced"] == json!(true) && !matches!(kind, Kind::Upgradeable | Kind::All(_));
     let mut lock = client.lock(kind, &text("name")?);
     if fenced {
         lock = lock.fenced();
@@ -184,8 +185,8 @@ fn run(backends: &[UnderTest], command: &Value) -> Result<(), String> {
         Ok(None) => Err("gave up".to_owned()),
         Err(error) => Err(error.to_string()),
     };
-    if let Some(rounds) = command["rounds"].as_u64() {
-        return count(&text("file")?, rounds, take);
+    if let Some(rounds) = task_json["rounds"].as_u64() {
+        return increment_under_lock(&text("file")?, rounds, take);
     }
     let hold = take()?;
     print_line(&format!("acquired {}", hold.token().map_or("-".into(), |token| token.to_string())))?;
@@ -199,7 +200,11 @@ fn run(backends: &[UnderTest], command: &Value) -> Result<(), String> {
     std::process::exit(0)
 }
 
-fn count(file: &str, rounds: u64, take: impl Fn() -> Result<crate::api::Hold, String>) -> Result<(), String> {
+fn increment_under_lock(
+    file: &str,
+    rounds: u64,
+    take: impl Fn() -> Result<crate::api::Hold, String>,
+) -> Result<(), String> {
     let message = |error: std::io::Error| error.to_string();
     for _ in 0..rounds {
         let hold = take()?;

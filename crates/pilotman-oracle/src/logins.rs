@@ -17,7 +17,7 @@ pub(crate) struct Logins {
     running: Mutex<Vec<RunningLogin>>,
 }
 
-/// A login that may hang.
+/// A login in progress. It might hang.
 struct RunningLogin {
     expires_at: Time,
     permit: Weak<Mutex<Option<OwnedSemaphorePermit>>>,
@@ -41,7 +41,7 @@ impl Logins {
 
     /// Waits for both permits, for a login that should end within `limit`. Returns `None` if a semaphore is closed.
     pub(crate) async fn acquire(&self, clock: &Arc<dyn Clock>, limit: Duration) -> Option<(ThreadPermit, LoginPermit)> {
-        let thread = self.thread_permits.clone().acquire_owned().await.ok()?;
+        let thread_permit = self.thread_permits.clone().acquire_owned().await.ok()?;
         let mut permit = std::pin::pin!(self.login_permits.clone().acquire_owned());
         let permit = loop {
             let next_expiry = self.free_expired_permits(clock.now());
@@ -55,7 +55,7 @@ impl Logins {
         let expires_at = clock.now().after(limit.saturating_add(HUNG_LOGIN_GRACE));
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.push(RunningLogin { expires_at, permit: Arc::downgrade(&permit) });
-        Some((ThreadPermit(thread), LoginPermit(permit)))
+        Some((ThreadPermit(thread_permit), LoginPermit(permit)))
     }
 
     /// Frees the permits of logins that have hung for too long. Returns the time at which the next permit expires.

@@ -56,7 +56,7 @@ impl Builtin {
         1000 + sid
     }
 
-    /// Executes a statement. The binds are in the order of their first occurrence.
+    /// Executes a statement. The binds are in the order in which they first occur in `sql`.
     pub(crate) fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
         self.locks.check(sid)?;
         let mut execution = Execution {
@@ -163,7 +163,7 @@ impl Execution<'_> {
         let mut columns = Vec::new();
         let mut row = Vec::new();
         for (name, expression) in selected {
-            let value = self.value(expression)?;
+            let value = self.evaluate(expression)?;
             columns.push(Column { name: name.clone(), is_number: matches!(value, Value::Number(_)) });
             row.push(value);
         }
@@ -183,7 +183,7 @@ impl Execution<'_> {
         for statement in statements {
             match statement {
                 Statement::Assign(target, expression) => {
-                    let value = self.value(expression)?;
+                    let value = self.evaluate(expression)?;
                     self.assign(target, value);
                 }
                 Statement::Call(call) => self.procedure(call)?,
@@ -203,7 +203,7 @@ impl Execution<'_> {
     fn assign(&mut self, target: &Assignable, value: Value) {
         let value = if value == Value::Text(String::new()) { Value::Null } else { value };
         match target {
-            // A missing bind is reported separately, when it is read.
+            // Ignore an assignment to a missing bind. Only reading such a bind is an error.
             Assignable::Bind(number) => {
                 self.outs.iter_mut().skip(*number).take(1).for_each(|out| *out = Some(value.clone()))
             }
@@ -211,7 +211,7 @@ impl Execution<'_> {
         }
     }
 
-    fn value(&mut self, expression: &Expression) -> Result<Value, OraError> {
+    fn evaluate(&mut self, expression: &Expression) -> Result<Value, OraError> {
         match expression {
             Expression::Text(text) => Ok(Value::Text(text.clone())),
             Expression::Number(number) => Ok(Value::Number(*number)),
@@ -237,6 +237,7 @@ impl Execution<'_> {
         let answer = match call.routine.as_str() {
             "DBMS_LOCK.REQUEST" => {
                 let arguments = self.arguments(call, &["LOCKHANDLE", "LOCKMODE", "TIMEOUT", "RELEASE_ON_COMMIT"])?;
+                // The default mode, 6, is exclusive.
                 let (mode, timeout) = (arguments.number("LOCKMODE", 6)?, arguments.number("TIMEOUT", MAXWAIT)?);
                 let until_commit = arguments.number("RELEASE_ON_COMMIT", 0)? != 0;
                 locks.request(sid, arguments.lock()?, mode, timeout, until_commit)?
@@ -252,7 +253,7 @@ impl Execution<'_> {
             }
             "SYS_CONTEXT" => {
                 let arguments = self.arguments(call, &["NAMESPACE", "PARAMETER"])?;
-                return self.context(arguments.text("PARAMETER")?);
+                return self.sys_context(arguments.text("PARAMETER")?);
             }
             sequence => {
                 let name = sequence.strip_suffix(".NEXTVAL").ok_or_else(|| undeclared(sequence))?.to_owned();
@@ -296,7 +297,7 @@ impl Execution<'_> {
         Ok(())
     }
 
-    fn context(&self, parameter: &str) -> Result<Value, OraError> {
+    fn sys_context(&self, parameter: &str) -> Result<Value, OraError> {
         match parameter.to_uppercase().as_str() {
             "SID" => Ok(Value::Text(self.sid.to_string())),
             "INSTANCE" => Ok(Value::Text("1".into())),
@@ -344,9 +345,9 @@ impl Execution<'_> {
                 Some(name) if name == "ID" && parameters[0] == "LOCKHANDLE" => "LOCKHANDLE",
                 Some(name) => *parameters.iter().find(|known| **known == name).ok_or_else(|| wrong_arguments(call))?,
             };
-            // A parameter that the routine only writes to isn't read.
+            // Don't evaluate the handle of `ALLOCATE_UNIQUE`, which is an output parameter.
             let is_out = name == "LOCKHANDLE" && parameters[0] == "LOCKNAME";
-            let value = if is_out { Value::Null } else { self.value(expression)? };
+            let value = if is_out { Value::Null } else { self.evaluate(expression)? };
             arguments.0.insert(name, value);
         }
         Ok(arguments)

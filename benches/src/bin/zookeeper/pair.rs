@@ -1,4 +1,4 @@
-//! Compares an uncontended acquire and release (a *pair*) with bare create, list and delete requests in sequence.
+//! Compares an uncontended acquire and release (a *pair*) with a sequence of bare requests: create, list, delete.
 
 use std::time::{Duration, Instant};
 

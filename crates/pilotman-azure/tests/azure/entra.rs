@@ -1,5 +1,5 @@
 //! Tests how `auth=entra` gets its tokens. Each test that reads the environment runs itself in a child process, whose
-//! variables name only loopback addresses.
+//! environment contains no addresses other than loopback ones.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ impl TokenCredential for SilentCredential {
 }
 
 #[tokio::test]
-async fn timeout_names_the_missing_token() {
+async fn timeout_error_mentions_the_missing_token() {
     let azure = tls_options(&azurite(), &some_ca()).credential(Arc::new(SilentCredential));
     let error = locks_with(azure.connect_timeout(Duration::from_millis(50))).mutex("a").acquire().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("Entra ID token"), "{error}");

@@ -38,8 +38,8 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let endpoint = server.endpoint();
     let one = locks_with(options(&endpoint, "locks").lease(AzureBackend::SHORTEST_LEASE).unwrap());
-    let endless = locks_with(options(&endpoint, "locks").infinite_lease());
-    endless.check().await.unwrap();
+    let infinite_lease_locks = locks_with(options(&endpoint, "locks").infinite_lease());
+    infinite_lease_locks.check().await.unwrap();
     let guard = one.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let start = Instant::now();
@@ -47,7 +47,7 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
     assert!(matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Unavailable), "{error}");
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     // If the service grants this infinite lease after the caller has given up, the backend must release it.
-    let _ = endless.mutex("o").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
+    let _ = infinite_lease_locks.mutex("o").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
     assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
     let released = with_timeout("release returns", guard.release()).await.unwrap();
@@ -63,7 +63,7 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
         .await;
     }
     with_timeout("close returns", one.close()).await;
-    with_timeout("close returns", endless.close()).await;
+    with_timeout("close returns", infinite_lease_locks.close()).await;
 }
 
 #[tokio::test]
@@ -92,7 +92,7 @@ async fn hold_is_lost_when_service_restarts_empty() {
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
     server.restart().unwrap();
     skip_ahead.send(AzureBackend::LONGEST_LEASE / 3).unwrap();
-    // The container is lost, too, and is created again.
+    // The restart has also erased the container, which the backend creates again.
     let reason = with_timeout("the loss is reported", guard.lost()).await;
     assert_eq!(reason, LossReason::Gone);
     wait_until("the service works again", async || match locks.mutex("n").try_acquire().await {
@@ -149,16 +149,17 @@ async fn hold_survives_errors_of_busy_service() {
         locks_with(key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("held").acquire().await.unwrap();
     front.respond_with(error_response("503 Server Busy", "ServerBusy"));
-    let (start, mut is_reported) = (Instant::now(), false);
+    let (start, mut saw_error_code) = (Instant::now(), false);
     for _ in 0..3 {
         let error = locks.mutex("other").acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.is_retryable(), "{error}");
-        is_reported |= error.to_string().contains("ServerBusy");
+        saw_error_code |= error.to_string().contains("ServerBusy");
     }
-    assert!(is_reported, "no error contains the service's error code");
+    assert!(saw_error_code, "no error contains the service's error code");
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
-    // One request may have reached the service just before the proxy began to answer requests itself.
+    // Three acquires with three tries each make nine requests. One of them may have reached the service just before the
+    // proxy began to answer requests itself.
     assert!(front.answered() >= 8, "each request is tried three times: {}", front.answered());
     wait_until("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
     front.pass();
@@ -259,8 +260,8 @@ async fn denied_release_is_retried() {
         let answered = front.answered();
         wait_until("the release is retried", async || front.answered() > answered + 2).await;
         front.pass();
-        // The release succeeds long before the lease expires. The blob may remain, if the proxy denied the deletion
-        // just before it resumed forwarding.
+        // The release succeeds long before the lease expires. The blob might still exist: the proxy can deny its
+        // deletion just before `front.pass()`.
         let start = Instant::now();
         let blob = container.blob_client("a");
         wait_until("the lease is released", async || lease_state(&blob).await != Some(LeaseState::Leased)).await;

@@ -34,7 +34,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a query for the holders may delay the wait or the exit.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How old a list of holders may be when a message names them as the current ones.
+/// The maximum age of a list of holders that a message presents as current.
 const MAX_HOLDERS_AGE: Duration = Duration::from_millis(500);
 
 /// How long to wait.
@@ -84,17 +84,21 @@ pub(crate) fn open(
     signals: &Signals,
     wrapper: &Wrapper,
 ) -> Result<Result<Connection, Ending>, Failure> {
-    let retries = wait_options.retry_unreachable;
+    let retry_unreachable = wait_options.retry_unreachable;
     if backend.is_local() {
-        return backend.connect_with_retry_option(retries).map(Ok);
+        return backend.connect_with_retry_option(retry_unreachable).map(Ok);
     }
     let limit = match WaitLimit::from(wait_options) {
         WaitLimit::For(limit) => limit.saturating_add(ANSWER_TIMEOUT),
-        WaitLimit::Zero if !(wait_options.no_wait && retries) => OPEN_TIMEOUT,
+        // `--skip-if-held --retry-unreachable` sets both flags: it doesn't wait for the lock, but it waits for the
+        // backend without a time limit.
+        WaitLimit::Zero if !(wait_options.no_wait && retry_unreachable) => OPEN_TIMEOUT,
         WaitLimit::Zero | WaitLimit::Endless => Duration::MAX,
     };
     let (backend, deadline) = (backend.clone(), Moment::now().checked_add(limit));
-    match Interrupts::new(signals, wrapper).run(deadline, move || backend.connect_with_retry_option(retries))? {
+    match Interrupts::new(signals, wrapper)
+        .run(deadline, move || backend.connect_with_retry_option(retry_unreachable))?
+    {
         Completion::Done(locks) => Ok(Ok(locks)),
         Completion::Interrupted(signal, _) => Ok(Err(Ending::Signal(signal as i32))),
         Completion::TimedOut => Err(Failure::new(
@@ -119,7 +123,7 @@ enum AcquireResult {
 pub(crate) struct Acquire<'a> {
     pub(crate) locks: &'a Locks,
     pub(crate) wait_options: WaitOptions,
-    /// When the wait began. It includes opening the backend.
+    /// When the wait began. The time spent opening the backend counts as part of the wait.
     pub(crate) start: Moment,
     pub(crate) signals: &'a Signals,
     pub(crate) wrapper: &'a Wrapper,
@@ -233,12 +237,12 @@ impl Acquire<'_> {
                 }
                 Err(TryRecvError::Empty) => {}
             }
-            let left = answer_deadline.map(Moment::remaining);
-            if left == Some(Duration::ZERO) {
+            let time_left = answer_deadline.map(Moment::remaining);
+            if time_left == Some(Duration::ZERO) {
                 cancel.cancel();
                 return progress.result_after_silence(self.no_answer_failure());
             }
-            let Some(signal) = interrupts.wait(left)? else { continue };
+            let Some(signal) = interrupts.wait(time_left)? else { continue };
             cancel.cancel();
             await_cancellation(reports);
             return Ok(AcquireResult::Interrupted(signal));

@@ -53,8 +53,8 @@ pub(super) struct Waiting {
 impl Waiting {
     /// Waits and reports the result. `is_contended` means that an attempt has just found the lock held.
     pub(super) fn run(self, is_contended: bool) {
-        let end = panics::catch(|| self.wait(is_contended).map_err(Failure::from));
-        self.report(Report::End(end.flatten()));
+        let result = panics::catch(|| self.wait(is_contended).map_err(Failure::from));
+        self.report(Report::End(result.flatten()));
     }
 
     fn wait(&self, is_contended: bool) -> Result<Option<Hold>> {
@@ -71,7 +71,7 @@ impl Waiting {
                     return self.try_until_answered();
                 }
                 Ok(None) if self.limit != WaitLimit::Zero => {}
-                end => return end,
+                result => return result,
             }
         }
         let holders = if self.queries_holders { inspect(&self.request, &self.locks, INSPECT_TIMEOUT) } else { None };
@@ -84,7 +84,7 @@ impl Waiting {
             std::thread::sleep(RETRY_INTERVAL);
             match self.request.try_once(&self.locks) {
                 Err(error) if is_outage(&error) => {}
-                end => return end,
+                result => return result,
             }
         }
     }

@@ -14,6 +14,7 @@ use pilotman_core::{HoldState, Locks, blocking};
 #[derive(Debug)]
 struct CountingClock {
     inner: Arc<ManualClock>,
+    /// The waker of each pending alarm holds a clone, so the reference count gives their number.
     alarms: Arc<()>,
 }
 
@@ -70,7 +71,7 @@ fn alarms_do_not_pile_up() {
 }
 
 #[tokio::test]
-async fn dropped_lost_future_removes_its_waker() {
+async fn dropped_wait_for_a_loss_removes_its_waker() {
     let locks = Locks::memory();
     let guard = locks.mutex("a").acquire().await.unwrap();
     for _ in 0..10 {
@@ -175,7 +176,7 @@ fn release_timeout_of_a_short_lease_does_not_apply_to_a_long_lease() {
         // The lease outlasts the test, so only a release can free the lock.
         let long = lock("long", 3 * TIMEOUT).acquire().await.unwrap();
         let short = lock("short", Duration::from_secs(3)).acquire().await.unwrap();
-        // This exceeds the operation timeout of the short lease, but not that of the long one.
+        // This delay exceeds the operation timeout of the short lease (500 ms), but not that of the long one (2 s).
         script.delay_releases(Duration::from_millis(700));
         drop((long, short));
         let other_client = Locks::new(MemoryBackend::shared("short and long")).mutex("long");

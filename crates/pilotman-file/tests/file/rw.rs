@@ -81,7 +81,7 @@ fn abandoned_wait_of_a_writer_lets_readers_in() {
     let reading = reader.take();
     assert!(writer.wait_for(Duration::from_millis(50)).is_none());
     assert!(new_reader.is_free());
-    // Check the same for an explicit abandon, and then for a wait that succeeds.
+    // Readers also get in after an explicit abandon, and after the release that follows a successful wait.
     let attempt = writer.attempt(true);
     let watch = pollster::block_on(writer.backend.watch(&attempt)).unwrap();
     assert!(new_reader.try_acquire().unwrap().is_none());
@@ -193,14 +193,14 @@ fn semaphores_of_different_size_share_their_first_permits() {
 }
 
 #[test]
-fn permit_is_granted_only_below_the_callers_own_limit() {
+fn permit_is_granted_only_while_holders_are_fewer_than_the_callers_limit() {
     let directory = tempfile::tempdir().unwrap();
     let (small, large) = (lock(directory.path(), "a", permits(2)), lock(directory.path(), "a", permits(5)));
     let mut held: Vec<_> = (0..5).map(|_| large.take()).collect();
-    for left in (2..5).rev() {
+    for still_held in (2..5).rev() {
         // It doesn't matter which lock files are free.
-        large.release(&held.swap_remove(left % 2));
-        assert!(small.try_acquire().unwrap().is_none(), "{left} are held");
+        large.release(&held.swap_remove(still_held % 2));
+        assert!(small.try_acquire().unwrap().is_none(), "{still_held} are held");
     }
     large.release(&held.pop().unwrap());
     let second = small.take();
@@ -249,14 +249,14 @@ fn stopped_writer_blocks_readers_only_briefly() {
 fn semaphore_never_exceeds_its_permits() {
     let directory = tempfile::tempdir().unwrap();
     let inside = AtomicU32::new(0);
-    let most = AtomicU32::new(0);
+    let max_inside = AtomicU32::new(0);
     std::thread::scope(|scope| {
         for _ in 0..6 {
             scope.spawn(|| {
                 let lock = lock(directory.path(), "a", permits(3));
                 for _ in 0..60 {
                     let held = lock.wait_long();
-                    most.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                    max_inside.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                     std::thread::sleep(Duration::from_micros(200));
                     inside.fetch_sub(1, Ordering::SeqCst);
                     lock.release(&held);
@@ -264,8 +264,8 @@ fn semaphore_never_exceeds_its_permits() {
             });
         }
     });
-    let most = most.load(Ordering::SeqCst);
-    assert!((2..=3).contains(&most), "{most} at once");
+    let max_inside = max_inside.load(Ordering::SeqCst);
+    assert!((2..=3).contains(&max_inside), "{max_inside} at once");
 }
 
 #[test]
@@ -313,7 +313,8 @@ fn reader_that_fails_leaves_the_gate_unlocked() {
     assert!(reader.is_free());
     let gate = reader.backend.physical_name(&target("a", Mutex)).unwrap() + ".gate";
     let gate = std::fs::File::open(gate).unwrap();
-    // Replace the directory with a symbolic link loop, so that the next path check fails. It is due after a second.
+    // Replace the directory with a symbolic link loop, so that the backend's next check of the path fails.
+    // That check is due after a second.
     std::fs::rename(&locks, moved).unwrap();
     std::os::unix::fs::symlink(&locks, &locks).unwrap();
     std::thread::sleep(Duration::from_millis(1100));

@@ -16,7 +16,8 @@ async fn wait_spans_several_slices() {
     let waiter = tokio::spawn(async move { other.mutex("m").acquire().await });
     let start = Instant::now();
     let requests = || database.log().iter().filter(|statement| statement.text.contains("DBMS_LOCK.REQUEST")).count();
-    // The holder's request and up to three initial attempts return at once. Each later request takes a second.
+    // The holder's request and up to three initial attempts return at once. Each later request takes a second, so the
+    // eighth request starts after at least three slices.
     until("the wait has lasted three slices", || requests() >= 8).await;
     assert!(start.elapsed() > Duration::from_millis(2900), "the requests don't wait: {:?}", start.elapsed());
     assert!(!waiter.is_finished());
@@ -111,12 +112,12 @@ async fn wait_continues_after_its_session_hangs() {
     with_timeout("the lock is acquired", waiter).await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// The lock is granted, but the session's traffic is dropped (muted) before the token arrives.
+/// The lock is granted, but the session is muted (its traffic is dropped) before the token arrives.
 #[tokio::test]
 async fn wait_continues_if_the_token_query_hangs() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks_with(&database, with_min_heartbeat(options())));
-    // Create the sequence.
+    // Create the sequence that issues the tokens.
     other.mutex("warm").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
     let guard = one.mutex("m").acquire().await.unwrap();
     let mutex = other.mutex("m").fenced().unwrap();
@@ -125,7 +126,7 @@ async fn wait_continues_if_the_token_query_hangs() {
         .await;
     database.mute_at(".NEXTVAL");
     guard.release().await.unwrap();
-    // The muted session has the lock until another session ends it.
+    // The muted session holds the lock until another session kills the muted one.
     let guard = with_timeout("the lock is acquired", waiter).await.unwrap().unwrap();
     assert!(guard.token() > 0);
     assert_eq!(database.holders("m").len(), 1);
@@ -180,18 +181,20 @@ async fn stopped_waiter_blocks_nobody() {
     with_timeout("the lock is free", mutex.acquire()).await.unwrap().release().await.unwrap();
 }
 
-/// Two sessions pass the lock to each other with plain requests, as .NET clients do. The next one always queues behind
-/// the waiter, and keeps the lock for longer than a slice.
+/// Two sessions take turns holding the lock. Like .NET clients, they wait in a single ("plain") request, not in slices.
+/// The session whose turn is next always queues behind the waiter, and keeps the lock for longer than a slice.
 #[tokio::test]
 #[ignore = "long: each missed turn takes a second"]
 async fn waiter_is_not_starved_by_plain_requests() {
     let database = Database::start();
     let (id, mut session) = (database.locks.allocate("m"), 1);
+    // Mode 6 is exclusive. The last argument is the timeout in seconds.
     database.locks.request(session, id, 6, 0).unwrap();
     let mutex = locks(&database).mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
     until("the waiter queues", || database.lock_entries("m").len() == 2).await;
     for _ in 0..20 {
+        // Sessions 1 and 2 alternate.
         let (next, server) = (3 - session, database.clone());
         std::thread::spawn(move || server.locks.request(next, id, 6, 30));
         until("both wait", || database.lock_entries("m").len() == 3 || waiter.is_finished()).await;

@@ -27,7 +27,7 @@ pub struct OsBackend {
 }
 
 impl OsBackend {
-    /// Creates a backend with these options. It opens the lock table when the first lock is taken.
+    /// Creates a backend with these options. The backend opens the lock table when the first lock is taken.
     ///
     /// # Errors
     ///

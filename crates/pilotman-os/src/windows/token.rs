@@ -27,7 +27,7 @@ impl Counter {
         let wide: Vec<u16> = name.encode_utf16().chain([0]).collect();
         let attributes = security.attributes();
         let attributes = attributes.as_ref().map_or(ptr::null(), ptr::from_ref);
-        // SAFETY: the name ends with a zero, the attributes are complete or null, and both outlive the call.
+        // SAFETY: the name ends with a zero, the attributes are initialized or null, and both outlive the call.
         #[allow(unsafe_code)]
         let mapping =
             unsafe { CreateFileMappingW(INVALID_HANDLE_VALUE, attributes, PAGE_READWRITE, 0, 8, wide.as_ptr()) };
@@ -48,6 +48,7 @@ impl Counter {
         Ok((counter, token))
     }
 
+    /// Returns the next token: the last one plus 1, or the current Unix time in microseconds if that is greater.
     pub(crate) fn advance(&self) -> u64 {
         // SAFETY: the view is 8 bytes long, is page-aligned, and lives as long as `self`. All processes access it as
         // an atomic.
@@ -69,7 +70,7 @@ unsafe impl Sync for Counter {}
 
 impl Drop for Counter {
     fn drop(&mut self) {
-        // SAFETY: this owns the view and the mapping, and nothing uses them afterwards. A view that could not be
+        // SAFETY: `self` owns the view and the mapping, and nothing uses them afterwards. A view that could not be
         // created is null, and is skipped.
         #[allow(unsafe_code)]
         unsafe {

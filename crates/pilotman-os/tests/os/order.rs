@@ -7,7 +7,7 @@ use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend,
 use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
 
-/// A waiter may be skipped 500 ms after its last attempt. The range allows for the backend's coarse clock.
+/// The backend can skip a waiter once its last attempt is 500 ms old. The range allows for the backend's coarse clock.
 const RESERVATION_TIMEOUT: std::ops::Range<Duration> = Duration::from_millis(480)..Duration::from_millis(520);
 
 #[test]

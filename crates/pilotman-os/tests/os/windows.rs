@@ -13,7 +13,8 @@ use windows_sys::Win32::System::Threading::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
+/// The environment variable that tells a child process which lock to hold.
+const LOCK_NAME_VARIABLE: &str = "PILOTMAN_OS_TEST_ROLE";
 
 fn locks_with(options: OsOptions) -> Locks {
     Locks::from(pilotman_core::Locks::builder_shared(Arc::new(OsBackend::new(options).unwrap())).build())
@@ -51,21 +52,21 @@ impl DotNetObject {
         Self(handle)
     }
 
-    fn take(&self) -> bool {
+    fn try_take(&self) -> bool {
         // SAFETY: the handle is open.
         #[allow(unsafe_code)]
         let result = unsafe { WaitForSingleObject(self.0, 0) };
         result == WAIT_OBJECT_0
     }
 
-    fn set(&self) {
+    fn set_event(&self) {
         // SAFETY: the handle is open.
         #[allow(unsafe_code)]
         let done = unsafe { SetEvent(self.0) };
         assert_ne!(done, 0);
     }
 
-    fn post(&self) {
+    fn release_permit(&self) {
         // SAFETY: the handle is open.
         #[allow(unsafe_code)]
         let done = unsafe { ReleaseSemaphore(self.0, 1, std::ptr::null_mut()) };
@@ -75,7 +76,7 @@ impl DotNetObject {
 
 impl Drop for DotNetObject {
     fn drop(&mut self) {
-        // SAFETY: this owns the handle, and nothing uses it afterwards.
+        // SAFETY: `self` owns the handle, and nothing uses it afterwards.
         #[allow(unsafe_code)]
         let closed = unsafe { CloseHandle(self.0) };
         assert_ne!(closed, 0);
@@ -93,9 +94,9 @@ fn linux_options_and_invalid_values_are_refused() {
     }
     let shared = locks_with(OsOptions::new().shared(true)).mutex(unique("shared")).try_acquire().unwrap();
     assert!(shared.is_some());
-    let described =
+    let with_security_descriptor =
         locks_with(OsOptions::new().security("D:(A;;GA;;;WD)")).mutex(unique("sddl")).try_acquire().unwrap();
-    assert!(described.is_some());
+    assert!(with_security_descriptor.is_some());
 }
 
 #[test]
@@ -136,30 +137,30 @@ fn dotnet_holders_exclude_this_crate() {
     let name = unique("mutex");
     let ours = dotnet();
     let theirs = DotNetObject::event(&format!(r"Global\{name}"));
-    assert!(theirs.take());
+    assert!(theirs.try_take());
     assert!(ours.mutex(&name).try_acquire().unwrap().is_none());
-    let waiting = ours.mutex(&name);
-    let waiter = std::thread::spawn(move || waiting.acquire().unwrap());
+    let lock_for_waiter = ours.mutex(&name);
+    let waiter = std::thread::spawn(move || lock_for_waiter.acquire().unwrap());
     std::thread::sleep(Duration::from_millis(100));
     assert!(!waiter.is_finished());
-    theirs.set();
+    theirs.set_event();
     let guard = waiter.join().unwrap();
-    assert!(!theirs.take(), "this crate's holder excludes .NET");
+    assert!(!theirs.try_take(), "this crate's holder excludes .NET");
     guard.release().unwrap();
-    assert!(theirs.take());
-    theirs.set();
+    assert!(theirs.try_take());
+    theirs.set_event();
 
     let name = unique("semaphore");
     let theirs = DotNetObject::semaphore(&format!(r"Global\{name}"), 2);
-    assert!(theirs.take());
+    assert!(theirs.try_take());
     let guard = ours.semaphore(&name, 2).try_acquire().unwrap();
-    assert!(guard.is_some() && !theirs.take());
+    assert!(guard.is_some() && !theirs.try_take());
     assert!(ours.semaphore(&name, 2).try_acquire().unwrap().is_none());
     drop(guard);
     ours.close();
-    assert!(theirs.take());
-    theirs.post();
-    theirs.post();
+    assert!(theirs.try_take());
+    theirs.release_permit();
+    theirs.release_permit();
     let error = ours.semaphore(&name, u32::MAX).try_acquire().map(drop).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
 }
@@ -191,8 +192,8 @@ fn free_permit_among_many_is_found_soon() {
     // Each round frees a different permit. A waiter blocks on only a few permits, and must find the others by scanning.
     let start = Instant::now();
     for number in [7, 700, 1400, 333, 1111, 99] {
-        let waiting = semaphore.clone();
-        let waiter = std::thread::spawn(move || waiting.try_acquire_for(TIMEOUT).unwrap());
+        let lock_for_waiter = semaphore.clone();
+        let waiter = std::thread::spawn(move || lock_for_waiter.try_acquire_for(TIMEOUT).unwrap());
         std::thread::sleep(Duration::from_millis(30));
         held.swap_remove(number).release().unwrap();
         held.push(waiter.join().unwrap().expect("a permit is free"));
@@ -260,7 +261,7 @@ fn inspect_and_list_show_holders() {
 fn spawn_holder(test: &str, name: &str) -> Child {
     let child = Command::new(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture", "--test-threads=1"])
-        .env(ROLE, name)
+        .env(LOCK_NAME_VARIABLE, name)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn();
@@ -269,7 +270,7 @@ fn spawn_holder(test: &str, name: &str) -> Child {
 
 /// Kills a holder, asserts that a waiter gets its lock, and prints how long that takes.
 fn assert_freed_after_kill(test: &str, locks: &Locks) {
-    if let Ok(name) = std::env::var(ROLE) {
+    if let Ok(name) = std::env::var(LOCK_NAME_VARIABLE) {
         let _guard = locks.mutex(&name).acquire().unwrap();
         std::thread::sleep(TIMEOUT * 2);
     }
@@ -280,8 +281,8 @@ fn assert_freed_after_kill(test: &str, locks: &Locks) {
         assert!(start.elapsed() < TIMEOUT, "the other process never gets the lock");
         std::thread::sleep(Duration::from_millis(20));
     }
-    let waiting = locks.mutex(&name);
-    let waiter = std::thread::spawn(move || waiting.try_acquire_for(TIMEOUT).unwrap());
+    let lock_for_waiter = locks.mutex(&name);
+    let waiter = std::thread::spawn(move || lock_for_waiter.try_acquire_for(TIMEOUT).unwrap());
     std::thread::sleep(Duration::from_millis(100));
     let start = Instant::now();
     child.kill().unwrap();

@@ -29,7 +29,7 @@ pub struct Statement {
 
 #[derive(Debug)]
 pub(crate) struct Server {
-    /// Blocks the server's threads while a test has frozen it, and signals its shutdown.
+    /// Blocks the server's threads while a test has frozen the server, and tells them when it shuts down.
     pub(crate) gate: Arc<Gate>,
     pub(crate) tls: Arc<ServerConfig>,
     pub(crate) faults: Faults,
@@ -67,6 +67,7 @@ impl Server {
         locked(&self.settings).clone()
     }
 
+    /// Changes the settings.
     pub(crate) fn set(&self, change: impl FnOnce(&mut Settings)) {
         change(&mut locked(&self.settings));
     }
@@ -112,11 +113,11 @@ impl Server {
             if let Some(interrupt) = session.interrupted() {
                 return Err(interrupt);
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
                 return Ok(());
             }
-            table = session.woken.wait_timeout(table, left).unwrap_or_else(PoisonError::into_inner).0;
+            table = session.woken.wait_timeout(table, time_left).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 

@@ -98,10 +98,14 @@ impl Postgres {
         let temp_dir = servers::temp_dir("postgres")?;
         let directory = temp_dir.path();
         user::make_directory(directory)?;
-        let mut copy = self.installation.base_backup(directory)?;
-        copy.arg("-D").arg(data_directory(directory)).args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]);
-        installation::set_connection_options(&mut copy, &self.directory, self.port);
-        process::output(&mut copy)?;
+        let mut base_backup = self.installation.base_backup(directory)?;
+        base_backup.arg("-D").arg(data_directory(directory)).args([
+            "--write-recovery-conf",
+            "--checkpoint=fast",
+            "--no-sync",
+        ]);
+        installation::set_connection_options(&mut base_backup, &self.directory, self.port);
+        process::output(&mut base_backup)?;
         if self.encryption != Encryption::Off {
             let (from, to) = (Certificates::of(&self.directory), Certificates::of(directory));
             for (from, to) in [(from.ca, to.ca), (from.server, to.server), (from.server_key, to.server_key)] {
@@ -179,7 +183,7 @@ impl Postgres {
     ///
     /// # Errors
     ///
-    /// Fails if the server is unreachable or rejects the command. The error contains its message.
+    /// Fails if the server is unreachable or rejects the command. The error contains the server's message.
     pub fn sql(&self, text: &str) -> io::Result<String> {
         process::output(&mut self.installation.psql(&self.directory, self.port, text))
     }
@@ -314,8 +318,8 @@ fn spawn_server(
     Ok(process)
 }
 
-/// Removes the shared memory segment that guards the data directory against a second server. A killed server leaves the
-/// segment behind, and removing the directory would not remove it.
+/// Removes the shared memory segment that keeps a second server from using the data directory. A killed server leaves
+/// the segment behind, and the segment would outlive the directory.
 fn remove_shared_memory(data_directory: &Path) {
     let text = fs::read_to_string(data_directory.join("postmaster.pid")).unwrap_or_default();
     // The seventh line holds the segment's key and id.

@@ -105,19 +105,19 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the connection fails, or the server rejects the command. The error contains its message.
+    /// Fails if the connection fails, or the server rejects the command. The error contains the server's message.
     pub fn call(&mut self, command: &[&str]) -> io::Result<Reply> {
         let mut request = format!("*{}\r\n", command.len()).into_bytes();
         for word in command {
             request.extend(format!("${}\r\n{word}\r\n", word.len()).into_bytes());
         }
         self.stream.get_mut().write_all(&request)?;
-        self.reply()?.map_err(io::Error::other)
+        self.read_reply()?.map_err(io::Error::other)
     }
 
     /// Reads one reply. The inner `Err` is an error reply from the server.
-    fn reply(&mut self) -> io::Result<Result<Reply, String>> {
-        let line = self.line()?;
+    fn read_reply(&mut self) -> io::Result<Result<Reply, String>> {
+        let line = self.read_line()?;
         let (kind, rest) = line.split_at_checked(1).ok_or_else(|| invalid_reply(&line))?;
         let number = || rest.parse::<i64>().map_err(|_| invalid_reply(&line));
         Ok(Ok(match kind {
@@ -130,9 +130,9 @@ impl Client {
             },
             "*" => match usize::try_from(number()?) {
                 Ok(length) => {
-                    // Read all elements before reporting an error among them, or the rest would be taken for the next
-                    // reply.
-                    let items = (0..length).map(|_| self.reply()).collect::<io::Result<Vec<_>>>()?;
+                    // Read all elements before reporting an error among them, or the remaining ones would be mistaken
+                    // for the next reply.
+                    let items = (0..length).map(|_| self.read_reply()).collect::<io::Result<Vec<_>>>()?;
                     match items.into_iter().collect() {
                         Ok(items) => Reply::Array(items),
                         Err(refusal) => return Ok(Err(refusal)),
@@ -144,7 +144,7 @@ impl Client {
         }))
     }
 
-    fn line(&mut self) -> io::Result<String> {
+    fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
         match line.strip_suffix("\r\n") {
