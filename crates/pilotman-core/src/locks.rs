@@ -16,7 +16,7 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive
 
 /// Creates locks on one backend. Clones are cheap, and share lock queues, connections and renewals.
 ///
-/// Create one `Locks` for each backend and process, and clone it. Separate instances don't share their in-process
+/// In each process, create one `Locks` per backend, and clone it. Separate instances don't share their in-process
 /// queues.
 ///
 /// ```
@@ -202,7 +202,7 @@ impl Locks {
         all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait with no timeout ended without the locks"))
     }
 
-    /// Tries once to acquire several mutexes. If any is taken, returns `None` and holds none of them.
+    /// Tries once to acquire several mutexes. If any is held already, returns `None` and holds none of them.
     pub async fn try_acquire_all<I>(&self, names: I) -> Result<Option<MultiGuard>>
     where
         I: IntoIterator + Send,
@@ -331,7 +331,7 @@ impl Locks {
         broken.map_err(|error| self.add_context(error, name))
     }
 
-    /// Force-releases only the given holds, which come from [`Self::inspect`], and returns them.
+    /// Force-releases only the holds of `holders`, which come from [`Self::inspect`]. Returns the former holders.
     ///
     /// A client that acquired the lock after the inspection normally keeps it. That client loses the lock in two cases:
     ///
@@ -379,7 +379,8 @@ impl Locks {
     ///
     /// # Cancel safety
     ///
-    /// The locks are closed even if the future is dropped after its first poll. Releases continue in the background.
+    /// Once the future has been polled, the locks are closed even if it is dropped. Releases continue in the
+    /// background.
     ///
     /// # Cost
     ///

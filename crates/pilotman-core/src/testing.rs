@@ -58,7 +58,7 @@ pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
 /// Time stands still: waits, leases and time limits expire only when the test calls [`advance`](Self::advance).
 pub struct TestLocks {
     locks: Locks,
-    /// Simulates another process.
+    /// The locks of a simulated second process.
     other_process: Locks,
     clock: Arc<ManualClock>,
     failures: Failures,

@@ -17,7 +17,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// ORA-00030 (the session doesn't exist) and ORA-00031 (the session is marked for kill).
 const ALREADY_ENDED: [Option<u32>; 2] = [Some(30), Some(31)];
 
-/// Kills a session. This needs `ALTER SYSTEM`, which few users have; without it, logs a warning and gives up.
+/// Kills a session. Logs a warning and gives up if the user lacks `ALTER SYSTEM`, as most users do.
 pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
     // Always try once, but retry only while something else keeps the connector alive.

@@ -69,8 +69,8 @@ CREATE TABLE pilotman_fence (
 /// first in the transaction.
 ///
 /// Input binds: `epoch` and `token` are numbers, `lock_name` and `source` are strings. Output binds: the numbers
-/// `newest_epoch` and `newest_token`. If they differ from the transaction's own fence, a newer holder has written, and
-/// the transaction must be rolled back: [`Fence::ensure_current`] compares them.
+/// `newest_epoch` and `newest_token`. Pass these two to [`Fence::ensure_current`]. If they differ from the
+/// transaction's own fence, a newer holder has written, and the transaction must be rolled back.
 // The loop handles two concurrent inserts: the second waits for the first, fails with a duplicate key, and then retries
 // the `UPDATE`.
 pub const ADMIT: &str = "\
@@ -191,7 +191,7 @@ mod tests {
 
     impl sealed::Connection for Scripted {
         fn run(&self, call: &Call) -> Result<Vec<Value>, Failure> {
-            // Drivers may bind by position, so binds must be in order of first occurrence.
+            // A driver might bind by position, so the binds must be in the order of their first use in the SQL.
             let positions: Vec<_> =
                 call.binds.iter().map(|(name, _)| call.text.find(&format!(":{name}")).unwrap()).collect();
             assert!(positions.is_sorted(), "{positions:?}");

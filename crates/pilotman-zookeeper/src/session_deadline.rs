@@ -1,7 +1,9 @@
 //! Computes the earliest time at which the ensemble could expire a session. No I/O.
 //!
 //! A follower reports heartbeats to the leader only when the leader polls it, twice per server tick (`tickTime`). A
-//! partitioned follower still answers reads for a while, so heartbeats are writes, which need a leader with a quorum.
+//! partitioned follower still answers reads for a while, so a read proves nothing. Heartbeats are therefore writes,
+//! which need a leader with a quorum.
+//!
 //! Heartbeat A is confirmed by the reply to a heartbeat B that was sent at least [`SessionDeadline::confirmation_gap`]
 //! after A's reply. The leader must have polled between the two, so it learned of A before it handled B.
 
@@ -73,7 +75,8 @@ impl SessionDeadline {
         self.last_confirmed.after(self.timeout)
     }
 
-    /// Returns the start of a lease that is renewed now, such that it doesn't outlast the session.
+    /// Returns the start time for a lease that is renewed now. The start is backdated if the lease would otherwise
+    /// outlast the session.
     pub(crate) fn valid_from(&self, lease: Duration, now: Time) -> Time {
         self.earliest_expiry().before(lease).min(now)
     }

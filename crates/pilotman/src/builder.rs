@@ -50,7 +50,7 @@ impl Builder {
         self
     }
 
-    /// Uses the backend at `url`. Options set on this builder override the URL's.
+    /// Uses the backend at `url`. Options set on this builder override those in the URL.
     pub fn use_url(mut self, url: &str) -> Self {
         let opened = registry::find(url).and_then(|format| format.open(url));
         let backend = opened.map(|(backend, options)| {
@@ -176,7 +176,7 @@ impl Builder {
         self
     }
 
-    /// Sets the source of owner ids and jitter, such as a [`SeededRandom`](crate::random::SeededRandom) in a test.
+    /// Sets the source of attempt ids and jitter, such as a [`SeededRandom`](crate::random::SeededRandom) in a test.
     /// Clients of one lock must not use the same seed. Default: the system's.
     pub fn random(mut self, random: Arc<dyn Random>) -> Self {
         self.random = Some(random);

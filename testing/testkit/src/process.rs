@@ -21,7 +21,7 @@ pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    /// Whether the process is registered with the watchdog, a helper process that kills it if the test is killed.
+    /// Whether the child is registered with the watchdog, a helper process that kills the child if the test is killed.
     watched: bool,
     /// Set for a server whose children leave its process group.
     #[cfg(unix)]
@@ -39,7 +39,7 @@ struct Children {
 }
 
 impl Process {
-    /// Starts `command` without input. Its output goes to the file `log`. Error messages call the process `name`.
+    /// Starts `command` without input. Its output goes to the file `log`. `name` identifies the process in errors.
     ///
     /// On Unix, the child gets its own process group, so that Ctrl-C in the terminal doesn't kill it while the test
     /// still runs.
@@ -83,7 +83,8 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// Fails if the process exits first, or `within` elapses. The error contains the end of the process's log.
+    /// Fails if the process exits, or the timeout `within` elapses, before it is ready. The error contains the end of
+    /// the process's log.
     pub fn wait_ready(&mut self, within: Duration, mut ready: impl FnMut() -> bool) -> io::Result<()> {
         let start = Instant::now();
         loop {
@@ -283,7 +284,7 @@ impl Process {
         }
     }
 
-    // Call this only before the child is reaped: until then, its process and group ids can't be reused.
+    // Call this only before the child is reaped. Afterwards, its process and group ids may belong to another process.
     fn signal_group(&self, signal: rustix::process::Signal) -> io::Result<()> {
         let group = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process_group(group, signal)

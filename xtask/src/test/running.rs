@@ -15,8 +15,8 @@ pub(super) struct Servers {
     search_path: Vec<PathBuf>,
 }
 
-/// Returns the distinct servers that these backends need, excluding skipped ones. If `full` is set, includes
-/// those that only the full tier needs.
+/// Returns the distinct servers that these backends need, excluding skipped ones. If `full` is set, also includes
+/// the servers that only the full test tier needs.
 pub(super) fn needed(backends: &[&BackendNeeds], full: bool, skipped: &[String]) -> Vec<&'static ServerKind> {
     let mut kinds: Vec<&'static ServerKind> = Vec::new();
     for kind in backends.iter().flat_map(|needs| needs.servers_of(full)).filter_map(servers::find) {

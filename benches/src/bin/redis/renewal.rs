@@ -19,8 +19,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// The time from the first acquire to the start of the measurement: half a renewal interval.
 const START_DELAY: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A lease has about 20 s left when its renewal is due, so its remaining time drops below this value only if the
-/// renewal is more than a second late.
+/// A lease has about 19.7 s left when its renewal is due (20 s minus the drift). Its remaining time drops below this
+/// value only if the renewal is more than a second late.
 const MIN_REMAINING: Duration = Duration::from_millis(18_500);
 const BATCH_SIZE: usize = 100;
 

@@ -57,7 +57,8 @@ impl LockRequest {
         }
     }
 
-    /// Creates a request that waits for a free lock without acquiring it, so it never blocks others.
+    /// Creates a request that waits until the lock is free. It doesn't acquire the lock, and so blocks nobody, unless
+    /// the holders can't be queried.
     pub(crate) fn until_free(name: String, primitive: Primitive) -> Self {
         Self { only_waits_until_free: true, ..Self::one(name, primitive) }
     }
@@ -133,8 +134,8 @@ impl LockRequest {
         }
     }
 
-    /// Returns whether the lock is free. Returns `None` if the caller must acquire the lock instead, either because it
-    /// needs a hold or because the holders can't be queried.
+    /// Returns whether the lock is free. Returns `None` if the caller must acquire the lock instead, either because the
+    /// request needs a hold or because the holders can't be queried.
     fn is_free(&self, locks: &Locks) -> Result<Option<bool>> {
         let LockSet::One { name, primitive } = &self.lock_set else { return Ok(None) };
         if !self.only_waits_until_free || !locks.capabilities().inspect {

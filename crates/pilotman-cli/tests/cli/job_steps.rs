@@ -79,8 +79,8 @@ fn is_at_step(thread: Pid) -> bool {
     call.split(' ').next().and_then(|number| number.parse().ok()).is_some_and(|number| STEP_SYSCALLS.contains(&number))
 }
 
-/// For each step, runs a separate job and interrupts it there. Then starts each job again within its `--at-least`
-/// interval.
+/// For each step, runs a separate job, interrupts it at that step, and calls `recover`. Then starts each job again
+/// within its `--at-least` interval, and checks that no job runs twice.
 fn check_each_step(test: &str, url: &str, interrupt: impl Fn(Pid) + Sync, recover: impl Fn()) {
     let scratch = Scratch::new();
     let job = |step: usize, option: &str| {

@@ -57,7 +57,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Polls a future at most `polls` times, each time after a wake, and drops it. Returns whether it completed.
+/// Polls a future at most `polls` times, waiting briefly for a wake between polls, and drops it. Returns whether it
+/// completed.
 fn poll_and_drop(mut future: BoxedFuture<'_>, polls: usize) -> bool {
     let waker = Waker::from(std::sync::Arc::new(Unpark(std::thread::current())));
     let mut context = Context::from_waker(&waker);
@@ -66,7 +67,7 @@ fn poll_and_drop(mut future: BoxedFuture<'_>, polls: usize) -> bool {
             return true;
         }
         if polled < polls {
-            // A contended acquire is woken only by a release, which the caller must arrange.
+            // Limit the wait: a contended acquire is woken only by a release, and there may be none.
             std::thread::park_timeout(settle_time() / 4);
         }
     }
@@ -83,7 +84,8 @@ fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, take_conflicting_hold: &
         // Without contention: drop the acquire after one poll, then after two, and so on until it completes.
         let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls));
         assert!(completed || matches!(wait, Wait::Try), "acquiring a free lock should take at most {MAX_POLLS} polls");
-        // With contention: the holder is first the same client, then another one. It releases at different points.
+        // With contention: the holder is first the acquiring client itself, then another client. The holder releases
+        // either before or after the acquire is dropped.
         for holding in [&one, &other] {
             for polls in 1..=MAX_POLLS / 2 {
                 let hold = take_conflicting_hold(holding);

@@ -28,18 +28,19 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn basic(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name, other) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let (client, name, other_name) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
     let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     assert_eq!(hold.state(), HoldState::Held);
     hold.guard().ensure_held().expect("the lock should be held");
     lock.assert_contended();
     primitive.lock(&client, &name).assert_contended();
-    primitive.lock(&client, &other).try_once().expect("a different name should be free").release();
+    primitive.lock(&client, &other_name).try_once().expect("a different name should be free").release();
     hold.release();
     lock.try_once().expect("the lock should be free after its release").release();
 }
 
+/// Each kind of [`Wait`] acquires a free lock. `Wait::For` is also tried with the largest possible limit.
 fn four_ways_to_acquire(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
     for wait in
@@ -168,8 +169,8 @@ fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn parallelism(ctx: &Ctx, primitive: Exclusive) {
-    // Use many clients, so that the backend arbitrates instead of the local queue. Use fewer if they poll, to limit
-    // server load.
+    // Use many clients, so that the backend, not the in-process queue, picks the next holder. Use fewer clients if they
+    // poll, to limit server load.
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = primitive.name(ctx);

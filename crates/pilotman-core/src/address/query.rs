@@ -30,7 +30,7 @@ pub struct Query {
     remaining: Vec<(String, String)>,
     /// The names that the backend has asked for.
     known: Vec<&'static str>,
-    /// Set if an option was given twice. Holds both names, which differ if one is an alias.
+    /// Set if an option was given twice. Contains the name used each time. The two differ if one is an alias.
     duplicate: Option<(&'static str, &'static str)>,
 }
 
@@ -58,7 +58,7 @@ impl Query {
         taken
     }
 
-    /// Takes an option, with the name that the URL uses for it.
+    /// Takes an option. Returns the name that the URL uses for it, and its value.
     pub(super) fn take_named(&mut self, option: UrlOption) -> Option<(&'static str, String)> {
         let taken = self.take_all(option);
         if let [(first, _), (second, _), ..] = taken[..] {

@@ -16,7 +16,7 @@ pub(crate) enum OtherWaiters {
     Unknown,
 }
 
-/// The waiters of a directory, which are unknown here.
+/// The waiters for a directory's locks. This stub records none, and always reports them as unknown.
 #[derive(Debug)]
 pub(crate) struct Waiters(());
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use pilotman_core::{Error, ErrorKind, Fence};
 use pilotman_file::fence;
 
-fn token(token: u64) -> Fence {
+fn fence_with(token: u64) -> Fence {
     Fence::new("invoice:42", "redis/mutex", token).unwrap()
 }
 
@@ -20,15 +20,15 @@ fn assert_misconfigured(error: Error, expected_text: &str) {
 fn admit_fences_out_older_tokens_without_writing_data() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    fence::admit(&path, &token(8)).unwrap();
+    fence::admit(&path, &fence_with(8)).unwrap();
     assert!(!path.exists());
-    assert_eq!(fence::write(&path, &token(7), "7").unwrap_err().kind(), ErrorKind::Stale);
-    fence::write(&path, &token(8), "8").unwrap();
-    assert_eq!(fence::admit(&path, &token(7)).unwrap_err().kind(), ErrorKind::Stale);
+    assert_eq!(fence::write(&path, &fence_with(7), "7").unwrap_err().kind(), ErrorKind::Stale);
+    fence::write(&path, &fence_with(8), "8").unwrap();
+    assert_eq!(fence::admit(&path, &fence_with(7)).unwrap_err().kind(), ErrorKind::Stale);
     assert_eq!(fs::read_to_string(&path).unwrap(), "8");
-    let mut left: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    left.sort();
-    assert_eq!(left, ["data", "data.fence"]);
+    let mut file_names: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    file_names.sort();
+    assert_eq!(file_names, ["data", "data.fence"]);
 }
 
 #[test]
@@ -38,11 +38,11 @@ fn links_and_permissions_are_kept() {
     fs::write(&path, "old").unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
     symlink("data", &link).unwrap();
-    fence::write(&link, &token(8), "new").unwrap();
+    fence::write(&link, &fence_with(8), "new").unwrap();
     assert!(link.is_symlink());
     assert_eq!(fs::read_to_string(&path).unwrap(), "new");
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
-    assert_eq!(fence::write(&path, &token(7), "late").unwrap_err().kind(), ErrorKind::Stale);
+    assert_eq!(fence::write(&path, &fence_with(7), "late").unwrap_err().kind(), ErrorKind::Stale);
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn files_left_by_a_crash_are_replaced() {
     for leftover in ["data.fence", "data.fence.data", "data.fence.new"] {
         fs::write(directory.path().join(leftover), "").unwrap();
     }
-    fence::write(&path, &token(7), "7").unwrap();
+    fence::write(&path, &fence_with(7), "7").unwrap();
     assert_eq!(fs::read_to_string(&path).unwrap(), "7");
 }
 
@@ -60,22 +60,22 @@ fn files_left_by_a_crash_are_replaced() {
 fn invalid_paths_are_refused_without_a_write() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    assert_misconfigured(fence::write(directory.path(), &token(7), "").unwrap_err(), "is a directory");
-    assert_misconfigured(fence::write("/", &token(7), "").unwrap_err(), "has no file name");
-    assert_misconfigured(fence::write(path.join("x"), &token(7), "").unwrap_err(), "is not a directory");
+    assert_misconfigured(fence::write(directory.path(), &fence_with(7), "").unwrap_err(), "is a directory");
+    assert_misconfigured(fence::write("/", &fence_with(7), "").unwrap_err(), "has no file name");
+    assert_misconfigured(fence::write(path.join("x"), &fence_with(7), "").unwrap_err(), "is not a directory");
     fs::write(directory.path().join("data.fence"), "not a fence\n").unwrap();
-    assert_misconfigured(fence::write(&path, &token(7), "").unwrap_err(), "something other than fences");
+    assert_misconfigured(fence::write(&path, &fence_with(7), "").unwrap_err(), "something other than fences");
     assert!(!path.exists());
 }
 
 #[test]
-fn record_stays_writable_for_other_users() {
+fn fence_file_stays_writable_for_other_users() {
     let directory = tempfile::tempdir().unwrap();
-    let [path, record] = ["data", "data.fence"].map(|name| directory.path().join(name));
-    fence::write(&path, &token(7), "7").unwrap();
-    fs::set_permissions(&record, fs::Permissions::from_mode(0o660)).unwrap();
-    fence::write(&path, &token(8), "8").unwrap();
-    assert_eq!(record.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+    let [path, fence_file] = ["data", "data.fence"].map(|name| directory.path().join(name));
+    fence::write(&path, &fence_with(7), "7").unwrap();
+    fs::set_permissions(&fence_file, fs::Permissions::from_mode(0o660)).unwrap();
+    fence::write(&path, &fence_with(8), "8").unwrap();
+    assert_eq!(fence_file.metadata().unwrap().permissions().mode() & 0o777, 0o660);
 }
 
 #[test]
@@ -83,9 +83,9 @@ fn link_to_a_missing_file_is_followed() {
     let directory = tempfile::tempdir().unwrap();
     let [path, link] = ["data", "link"].map(|name| directory.path().join(name));
     symlink("data", &link).unwrap();
-    fence::write(&link, &token(8), "new").unwrap();
+    fence::write(&link, &fence_with(8), "new").unwrap();
     assert!(link.is_symlink());
-    assert_eq!(fence::write(&path, &token(7), "late").unwrap_err().kind(), ErrorKind::Stale);
+    assert_eq!(fence::write(&path, &fence_with(7), "late").unwrap_err().kind(), ErrorKind::Stale);
 }
 
 #[test]
@@ -93,5 +93,5 @@ fn special_file_is_not_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let _listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
-    assert_misconfigured(fence::write(&path, &token(7), "").unwrap_err(), "is not a regular file");
+    assert_misconfigured(fence::write(&path, &fence_with(7), "").unwrap_err(), "is not a regular file");
 }

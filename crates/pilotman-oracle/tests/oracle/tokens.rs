@@ -1,4 +1,6 @@
 //! Tests the fencing token sequence and the permission to create it.
+//!
+//! A *raise* advances a sequence that is too low, as after a restore. It briefly sets a large increment.
 
 use std::cmp::Ordering;
 use std::fmt::Debug;
@@ -50,7 +52,7 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
     }
     let findings = locks.diagnose().await.unwrap();
     assert!(findings.iter().any(|finding| finding.to_string().contains("lost fencing tokens")), "{findings:?}");
-    // Read as a timestamp, the token is recent and far below the database's limit.
+    // Interpreted as microseconds since 1970, the token is recent and far below the database's limit.
     assert!((1_600_000_000_000_000..9_000_000_000_000_000).contains(&last), "{last}");
 }
 
@@ -182,6 +184,7 @@ async fn tokens_continue_after_a_restart_if_the_raise_is_refused() {
         let last = token(&locks(&database)).await.unwrap();
         database.reopen();
         database.fail_at("ALTER SEQUENCE", code);
+        // `last + 1` was used up before the raise.
         assert_eq!(token(&locks(&database)).await.unwrap(), last + 2);
     }
 }
@@ -195,7 +198,7 @@ async fn ora_00604_is_a_refusal_only_if_it_wraps_the_error_of_a_trigger() {
         let message = format!("ORA-00604: error occurred at recursive SQL level 1\n{cause}");
         database.fail_at_with_message("ALTER SEQUENCE", 604, &message);
         // After a refusal, the sequence continues where it was (`last + 1` was used up before the raise). Otherwise the
-        // repeated attempt raises it.
+        // repeated attempt raises the sequence.
         let next = token(&locks(&database)).await.unwrap();
         assert_eq!(next.cmp(&(last + 2)), if is_refusal { Ordering::Equal } else { Ordering::Greater }, "{cause}");
     }

@@ -31,13 +31,13 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
             true => lock_id.key,
             false => key(shared.options.names, domain_name, target.name.as_str())?,
         };
-        let all = retry_while_stalled(shared, || Snapshot::all(&process, bucket(key))).await?;
+        let snapshots = retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, bucket(key))).await?;
         let holders_before = inspection.holders.len();
-        for snapshot in all.iter().filter(|snapshot| snapshot.key == key) {
+        for snapshot in snapshots.iter().filter(|snapshot| snapshot.key == key) {
             snapshot.add_to(&process, &mut inspection);
         }
         // A waiting writer keeps readers out even if nobody holds the lock.
-        let mut writers = all.iter().filter(|snapshot| snapshot.key == key && snapshot.keeps_readers_out);
+        let mut writers = snapshots.iter().filter(|snapshot| snapshot.key == key && snapshot.keeps_readers_out);
         if inspection.holders.len() == holders_before
             && let Some(writer) = writers.find(|snapshot| !snapshot.is_dead(&process))
         {
@@ -58,7 +58,7 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if bucket.head.load(Ordering::SeqCst) == 0 {
             continue;
         }
-        for snapshot in retry_while_stalled(shared, || Snapshot::all(&process, index)).await? {
+        for snapshot in retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, index)).await? {
             let physical = physical_name(&shared.location, domain(snapshot.kind), snapshot.key);
             let inspection = found.entry(physical).or_insert_with_key(|physical| {
                 let mut inspection = Inspection::default();
@@ -109,7 +109,8 @@ async fn retry_while_stalled<T>(shared: &Shared, mut work: impl FnMut() -> Resul
     }
 }
 
-/// A copy of an entry. It is evaluated after the latch is released, because reading `/proc` takes time.
+/// A copy of an entry. Looking up the entry's process in `/proc` takes time, so it is done with this copy, after the
+/// latch is released.
 struct Snapshot {
     key: [u64; 2],
     owner: u64,
@@ -123,7 +124,7 @@ struct Snapshot {
 
 impl Snapshot {
     /// Copies all entries of a bucket.
-    fn all(process: &Process, bucket: usize) -> Result<Vec<Self>> {
+    fn all_in_bucket(process: &Process, bucket: usize) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         process.latch(&process.table.buckets[bucket], RETRY_TIMEOUT)?.each(|_, entry| {
             all.push(Self::from_entry(entry));

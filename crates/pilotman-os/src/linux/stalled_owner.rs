@@ -16,8 +16,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// An owner that hasn't been seen for this long is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
-/// For each bucket, the thread that held its latch when an attempt timed out. A single attempt gives up early to meet
-/// its timeout, so this remembers the owner between attempts.
+/// For each bucket, the thread that held its latch when an attempt timed out. A single attempt gives up before
+/// [`STALL_TIMEOUT`] has passed, so the latch's owner must be remembered between attempts.
 #[derive(Default)]
 pub(crate) struct StalledOwners {
     known: Mutex<HashMap<usize, StalledOwner>>,
@@ -32,12 +32,13 @@ struct StalledOwner {
 }
 
 impl StalledOwners {
-    /// Records an error for a bucket. Returns whether it is a latch timeout that the caller should still tolerate.
+    /// Returns whether `error` is a latch timeout whose owner doesn't count as stopped yet. Records that owner.
     pub(super) fn tolerates(&self, bucket: usize, error: &Error) -> bool {
         stalled_thread(error).is_some_and(|thread| self.record(bucket, thread, Instant::now()))
     }
 
-    /// Notes that `thread` holds the bucket's latch. Returns whether it was first seen less than [`STALL_TIMEOUT`] ago.
+    /// Notes that `thread` holds the bucket's latch. Returns whether the thread was first seen holding it less than
+    /// [`STALL_TIMEOUT`] ago.
     fn record(&self, bucket: usize, thread: u32, now: Instant) -> bool {
         let mut known = lock(&self.known);
         known.retain(|_, owner| now.duration_since(owner.last_seen) < FORGET_AFTER);

@@ -32,7 +32,7 @@ pub(crate) struct Physical {
     pub(crate) name: String,
     pub(crate) layout: Layout,
     /// The common prefix of the object names of the lock's permits and token counter.
-    derived: String,
+    derived_prefix: String,
     security: Arc<Security>,
     /// The cached handles of mutexes, by object index.
     open: Mutex<HashMap<u32, Arc<Object>>>,
@@ -66,36 +66,36 @@ impl Physical {
             })?),
             _ => return Err(Error::unsupported("Windows has no reader-writer lock between processes")),
         };
-        // The hash keeps derived names within the limit, whatever the length of the name.
+        // The hash keeps derived names within the length limit, however long `name` is.
         let hash: String = Sha512::digest(name.as_bytes())[..24].iter().map(|byte| format!("{byte:02x}")).collect();
         let prefix = if name.starts_with(LOCAL) { LOCAL } else { GLOBAL };
-        let derived = match layout {
+        let derived_prefix = match layout {
             Layout::Permits(_) if target.name.is_physical() => {
-                // Expect the form that `display_name` returns for a semaphore: `derived` followed by `PERMIT`.
-                let derived =
+                // Expect the form that `display_name` returns for a semaphore: `derived_prefix` followed by `PERMIT`.
+                let derived_prefix =
                     name.strip_suffix(PERMIT).filter(|rest| rest.starts_with(&format!("{prefix}{AUXILIARY_PREFIX}")));
-                derived.map(str::to_owned).ok_or_else(|| {
+                derived_prefix.map(str::to_owned).ok_or_else(|| {
                     Error::invalid_name("this is not the physical name of a semaphore")
                         .with_advice("use the name that `pilotman name` prints")
                 })?
             }
             _ => format!("{prefix}{AUXILIARY_PREFIX}{hash}"),
         };
-        Ok(Self { derived, name, layout, security, open: Mutex::default() })
+        Ok(Self { derived_prefix, name, layout, security, open: Mutex::default() })
     }
 
     /// Returns the physical name, as shown to users.
     pub(crate) fn display_name(&self) -> String {
         match self.layout {
-            Layout::Permits(_) => format!("{}{PERMIT}", self.derived),
+            Layout::Permits(_) => format!("{}{PERMIT}", self.derived_prefix),
             _ => self.name.clone(),
         }
     }
 
     pub(crate) fn token_name(&self) -> String {
         match self.layout {
-            Layout::Permits(_) | Layout::Semaphore(_) => format!("{}{PERMIT}.token", self.derived),
-            _ => format!("{}.token", self.derived),
+            Layout::Permits(_) | Layout::Semaphore(_) => format!("{}{PERMIT}.token", self.derived_prefix),
+            _ => format!("{}.token", self.derived_prefix),
         }
     }
 
@@ -114,7 +114,7 @@ impl Physical {
     /// Returns the name of one of the objects.
     pub(crate) fn object_name(&self, index: u32) -> String {
         match self.layout {
-            Layout::Permits(_) => format!("{}{PERMIT}.{index}", self.derived),
+            Layout::Permits(_) => format!("{}{PERMIT}.{index}", self.derived_prefix),
             _ => self.name.clone(),
         }
     }
@@ -165,7 +165,8 @@ pub(crate) fn session() -> u32 {
 }
 
 /// Returns the namespace prefix for a session. Session 0, where services run, uses the global namespace, so `Local\x`
-/// and `Global\x` are the same object there. Using one prefix lets a lock thread recognize objects it already owns.
+/// and `Global\x` are the same object there. Using a single prefix there lets the thread that holds the locks
+/// recognize objects that it already owns.
 pub(crate) fn local(session: u32) -> &'static str {
     if session == 0 { GLOBAL } else { LOCAL }
 }
@@ -228,9 +229,12 @@ mod tests {
 
     #[test]
     fn service_session_has_one_name_for_each_object() {
-        let one = OsOptions::new().scope(Scope::Session);
+        let session_scoped = OsOptions::new().scope(Scope::Session);
         for (session, names) in [(0, [r"Global\a", r"Global\a"]), (1, [r"Local\a", r"Global\a"])] {
-            assert_eq!([&one, &OsOptions::new()].map(|options| object_name(options, "a", session).unwrap()), names);
+            assert_eq!(
+                [&session_scoped, &OsOptions::new()].map(|options| object_name(options, "a", session).unwrap()),
+                names
+            );
             let exact = OsOptions::new().names(NameRule::Exact);
             let found = [r"Local\a", r"Global\a"].map(|name| object_name(&exact, name, session).unwrap());
             assert_eq!(found, names);

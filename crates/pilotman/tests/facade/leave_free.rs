@@ -54,10 +54,12 @@ async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
     let held = HeldFlag::default();
     // Warm up, because the nodes of a new quorum take a moment to initialize.
     contend(url, TEST_DURATION / 24, &held).await;
+    // Measure for a quarter of the test's duration, and scale the count up.
     let baseline = contend(url, TEST_DURATION / 4, &held).await * 4;
     let poller_flag = held.clone();
     let polling = tokio::task::spawn_blocking(move || {
         let mut is_held = false;
+        // `poll` calls the closure twice for each hold: after the acquire and before the release.
         lock.poll(TEST_DURATION, || {
             is_held = !is_held;
             poller_flag.set(is_held);

@@ -39,7 +39,7 @@ impl HandOff {
             self.hand_off(state, 0);
             if state.lock.is_none() && queue_position(state, id).is_some() {
                 dequeue(state, id);
-                return self.take(state, id);
+                return self.take_lock(state, id);
             }
         }
         if let Some(lock) = &mut state.lock
@@ -53,7 +53,7 @@ impl HandOff {
         Message::Enqueued { ticket: self.enqueue(state, id) }
     }
 
-    fn take(&self, state: &mut State, id: Id) -> Message {
+    fn take_lock(&self, state: &mut State, id: Id) -> Message {
         let token = self.next_token(state);
         state.lock = Some(Lock { owner: id, token, left: LEASE, count: 0 });
         Message::Acquired { token }
@@ -117,38 +117,39 @@ impl HandOff {
         ticket
     }
 
-    /// Returns the first unexpired entry at or after index `at`, and removes the expired entries that it skips.
-    fn next_live_entry(&self, state: &mut State, at: usize) -> Option<Entry> {
-        while let Some(entry) = state.queue.get(at) {
+    /// Returns the first unexpired entry at or after `index`, and removes the expired entries that it skips.
+    fn next_live_entry(&self, state: &mut State, index: usize) -> Option<Entry> {
+        while let Some(entry) = state.queue.get(index) {
             if entry.left > 0 || self.has_mutant(Mutant::NoTimer) {
                 return Some(entry);
             }
-            state.queue.remove(at);
+            state.queue.remove(index);
         }
         None
     }
 
-    /// Hands the lock to the first waiter that is still subscribed. `count` becomes the new key's `Lock::count`.
+    /// Hands the lock to the first waiter that is still subscribed. `count` is the number of consecutive hand-offs to
+    /// record in the new hold.
     fn hand_off(&self, state: &mut State, count: u8) {
-        let mut at = 0;
-        while let Some(Entry { id, ticket, .. }) = self.next_live_entry(state, at) {
+        let mut index = 0;
+        while let Some(Entry { id, ticket, .. }) = self.next_live_entry(state, index) {
             let token = self.next_token(state);
             if publish(state, id, Message::Granted { attempt: id.attempt, ticket, token }) {
                 dequeue(state, id);
                 state.lock = Some(Lock { owner: id, token, left: INITIAL_LEASE, count });
                 return;
             }
-            at += 1;
+            index += 1;
         }
     }
 
     fn wake_first_waiter(&self, state: &mut State) {
-        let mut at = 0;
-        while let Some(Entry { id, .. }) = self.next_live_entry(state, at) {
+        let mut index = 0;
+        while let Some(Entry { id, .. }) = self.next_live_entry(state, index) {
             if publish(state, id, Message::Free { attempt: id.attempt }) {
                 return;
             }
-            at += 1;
+            index += 1;
         }
     }
 }
@@ -167,7 +168,7 @@ fn queue_position(state: &State, id: Id) -> Option<usize> {
 }
 
 fn dequeue(state: &mut State, id: Id) -> bool {
-    queue_position(state, id).and_then(|at| state.queue.remove(at)).is_some()
+    queue_position(state, id).and_then(|index| state.queue.remove(index)).is_some()
 }
 
 /// Sends a push. Returns whether the server believes that the client is still subscribed.

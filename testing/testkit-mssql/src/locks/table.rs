@@ -96,7 +96,7 @@ impl Table {
         self.decided.get(&ticket).copied().unwrap_or(Waiting::Still)
     }
 
-    /// Ends a wait and returns its status. If the lock has already been granted, it stays held.
+    /// Ends a wait, and returns the status that it had until then. A lock that has already been granted stays held.
     pub fn end_wait(&mut self, key: &Key, ticket: Ticket) -> Waiting {
         if let Some(decided) = self.decided.remove(&ticket) {
             return decided;
@@ -151,7 +151,7 @@ impl Table {
         std::mem::take(&mut self.woken)
     }
 
-    /// Resolves all deadlocks and returns the victims. In each cycle, the victim is the most recent waiter.
+    /// Resolves all deadlocks and returns the victims' session ids. In each cycle, the victim is the newest waiter.
     pub fn resolve_deadlocks(&mut self) -> Vec<i32> {
         let mut victims = Vec::new();
         while let Some(cycle) = deadlock::cycle(&self.wait_for_graph()) {
@@ -179,7 +179,7 @@ impl Table {
         self.queues.values().any(|queue| !queue.waiters.is_empty())
     }
 
-    /// Returns all holds and waits, grouped by resource: first the holders, then the waiters in queue order.
+    /// Returns all holds and waits, grouped by key: first the holders, then the waiters in queue order.
     pub fn rows(&self) -> Vec<Held> {
         let mut rows = Vec::new();
         for (key, queue) in &self.queues {

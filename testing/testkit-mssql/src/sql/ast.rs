@@ -61,6 +61,7 @@ pub(crate) struct NewSequence {
 pub(crate) struct Argument {
     pub(crate) name: String,
     pub(crate) value: Expression,
+    /// Whether the argument is marked `OUTPUT`.
     pub(crate) out: bool,
 }
 

@@ -85,16 +85,17 @@ fn skip_block_comment(characters: &[char], start: usize) -> Result<usize, String
     Err("/*".to_owned())
 }
 
-/// Reads from the quote at `start` to the next `end` that isn't doubled. Returns the text and the next position.
-fn quoted(characters: &[char], start: usize, end: char) -> Result<(String, usize), String> {
+/// Reads from the quote at `start` to the next `closing` character that isn't doubled. Returns the text between them,
+/// and the position after the closing character.
+fn quoted(characters: &[char], start: usize, closing: char) -> Result<(String, usize), String> {
     let mut text = String::new();
     let mut position = start + 1;
     while let Some(&character) = characters.get(position) {
-        if character != end {
+        if character != closing {
             text.push(character);
             position += 1;
-        } else if characters.get(position + 1) == Some(&end) {
-            text.push(end);
+        } else if characters.get(position + 1) == Some(&closing) {
+            text.push(closing);
             position += 2;
         } else {
             return Ok((text, position + 1));
@@ -103,6 +104,7 @@ fn quoted(characters: &[char], start: usize, end: char) -> Result<(String, usize
     Err(text)
 }
 
+/// Decodes hex digits into bytes. If their number is odd, the first digit is a byte of its own.
 fn hex(digits: &[char]) -> Vec<u8> {
     let digit = |character: char| u8::try_from(character.to_digit(16).unwrap_or(0)).unwrap_or(0);
     let odd = digits.len() % 2;

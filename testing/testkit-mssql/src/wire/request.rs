@@ -33,6 +33,7 @@ pub(crate) struct Parameter {
     /// The name including its `@`, or empty for a positional parameter.
     pub(crate) name: String,
     pub(crate) value: Value,
+    /// Whether this is an `OUTPUT` parameter.
     pub(crate) out: bool,
 }
 
@@ -58,6 +59,7 @@ pub(crate) fn call(body: &[u8]) -> io::Result<Request> {
     let mut bytes = Bytes::new(body);
     let transaction = read_headers(&mut bytes, body)?;
     let procedure = match bytes.u16()? {
+        // 0xffff announces a procedure id. Any other value is the length of the procedure's name.
         0xffff => procedure_name(bytes.u16()?)?.to_owned(),
         units => bytes.utf16(units.into())?,
     };
@@ -96,6 +98,7 @@ fn read_headers(bytes: &mut Bytes<'_>, body: &[u8]) -> io::Result<u64> {
     while !headers.is_empty() {
         let length = headers.u32()? as usize;
         let kind = headers.u16()?;
+        // The length includes the 6 bytes that were just read.
         let data = headers.take(length.checked_sub(6).ok_or_else(|| malformed("a header is too short"))?)?;
         if kind == TRANSACTION_HEADER {
             transaction = Bytes::new(data).u64()?;

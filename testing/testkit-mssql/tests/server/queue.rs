@@ -158,7 +158,7 @@ fn deadlock_of_two_sessions_has_one_victim() {
 }
 
 #[test]
-fn long_cycles_and_upgrades_deadlock_but_chains_do_not() {
+fn long_cycles_and_competing_upgrades_are_deadlocks_but_chains_are_not() {
     let mut chain = Table::default();
     chain.ask(session(0), &key("0"), Exclusive, false);
     for id in 1..200 {
