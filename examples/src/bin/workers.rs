@@ -12,8 +12,8 @@ use tokio::time;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = format!("file://{}/pilotman-workers", env::temp_dir().display());
-    let locks = Locks::connect(&env::var("PILOTMAN_BACKEND").unwrap_or(files)).await?;
+    let default_url = format!("file://{}/pilotman-workers", env::temp_dir().display());
+    let locks = Locks::connect(&env::var("PILOTMAN_BACKEND").unwrap_or(default_url)).await?;
     let connections = locks.semaphore("smtp", 3);
 
     let mut workers = JoinSet::new();

@@ -76,14 +76,8 @@ fn loss_is_reported_before_the_lease_expires_at_the_backend() {
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     let guard = pollster::block_on(locks.mutex("a").lease(Duration::from_secs(10)).acquire()).unwrap();
-    let reported = Arc::new(AtomicUsize::new(0));
-    let waiter = std::thread::spawn({
-        let (lost, reported) = (guard.lost(), reported.clone());
-        move || {
-            assert_eq!(pollster::block_on(lost), LossReason::Expired);
-            reported.store(1, Ordering::SeqCst);
-        }
-    });
+    let lost = guard.lost();
+    let waiter = std::thread::spawn(move || assert_eq!(pollster::block_on(lost), LossReason::Expired));
     // The deadline is at 9 898 ms: the lease minus a drift of 102 ms.
     clock.advance(Duration::from_millis(9_800));
     assert_eq!(guard.state(), HoldState::Held);
