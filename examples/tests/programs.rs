@@ -13,17 +13,17 @@ use std::time::Duration;
 use pilotman_testkit::Process;
 use tempfile::TempDir;
 
-/// Starts an example that keeps its files in `home`.
-fn start(program: &str, arguments: &[&str], home: &TempDir) -> Process {
+/// Starts an example that keeps its files in `temp_dir`.
+fn start(program: &str, arguments: &[&str], temp_dir: &TempDir) -> Process {
     let mut command = Command::new(program);
-    command.args(arguments).env("TMPDIR", home.path()).env_remove("PILOTMAN_BACKEND");
-    Process::spawn(program, command, &home.path().join(pilotman_testkit::unique())).unwrap()
+    command.args(arguments).env("TMPDIR", temp_dir.path()).env_remove("PILOTMAN_BACKEND");
+    Process::spawn(program, command, &temp_dir.path().join(pilotman_testkit::unique())).unwrap()
 }
 
 /// Runs an example to completion and returns its output lines.
 fn run(program: &str, arguments: &[&str]) -> Vec<String> {
-    let home = tempfile::tempdir().unwrap();
-    let mut program = start(program, arguments, &home);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut program = start(program, arguments, &temp_dir);
     let status = program.wait_exit(Duration::from_secs(120)).unwrap();
     let output = fs::read_to_string(program.log()).unwrap();
     assert!(status.success(), "{status}: {output}");
@@ -61,8 +61,8 @@ fn workers_share_three_permits_across_processes() {
 
 #[test]
 fn invoice_numbers_are_sequential_across_instances() {
-    let home = tempfile::tempdir().unwrap();
-    let mut instances = [(); 2].map(|()| start(env!("CARGO_BIN_EXE_service"), &["0"], &home));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut instances = [(); 2].map(|()| start(env!("CARGO_BIN_EXE_service"), &["0"], &temp_dir));
     let addresses = instances.each_mut().map(|instance| {
         let log = instance.log().to_owned();
         let address =

@@ -50,8 +50,8 @@ pub(crate) fn check_file_size_limit(size: u64) -> Result<()> {
     if limit.is_some_and(|limit| size > limit) { Err(Errno::FBIG) } else { Ok(()) }
 }
 
-/// How often the path of an open file is checked. In between, only its link count is checked, which costs a third as
-/// much.
+/// How often the path of an open file is checked. In between, only the file's link count is checked, which costs a
+/// third as much.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a check last succeeded.
@@ -82,7 +82,7 @@ pub(crate) enum LockMode {
     Exclusive,
 }
 
-/// An open lock file. `flock` locks belong to its open file description.
+/// An open lock file. A lock taken with `flock` belongs to the open file description.
 #[derive(Debug)]
 pub(crate) struct LockFile {
     fd: Arc<OwnedFd>,
@@ -168,8 +168,8 @@ impl LockFile {
         Ok(false)
     }
 
-    /// Marks a reader-writer lock's file until it is closed, so that attempts can tell a status check from a holder.
-    /// The mark is a byte-range lock on the first byte.
+    /// Marks the file of a reader-writer lock as probed, so that attempts can tell a status check from a holder. The
+    /// mark is a byte-range lock on the first byte, and lasts until this file is closed.
     pub(crate) fn mark_as_probed(&self) {
         // On a file server, a byte-range lock would conflict with `flock`.
         if !self.is_remote
@@ -189,9 +189,9 @@ impl LockFile {
 
     /// Returns whether this is still the file at `path`. If it is not, locking it excludes nobody. A removal is noticed
     /// at once, which matters because .NET removes the file with each release. Other changes, such as a move, are
-    /// noticed within [`PATH_CHECK_INTERVAL`], or at once with `recheck`.
-    pub(crate) fn is_in_place(&self, path: &CStr, now: Time, recheck: bool) -> Result<bool> {
-        if !recheck && !self.last_check.is_stale(now) {
+    /// noticed within [`PATH_CHECK_INTERVAL`], or at once if `force_path_check` is set.
+    pub(crate) fn is_in_place(&self, path: &CStr, now: Time, force_path_check: bool) -> Result<bool> {
+        if !force_path_check && !self.last_check.is_stale(now) {
             return Ok(rustix::fs::fstat(&self.fd)?.st_nlink > 0);
         }
         let in_place = self.id.is_at(path)?;
@@ -214,7 +214,7 @@ impl LockFile {
         }
     }
 
-    /// Returns whether the server has dropped the lock. Linux then refuses to read the file.
+    /// Returns whether the file server has dropped the lock. Linux then refuses to read the file.
     fn is_dropped_by_server(&self) -> bool {
         // Drop the cached page, or the read wouldn't reach the server.
         #[cfg(target_os = "linux")]

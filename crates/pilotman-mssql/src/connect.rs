@@ -60,7 +60,8 @@ impl Connector {
             None => (mssql.host.name.as_str(), mssql.host.known_port()),
         };
         config.host(host);
-        // Otherwise the driver queries the SQL Server Browser at one address after another, without a connect timeout.
+        // Without this option, the driver queries the SQL Server Browser at one address after another, with no connect
+        // timeout.
         config.multi_subnet_failover(true);
         match port {
             Some(port) => config.port(port),
@@ -109,7 +110,7 @@ impl Connector {
         connect_first(lookup_host((name, port)).await?.collect()).await
     }
 
-    /// Logs in, and follows redirects of the server.
+    /// Logs in, and follows the server's redirects.
     async fn log_in(&self) -> Result<Tiberius> {
         let host = self.mssql.host.to_string();
         let unreachable = |error: std::io::Error| {
@@ -129,11 +130,11 @@ impl Connector {
             let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
             let name = redirect.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
-            let logged_in = async {
+            let login = async {
                 let transport = negotiate(socket.clone(), &self.mssql, tls.clone(), name, is_federated).await?;
                 wire::log_in(config, transport, &socket, clock, heartbeat).await
             };
-            match logged_in.await {
+            match login.await {
                 Ok(client) => return Ok(client),
                 Err(Failure::Redirected(host, port)) => redirect = Some((host, port)),
                 Err(failure) => return Err(self.connect_error(failure)),
@@ -162,7 +163,8 @@ impl Connector {
     }
 }
 
-/// Strips the instance from `host\instance`, to which Azure may redirect. Only the login message needs the instance.
+/// Strips the instance from `host\instance`, a form that occurs in Azure's redirects. Only the login message needs the
+/// instance.
 fn without_instance(server: &str) -> &str {
     server.split_once('\\').map_or(server, |(host, _)| host)
 }
@@ -176,7 +178,8 @@ async fn connect_first(addresses: Vec<SocketAddr>) -> std::io::Result<TcpStream>
     select_ok(attempts).await.map(|(stream, _)| stream)
 }
 
-/// Lets the operating system check the connection during a wait, when no statement can be sent.
+/// Turns on TCP keepalive, so that the operating system checks the connection while the session waits for a lock. No
+/// statement can be sent during such a wait.
 fn keep_alive(stream: &TcpStream, heartbeat: Duration) -> std::io::Result<()> {
     let heartbeat = heartbeat.min(MAX_KEEPALIVE);
     let keepalive = socket2::TcpKeepalive::new()

@@ -73,8 +73,8 @@ impl MsSqlSession {
         Ok((self.connector.environment.get()?.clock.clone(), self.mssql().sessions.heartbeat))
     }
 
-    /// Returns the result of a statement that ran under [`Self::statement_timeout`]. If it timed out, marks the session
-    /// as lost and fails.
+    /// Returns the result of a statement that ran under [`Self::statement_timeout`]. If the statement timed out
+    /// (`answer` is `None`), marks the session as lost and fails.
     pub(crate) fn fail_if_timed_out<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
         answer.unwrap_or_else(|| {
             self.mark_lost();
@@ -152,7 +152,7 @@ impl MsSqlSession {
         }
     }
 
-    /// Releases a lock after a call that failed or was stopped, because the server may have granted the lock first.
+    /// Releases a lock after a call that failed or was stopped, in case the server granted the lock before that.
     pub(crate) async fn undo_grant(&mut self, resource: &str) {
         if !self.held.contains(resource)
             && self.mode_of(resource).await.is_some()
@@ -162,7 +162,7 @@ impl MsSqlSession {
         }
     }
 
-    /// Releases one grant of a lock; the server counts repeated grants. Returns whether it was held.
+    /// Releases one grant of a lock; the server counts repeated grants. Returns whether the lock was held.
     pub(crate) async fn release_once(&mut self, resource: &str) -> Result<bool> {
         let arguments = [("@Resource", resource.into()), ("@LockOwner", "Session".into())];
         let status = self.client.call(RELEASE, &arguments).await;
@@ -180,7 +180,7 @@ impl MsSqlSession {
         }
     }
 
-    /// Releases one grant of each lock, in one round trip. Returns for each whether it was held.
+    /// Releases one grant of each lock, in one round trip. Returns whether each lock was held.
     pub(crate) async fn release_each(&mut self, resources: &[String]) -> Result<Vec<bool>> {
         let parameters: Vec<Value> = resources.iter().map(|resource| resource.as_str().into()).collect();
         let answer = self.query_value(&release_all(resources.len()), &parameters).await;

@@ -31,7 +31,7 @@ pub(crate) fn locks(server: &StandIn) -> pilotman_core::Locks {
     pilotman_core::Locks::new(crate::MsSqlBackend::new(mssql).unwrap())
 }
 
-/// Acquires a free lock.
+/// Acquires a lock, and panics unless it is granted at once.
 pub(crate) async fn acquire(client: &mut Connection, resource: &str) {
     let arguments = [
         ("@Resource", resource.into()),

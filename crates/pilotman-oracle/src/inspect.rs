@@ -52,10 +52,11 @@ impl Row {
     fn holder(&self) -> Holder {
         let mut holder = Holder::default();
         holder.owner = self.owner.clone();
+        // Mode 2 is `SS` (sub shared), and mode 5 is `SSX` (shared sub exclusive).
         holder.primitive = match self.held_mode {
             Some(2) => Some("read"),
             Some(5) => Some("upgradeable_read"),
-            // The mode doesn't identify the primitive. For example, a mutex, a write and an upgraded read all use `X`.
+            // Other modes don't identify the primitive: a mutex, a write and an upgraded read all use `X`.
             _ => None,
         };
         holder.since = self.age.and_then(|age| SystemTime::now().checked_sub(age));
@@ -116,16 +117,18 @@ fn inspection_from_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a R
 /// Returns all locks that are held or waited for.
 pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>> {
     let rows = read_rows(session, None).await?;
-    let mut names: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
+    let mut rows_by_name: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
     for row in &rows {
-        names.entry(&row.name).or_default().push(row);
+        rows_by_name.entry(&row.name).or_default().push(row);
     }
-    Ok(names.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
+    Ok(rows_by_name.into_iter().map(|(name, rows)| inspection_from_rows(name, rows)).collect())
 }
 
-/// Ends the sessions that hold a lock, and returns their holders. If `only` is set, ends just the holders that it
-/// lists, and returns them with their `owner` text unchanged. Holders are matched by that text. It includes the
-/// session's serial number, so it never matches a later session.
+/// Ends the sessions that hold a lock, and returns their holders. Each holder's `owner` text gets a note that the
+/// session's other locks end too.
+///
+/// If `only` is set, ends just the listed holders, and adds no note. Holders are matched by their `owner` text, which
+/// includes the session's serial number and so never matches a later session.
 pub(crate) async fn end_holders(
     session: &mut OracleSession,
     name: &LockName,

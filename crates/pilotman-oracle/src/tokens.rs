@@ -12,7 +12,8 @@ use crate::statements::{self, text, unsigned};
 const ALREADY_EXISTS: Option<u32> = Some(955);
 /// How many times one token request may repair a dropped or reset sequence.
 const MAX_REPAIRS: usize = 3;
-/// The lock that serializes new clients' first token requests, which may raise (advance) the sequence.
+/// The lock that a new client holds during its first token request, because that request might raise (advance) the
+/// sequence.
 const RAISE_LOCK: &str = "pilotman:raise-token-sequence";
 /// The Julian day of 1970-01-01.
 const UNIX_EPOCH_DAY: u64 = 2_440_588;
@@ -72,13 +73,14 @@ pub(crate) async fn open_time(session: &mut OracleSession) -> Result<Option<u64>
 pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     if session.min_token.is_none() {
         let sequence = session.oracle().token_sequence.clone();
-        // A restore or failover reopens the database, so numbers below its open time may already have been issued as
-        // tokens. The other SQL backends use the session's start as the minimum, but here every new session would then
-        // have to raise the sequence, which takes DDL statements.
+        // A restore or failover reopens the database, and can set the sequence back to numbers that were already issued
+        // as tokens. Those numbers are below the database's open time, so use that time as the minimum. The other SQL
+        // backends use the session's start, but here every new session would then have to raise the sequence, which
+        // takes DDL statements.
         let opened = if check_sequence(session, &sequence).await? { open_time(session).await? } else { None };
         session.min_token = Some(opened.unwrap_or(0));
     }
-    // If this client has already seen a token that reaches the minimum, no raise is expected.
+    // `floor(0).least()` is this client's last token plus one. If that reaches the minimum, no raise is expected.
     if session.min_token <= Some(session.tokens().floor(0).least()) {
         return next_with_repairs(session).await;
     }

@@ -20,9 +20,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct QueueEntry<'a> {
     node: &'a AttemptNode,
     name: String,
-    /// The transaction that created the node.
+    /// The id of the transaction that created the node.
     zxid: i64,
-    /// The listing of the queue that was requested together with the node's creation.
+    /// The first listing of the queue. It was requested together with the node's creation.
     first_listing: Option<Listing>,
     /// The clients queued on the mutex in front of a Curator semaphore (the *gate*). A non-waiting attempt must not
     /// overtake them.
@@ -79,7 +79,8 @@ impl<'a> QueueEntry<'a> {
         }
     }
 
-    /// Waits for the queue to change. Fails if the sibling `name` is persistent; that check adds no round trip.
+    /// Waits for the queue to change. Fails if the sibling `name` is persistent. That check runs concurrently with the
+    /// wait, so it adds no delay.
     async fn wait_behind(&self, name: Option<&str>) -> Result<()> {
         let waited = try_join(self.reject_if_persistent(name), self.wait_for_change()).await;
         waited.map(drop).map_err(|error| error.may_have_taken_effect())
@@ -114,7 +115,7 @@ impl<'a> QueueEntry<'a> {
             Ok(queue) => queue,
             Err(queue) => self.sort_by_age(queue).await?,
         };
-        // The first waiter in the gate may also have a node in this queue. Count it once.
+        // The gate's first waiter might also have a node in this queue. Count that waiter only once.
         let earlier = || queue.iter().take_while(|sibling| sibling.name != self.name);
         let is_counted = |waiter: &str| earlier().any(|sibling| layout::is_same_attempt(waiter, &sibling.name));
         let reserved = self.gate_waiters.iter().filter(|waiter| !is_counted(waiter)).count();
@@ -143,14 +144,14 @@ impl<'a> QueueEntry<'a> {
     async fn sort_by_age(&self, queue: Vec<Sibling>) -> Result<Vec<Sibling>> {
         let client = &self.node.session.client;
         let paths: Vec<String> = queue.iter().map(|sibling| self.sibling_path(&sibling.name)).collect();
-        let ages: Vec<_> = loop {
+        let stats: Vec<_> = loop {
             let stats = join_all(paths.iter().map(|path| client.check_stat(path))).await;
             match stats.into_iter().collect::<std::result::Result<_, _>>() {
-                Ok(ages) => break ages,
+                Ok(stats) => break stats,
                 Err(error) => self.pause_or_fail(error).await?,
             }
         };
-        let existing = ages.into_iter().zip(queue).filter_map(|(stat, sibling)| Some((stat?.czxid, sibling)));
+        let existing = stats.into_iter().zip(queue).filter_map(|(stat, sibling)| Some((stat?.czxid, sibling)));
         let mut existing: Vec<(i64, Sibling)> = existing.collect();
         existing.sort_by_key(|(created, _)| *created);
         Ok(existing.into_iter().map(|(_, sibling)| sibling).collect())
@@ -179,7 +180,7 @@ impl<'a> QueueEntry<'a> {
                 }
                 Ok((_, _, watcher)) => match self.event(watcher).await? {
                     EventType::NodeDeleted => return Ok(()),
-                    // Its holder wrote to it, or the connection was interrupted.
+                    // The sibling's holder wrote to the node, or the connection was interrupted.
                     _ => continue,
                 },
                 Err(DriverError::NoAuth) => return self.wait_behind(Some(name)).await,
@@ -202,7 +203,8 @@ impl<'a> QueueEntry<'a> {
             }
         }
         // No mark will come: the sibling is unreadable, persistent or already marked. The last case arises if the
-        // sibling's client has a higher limit: it then holds a permit, although this client counts it as a waiter.
+        // sibling's client allows more permits than this client: the sibling then holds a permit, although this client
+        // counts it as a waiter.
         self.wait_behind(Some(name)).await
     }
 

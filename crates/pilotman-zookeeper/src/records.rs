@@ -14,12 +14,12 @@ use crate::{failure, parents, path};
 const DIRECTORY: &str = "/pilotman-records";
 /// A node that is written only to read the server's clock.
 const CLOCK_NODE: &str = "/pilotman-records/clock";
-/// The number of attempts if other clients change a node concurrently.
+/// How many times a write is tried while other clients keep changing the node.
 const MAX_ATTEMPTS: usize = 100;
 
-/// The data of a record's node: `<token> <revision> <since> <value>`. `since` is the server's time of the holder's
-/// first write. The client doesn't know that time in advance, so the first write stores 0, which stands for the node's
-/// modification time.
+/// The data of a record's node: `<token> <revision> <since> <value>`. `since` is the time of the holder's first write,
+/// by the server's clock. The client doesn't know that time in advance, so the first write stores 0, which stands for
+/// the node's modification time.
 struct Content {
     version: RecordVersion,
     since: u64,
@@ -46,7 +46,7 @@ impl ZooKeeperBackend {
     }
 
     /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
-    async fn create_record(&self, client: &Client, node: &str) -> Result<()> {
+    async fn create_empty_node(&self, client: &Client, node: &str) -> Result<()> {
         let options = CreateMode::Persistent.with_acls(self.node_options.acls());
         parents::create(client, node, b"", &options, &mut Vec::new()).await.map_err(failure::to_caller_error)
     }
@@ -56,7 +56,7 @@ impl ZooKeeperBackend {
         for _ in 0..MAX_ATTEMPTS {
             match client.set_data(node, b"", None).await {
                 Ok(stat) => return Ok(stat.mtime),
-                Err(DriverError::NoNode) => self.create_record(client, node).await?,
+                Err(DriverError::NoNode) => self.create_empty_node(client, node).await?,
                 Err(error) => return Err(failure::map_request_error(error, node)),
             }
         }
@@ -106,7 +106,7 @@ impl ZooKeeperBackend {
             let (data, stat) = match client.get_data(&node).await {
                 Ok(found) => found,
                 Err(DriverError::NoNode) => {
-                    self.create_record(client, &node).await?;
+                    self.create_empty_node(client, &node).await?;
                     continue;
                 }
                 Err(error) => {

@@ -1,4 +1,4 @@
-//! Connects to hosts with several addresses, some of which may drop all packets.
+//! Connects to hosts with several addresses, some of which might drop all packets.
 
 use std::io;
 use std::net::SocketAddr;

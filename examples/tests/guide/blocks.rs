@@ -5,7 +5,7 @@
 pub(crate) struct Block {
     /// The 1-based line number of the opening fence.
     pub(crate) line: usize,
-    /// The info string after that fence, such as `rust,no_run`.
+    /// The info string after the opening fence, such as `rust,no_run`.
     pub(crate) info: String,
     /// The text between the fences.
     pub(crate) code: String,

@@ -1,7 +1,7 @@
 //! `DBMS_LOCK` as Oracle documents it: modes, their compatibility, timeouts, deadlocks, handles.
 //!
-//! The documentation doesn't specify the order of waiters. This table serves them in arrival order, with conversions
-//! before new requests.
+//! The documentation doesn't specify the order of waiters. [`LockTable`] serves them in arrival order, with
+//! conversions before new requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -149,7 +149,7 @@ impl fmt::Debug for LockTable {
 impl LockTable {
     /// Opens a session.
     pub fn open(&self) -> Sid {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         state.last_sid += 1;
         let sid = state.last_sid;
         state.sessions.insert(sid, None);
@@ -158,7 +158,7 @@ impl LockTable {
 
     /// Ends a session and frees its locks.
     pub fn close(&self, sid: Sid) {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         state.sessions.remove(&sid);
         state.forget(sid);
         self.changed.notify_all();
@@ -166,7 +166,7 @@ impl LockTable {
 
     /// Frees a session's locks and rejects its later calls. Returns `false` if there is no such session.
     pub fn kill(&self, sid: Sid) -> bool {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         let Some(ended) = state.sessions.get_mut(&sid) else { return false };
         *ended = Some(Ended::Killed);
         state.forget(sid);
@@ -176,15 +176,15 @@ impl LockTable {
 
     /// Interrupts a session's current wait, and fails its later calls until [`LockTable::resume`].
     pub fn interrupt(&self, sid: Sid) {
-        if let Some(ended @ None) = self.lock().sessions.get_mut(&sid) {
+        if let Some(ended @ None) = self.lock_state().sessions.get_mut(&sid) {
             *ended = Some(Ended::Interrupted);
         }
         self.changed.notify_all();
     }
 
-    /// Lets an interrupted session call again.
+    /// Lets an interrupted session make calls again.
     pub fn resume(&self, sid: Sid) {
-        if let Some(ended @ Some(Ended::Interrupted)) = self.lock().sessions.get_mut(&sid) {
+        if let Some(ended @ Some(Ended::Interrupted)) = self.lock_state().sessions.get_mut(&sid) {
             *ended = None;
         }
     }
@@ -194,7 +194,7 @@ impl LockTable {
     /// # Errors
     /// Fails if the session was interrupted, killed or closed.
     pub fn check(&self, sid: Sid) -> Result<(), Ended> {
-        self.lock().check(sid)
+        self.lock_state().check(sid)
     }
 
     /// Implements `ALLOCATE_UNIQUE`. Returns the handle for a name, or `None` if the name is empty or too long.
@@ -202,7 +202,7 @@ impl LockTable {
         if name.is_empty() || name.len() > LONGEST_NAME {
             return None;
         }
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         let next = HIGHEST_USER_ID + 1 + i64::try_from(state.names.len()).ok()?;
         let id = *state.names.entry(name.into()).or_insert(next);
         Some(handle(id))
@@ -213,7 +213,7 @@ impl LockTable {
     /// # Errors
     /// Fails if the session is interrupted, killed or closed, before or during the wait.
     pub fn request(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64, until_commit: bool) -> Result<i64, Ended> {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         state.check(sid)?;
         let (id, mode) = match state.parameters(lock, mode, timeout) {
             Ok(parameters) => parameters,
@@ -233,7 +233,7 @@ impl LockTable {
     /// # Errors
     /// Fails if the session is interrupted, killed or closed, before or during the wait.
     pub fn convert(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<i64, Ended> {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         state.check(sid)?;
         let (id, mode) = match state.parameters(lock, mode, timeout) {
             Ok(parameters) => parameters,
@@ -255,7 +255,7 @@ impl LockTable {
     /// # Errors
     /// Fails if the session was interrupted, killed or closed.
     pub fn release(&self, sid: Sid, lock: Lock<'_>) -> Result<i64, Ended> {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         state.check(sid)?;
         let id = match state.id(lock) {
             Ok(id) => id,
@@ -275,17 +275,17 @@ impl LockTable {
 
     /// Ends a transaction, which frees the locks that were requested with `release_on_commit`.
     pub fn end_transaction(&self, sid: Sid) {
-        let mut state = self.lock();
+        let mut state = self.lock_state();
         for queue in state.locks.values_mut() {
             queue.owners.retain(|owner| owner.sid != sid || !owner.until_commit);
         }
         self.changed.notify_all();
     }
 
-    /// Returns all holds and waits by lock id, with waiters in queue order.
+    /// Returns all holds and waits, sorted by lock id, with waiters in queue order.
     #[must_use]
     pub fn locks(&self) -> Vec<Entry> {
-        let state = self.lock();
+        let state = self.lock_state();
         let mut entries = Vec::new();
         for (id, queue) in &state.locks {
             let name = state.names.iter().find(|(_, named)| *named == id).map(|(name, _)| name.clone());
@@ -299,14 +299,14 @@ impl LockTable {
         entries
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the request that `sid` has put into the queue can be granted. Returns the table still locked, so
-    /// that [`LockTable::finish_wait`] can record the grant atomically.
+    /// Waits until the request that `sid` has put into the queue can be granted. Also returns the guard of the table's
+    /// mutex, so that [`LockTable::finish_wait`] can record the grant atomically.
     fn wait<'a>(&'a self, mut state: MutexGuard<'a, State>, sid: Sid, id: i64, timeout: i64) -> WaitResult<'a> {
-        let limit = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout.unsigned_abs()));
+        let deadline = (timeout < MAXWAIT).then(|| Instant::now() + Duration::from_secs(timeout.unsigned_abs()));
         let mut is_first_pass = true;
         loop {
             if let Err(ended) = state.check(sid) {
@@ -315,15 +315,17 @@ impl LockTable {
             if state.blockers(sid, id).is_empty() {
                 return (state, Ok(answer::SUCCESS));
             }
-            let left = limit.map(|limit| limit.saturating_duration_since(Instant::now()));
-            if left == Some(Duration::ZERO) {
+            let time_left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            if time_left == Some(Duration::ZERO) {
                 return (state, Ok(answer::TIMEOUT));
             }
             if std::mem::take(&mut is_first_pass) && state.is_deadlock(sid) {
                 return (state, Ok(answer::DEADLOCK));
             }
-            state = match left {
-                Some(left) => self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
+            state = match time_left {
+                Some(time_left) => {
+                    self.changed.wait_timeout(state, time_left).unwrap_or_else(PoisonError::into_inner).0
+                }
                 None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
             };
         }

@@ -15,8 +15,8 @@ const SESSIONS: usize = 8;
 const RUNS: usize = 3;
 const BASELINE_PATH: &str = "/theirs";
 
-/// Records the time from the start of each release to the next acquire. Holds the start of the latest release, and the
-/// samples in milliseconds.
+/// Records the time from the start of each release to the next acquire. The tuple contains the start of the latest
+/// release, and the samples in milliseconds.
 #[derive(Clone, Default)]
 struct HandOffTimer(Arc<Mutex<(Option<Instant>, Vec<f64>)>>);
 

@@ -1,4 +1,4 @@
-//! Builds the job's environment. It adds no secrets.
+//! Builds the job's environment. None of the added variables contains a secret.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -13,8 +13,8 @@ use super::nested;
 use super::spawn::Variables;
 use crate::backend::{Inheritance, VARIABLE, WITHHELD_VARIABLE};
 
-/// systemd variables that hold the pid expected to receive the service's sockets or feed its watchdog. systemd sets
-/// them to the wrapper's pid, so they are rewritten to the job's.
+/// The variables in which systemd names the process that should receive the service's sockets or feed its watchdog.
+/// systemd sets them to the wrapper's pid, which is replaced with the job's pid.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 
 /// The variable that accompanies `LISTEN_PID`, and identifies the same process by the id of its pidfd. That id is
@@ -57,7 +57,8 @@ impl LockVariables {
     }
 }
 
-/// The job's variables, in the form that `exec` takes. The new process must fill in its pid without allocating.
+/// The job's variables, in the form that `exec` takes. They are prepared in advance, because the new process must fill
+/// in its pid without allocating.
 #[derive(Debug)]
 pub(super) struct Environment {
     /// NUL-terminated `NAME=value` strings.

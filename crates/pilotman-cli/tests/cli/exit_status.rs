@@ -89,7 +89,7 @@ fn closed_status_descriptor_is_refused() {
 }
 
 #[test]
-fn child_does_not_hold_the_status_descriptor_open() {
+fn job_does_not_inherit_the_status_descriptor() {
     let scratch = Scratch::new();
     let script =
         format!("exec {} run --status-fd 3 x -- sh -c 'echo stray >&3' 3>status", env!("CARGO_BIN_EXE_pilotman"));
@@ -214,7 +214,7 @@ fn misconfiguration_exits_with_78() {
     let scratch = Scratch::new();
     let file = scratch.write("file", "");
     let dir = scratch.path("").display().to_string();
-    for (url, expect) in [
+    for (url, expected_text) in [
         (format!("file://{dir}/locks?colour=blue"), "record-holder"),
         (format!("file://{dir}/locks?record-holder=maybe"), "record-holder"),
         (format!("file://{}", file.display()), "directory"),
@@ -226,7 +226,7 @@ fn misconfiguration_exits_with_78() {
     ] {
         let output = pilotman_command(&["run", "--backend", &url, "x", "--", "true"]).output().unwrap();
         assert_eq!(code(&output), 78, "{url}: {output:?}");
-        assert!(err(&output).contains(expect), "{url}: {output:?}");
+        assert!(err(&output).contains(expected_text), "{url}: {output:?}");
     }
     // Files have no leases.
     let output = scratch.run(&["run", "--lease", "30s", "x", "--", "true"]);
@@ -249,7 +249,7 @@ fn unwritable_directory_is_reported() {
 }
 
 #[test]
-fn secrets_are_never_echoed_and_cause_a_warning_in_arguments() {
+fn secrets_are_never_echoed_and_a_secret_in_an_argument_causes_a_warning() {
     let scratch = Scratch::new();
     for url in [
         "redis://user:hunter2@host:6379?colour=blue",

@@ -14,19 +14,19 @@ fn frozen_server_puts_holds_at_risk() {
         return;
     }
     let mut server = Node::start(&[]).unwrap();
-    // Long enough for a busy machine to see the report before the lease expires.
+    // The lease is long enough that the `at-risk` event arrives before it expires, even on a busy machine.
     let url = format!("{}?lease=12s", server.url());
     let [released, current_build] = both_versions();
     let mut holders = [released.hold(&url, &["--json", "released"]), current_build.hold(&url, &["--json", "today"])];
     server.freeze().unwrap();
-    let [released, current_build] = holders.each_mut().map(at_risk_event);
-    for (field, value) in &released {
+    let [released_event, current_event] = holders.each_mut().map(at_risk_event);
+    for (field, value) in &released_event {
         let new_value =
-            current_build.get(field).unwrap_or_else(|| panic!("the event no longer has {field}: {current_build:?}"));
-        assert_eq!(value.is_number(), new_value.is_number(), "{field} of {released:?} and {current_build:?}");
-        assert_eq!(value.is_string(), new_value.is_string(), "{field} of {released:?} and {current_build:?}");
+            current_event.get(field).unwrap_or_else(|| panic!("the event no longer has {field}: {current_event:?}"));
+        assert_eq!(value.is_number(), new_value.is_number(), "{field} of {released_event:?} and {current_event:?}");
+        assert_eq!(value.is_string(), new_value.is_string(), "{field} of {released_event:?} and {current_event:?}");
     }
-    assert!(released["remaining_ms"].is_number(), "{released:?}");
+    assert!(released_event["remaining_ms"].is_number(), "{released_event:?}");
     server.thaw().unwrap();
     for holder in holders {
         holder.wait().expect(0);

@@ -57,8 +57,8 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
             permits_are_counted_together(first, second, url, &name("semaphore"));
         }
         if inspection != InspectionSupport::Nothing {
-            let has_list = capabilities.has("list") && inspection == InspectionSupport::All;
-            status_shows_the_hold(first, second, url, &name("status"), has_list);
+            let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
+            status_shows_the_hold(first, second, url, &name("status"), supports_list);
             if capabilities.has("force_release") {
                 forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
             }
@@ -102,7 +102,7 @@ fn permits_are_counted_together(first: &Version, second: &Version, url: &str, na
     second_holder.wait().expect(0);
 }
 
-fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &str, has_list: bool) {
+fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &str, supports_list: bool) {
     let holder = first.hold(url, &[name]);
     let [own, other] = [first, second].map(|version| version.json(url, &["status", "--json", name]));
     assert_eq!((&other["held"], other["holders"].as_array().unwrap().len()), (&true.into(), 1), "{other}");
@@ -112,11 +112,11 @@ fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &st
     // Only the current version maps a guardian's pid to its wrapper's, so the two versions may show different owners.
     let owners_must_match =
         first.name == "released" && ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
-    let owner = owners_must_match.then_some("owner");
-    for field in ["primitive", "token"].into_iter().chain(owner) {
+    let owner_field = owners_must_match.then_some("owner");
+    for field in ["primitive", "token"].into_iter().chain(owner_field) {
         assert_eq!(own["holders"][0][field], other["holders"][0][field], "{field} of {own} and {other}");
     }
-    if has_list {
+    if supports_list {
         let list = second.json(url, &["list", "--held", "--json"]);
         let is_listed = list.as_array().unwrap().iter().any(|lock| lock["physical"] == own["physical"]);
         assert!(is_listed, "{} is not in {list}", own["physical"]);
@@ -124,7 +124,7 @@ fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &st
     holder.wait().expect(0);
 }
 
-/// Some holders notice the loss only at their next renewal, so use a short lease.
+/// `lease` is the `--lease` option for a short lease, because some holders notice the loss only at their next renewal.
 fn forced_release_breaks_the_hold(first: &Version, second: &Version, url: &str, name: &str, lease: Option<String>) {
     let options: Vec<&str> = lease.iter().map(String::as_str).chain([name]).collect();
     let holder = first.hold(url, &options);

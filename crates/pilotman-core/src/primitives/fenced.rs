@@ -31,7 +31,7 @@ use crate::{Fence, Result};
 pub struct Fenced(pub(super) Lock);
 
 impl Fenced {
-    /// The name.
+    /// The lock's name.
     pub fn name(&self) -> &str {
         self.0.name()
     }
@@ -40,7 +40,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// One [`Lock::try_acquire`], plus a durable write if the backend creates tokens on request.
+    /// One [`Lock::try_acquire`], plus a durable write on backends that create a token only when asked.
     pub async fn try_acquire(&self) -> Result<Option<FencedGuard>> {
         Ok(self.0.try_acquire().await?.map(FencedGuard))
     }
@@ -58,7 +58,7 @@ impl Fenced {
     ///
     /// # Cost
     ///
-    /// One [`Lock::acquire`], plus a durable write if the backend creates tokens on request.
+    /// One [`Lock::acquire`], plus a durable write on backends that create a token only when asked.
     pub async fn acquire(&self) -> Result<FencedGuard> {
         Ok(FencedGuard(self.0.acquire().await?))
     }

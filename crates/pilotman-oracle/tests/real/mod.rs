@@ -1,5 +1,5 @@
-//! The setup for a real database: `PILOTMAN_TEST_ORACLE_URL=oracle://user:password@host:port/service`. Its user needs
-//! the permissions that the documentation of the backend lists, including those to inspect and force-release locks.
+//! The setup for a real database: `PILOTMAN_TEST_ORACLE_URL=oracle://user:password@host:port/service`. The user needs
+//! all permissions listed in the backend's documentation, including those to inspect and force-release locks.
 
 use pilotman_conformance::UnderTest;
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
@@ -15,7 +15,7 @@ pub(crate) fn url() -> Option<String> {
 pub(crate) fn under_test() -> UnderTest {
     UnderTest::new("oracle", |namespace| {
         let oracle = parse_url(&url().expect("the variable is set")).expect(URL_VARIABLE);
-        // Each upgradeable read needs its own session, and one case holds many.
+        // Each upgradeable read needs its own session, and one test case holds many such reads at once.
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = 256;
         OracleBackend::new(oracle.prefix(format!("{namespace}.")).sessions(sessions)).expect(URL_VARIABLE)

@@ -8,7 +8,7 @@ use windows_sys::Win32::Foundation::{
 
 use super::object::Code;
 
-/// Returns the error for a failed call that changed nothing. `what` begins the message, such as "can't open".
+/// Returns the error for a failed call that changed nothing. `what` is the start of the message: "can't open".
 pub(crate) fn failed(what: &str, name: &str, code: Code) -> Error {
     let message = format!("{what} {name}");
     let (error, advice) = match code {

@@ -11,7 +11,7 @@ use pilotman_zookeeper::zookeeper_client::{Client, Error};
 use pilotman_zookeeper::{Layout, ZooKeeper, ZooKeeperBackend};
 use tokio::runtime::Runtime;
 
-/// The session timeout. A request times out after a sixth of it, which must be enough on a busy machine.
+/// The session timeout. A request times out after a sixth of this time, and that sixth must suffice on a busy machine.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The session timeout on an ensemble.
 const ENSEMBLE_SESSION_TIMEOUT: Duration = Duration::from_secs(12);
@@ -39,7 +39,7 @@ impl Namespace {
     }
 }
 
-/// A direct driver client for inspecting and deleting nodes.
+/// A client that uses the driver directly, for inspecting and deleting nodes.
 struct Admin {
     runtime: Runtime,
     client: Client,
@@ -77,13 +77,13 @@ pub(crate) fn fixture(name: &'static str, server: &'static str, layout: Layout) 
         .names(2000)
         .settle(Duration::from_millis(250))
         .short_lease(Duration::from_secs(3))
-        .lose(lose)
+        .lose(delete_holder_node)
         .clean_up(assert_no_leftovers);
     Some(under_test)
 }
 
 /// Deletes the holder's node, like an administrator.
-fn lose(hold: &LoseHold<'_>) -> bool {
+fn delete_holder_node(hold: &LoseHold<'_>) -> bool {
     if hold.primitive != Primitive::Mutex {
         return false;
     }
@@ -100,7 +100,7 @@ fn assert_no_leftovers(namespace: &str) {
     let admin = Admin::new(&namespace);
     let start = Instant::now();
     loop {
-        let left: Vec<String> = admin
+        let leftovers: Vec<String> = admin
             .children(&namespace.directory)
             .into_iter()
             .filter(|lock| {
@@ -113,10 +113,10 @@ fn assert_no_leftovers(namespace: &str) {
                 !admin.children(&path).iter().all(is_empty_container)
             })
             .collect();
-        if left.is_empty() {
+        if leftovers.is_empty() {
             return;
         }
-        assert!(start.elapsed() < Duration::from_secs(40), "left behind: {left:?}");
+        assert!(start.elapsed() < Duration::from_secs(40), "left behind: {leftovers:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

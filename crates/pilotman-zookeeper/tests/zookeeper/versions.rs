@@ -1,4 +1,4 @@
-//! Repeats the tests that depend on the server's version, on the oldest and the newest one.
+//! Repeats the tests that depend on the server's version, on the oldest and the newest version.
 
 use std::process::Command;
 
@@ -22,12 +22,12 @@ const TESTS: [&str; 13] = [
     "faults::hold_survives",
 ];
 
-fn run(name: &str, is_expected_version: fn(&str) -> bool, extra_tests: &[&str]) {
-    let Some(server) = shared_or_skip(name) else { return };
+fn run(server_name: &str, is_expected_version: fn(&str) -> bool, extra_tests: &[&str]) {
+    let Some(server) = shared_or_skip(server_name) else { return };
     let version = ask(server.ports()[0], "srvr").unwrap();
     assert!(is_expected_version(&version), "{version}");
     let child = Command::new(std::env::current_exe().unwrap())
-        .env(VERSION_VARIABLE, name)
+        .env(VERSION_VARIABLE, server_name)
         .args(TESTS)
         .args(extra_tests)
         .output()

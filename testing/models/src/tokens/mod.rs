@@ -5,13 +5,13 @@
 //! issued that token, the client first *raises* the other nodes' counters to it. A node raises its counter only while
 //! that client holds the lock there. A local hand-off gets its token in the same way.
 //!
-//! A request arrives at any time or never, and a client may stop waiting for its reply. A key may be released or expire
-//! at any time. The `quorum` model covers deadlines and the queue. Here a grant by hand-off is like any other grant,
-//! except that its proposal may be old. A client that has finished starts again as a new client.
+//! A request arrives at any time or never, and a client can stop waiting for the reply. A key can be released or expire
+//! at any time. Deadlines and the queue are left to the `quorum` model. In this model, a node's hand-off to a waiter is
+//! like any other grant, except that its proposal can be old. A client that has finished starts again as a new client.
 //!
-//! Without data loss, the model has no time and allows any proposal. With data loss, time passes in ticks. A node then
-//! gives at most one token per tick (in reality, per microsecond), and a proposal is the current tick or a slightly
-//! later one. A node without a counter starts from the proposal.
+//! If the setup allows no data loss, time is not modelled and any proposal is allowed. Otherwise, time passes in ticks.
+//! A node then gives at most one token per tick (in reality, per microsecond), and a proposal is the current tick or a
+//! slightly later one. A node without a counter starts from the proposal.
 //!
 //! States that differ only by a permutation of nodes are merged. The number of tokens is bounded.
 
@@ -61,7 +61,7 @@ pub struct Setup {
     pub downtime: u8,
     /// How many ticks can pass.
     pub ticks: u8,
-    /// Whether a proposal may be stale, like one sent with a delayed release.
+    /// Whether a proposal can be stale, as when the release that carries it is delayed and then causes a hand-off.
     pub late: bool,
     /// Whether a node without a counter uses its own clock as a lower bound for tokens.
     pub own_clock: bool,
@@ -96,7 +96,7 @@ pub enum Act {
     HandOff,
     /// A node issues a new token for a local hand-off. The field is the client's proposal.
     NextToken(u8),
-    /// A holder creates its key on a node that lacks it.
+    /// A holder creates its key on a node that has no key for the lock.
     Fill,
     /// A client is done, or has given up. Its keys stay until they are released or expire.
     End,
@@ -134,8 +134,8 @@ impl Tokens {
     }
 
     fn proposals(&self, state: &State) -> impl Iterator<Item = u8> + use<> {
-        let late = (self.setup.late && state.now > START_TIME).then_some(START_TIME);
-        late.into_iter().chain(state.now..=state.now + self.setup.proposal_spread)
+        let stale_proposal = (self.setup.late && state.now > START_TIME).then_some(START_TIME);
+        stale_proposal.into_iter().chain(state.now..=state.now + self.setup.proposal_spread)
     }
 
     fn can_issue(&self, state: &State, node: &Node) -> bool {
@@ -160,10 +160,11 @@ impl Tokens {
 
     /// Picks the largest token that the client was given, and starts to raise the other nodes' counters to it.
     fn agree(&self, state: &mut State, client: usize) {
-        let holds = state.clients[client].holds();
+        let is_holder = state.clients[client].holds();
         let given = |node: &Node| node.links[client].given;
         let Some(token) = state.nodes.iter().filter_map(given).max() else { return };
-        let skips_raise = self.has_mutant(Mutant::TakesLargest) || holds && self.has_mutant(Mutant::HandsOffLargest);
+        let skips_raise =
+            self.has_mutant(Mutant::TakesLargest) || is_holder && self.has_mutant(Mutant::HandsOffLargest);
         for node in &mut state.nodes {
             let link = &mut node.links[client];
             link.raised = link.given.is_some_and(|given| given == token || skips_raise);
@@ -173,7 +174,7 @@ impl Tokens {
             };
             link.given = None;
         }
-        state.clients[client] = Phase::Agreeing { token, holds };
+        state.clients[client] = Phase::Agreeing { token, holds: is_holder };
     }
 
     fn act(&self, state: &mut State, Action { client, node, act }: Action) -> Result<(), String> {
@@ -292,37 +293,37 @@ impl Model for Tokens {
             let count = |predicate: fn(&state::Link) -> bool| {
                 state.nodes.iter().filter(|node| predicate(&node.links[client])).count()
             };
-            let valid = count(|link| link.valid) >= QUORUM;
-            let given = count(|link| link.given.is_some()) >= QUORUM;
-            let raised = count(|link| link.raised) >= QUORUM;
+            let has_key_quorum = count(|link| link.valid) >= QUORUM;
+            let has_token_quorum = count(|link| link.given.is_some()) >= QUORUM;
+            let has_raised_quorum = count(|link| link.raised) >= QUORUM;
             let is_agreeing = matches!(phase, Phase::Agreeing { .. });
             for (node_index, node) in state.nodes.iter().enumerate() {
                 let link = &node.links[client];
-                let up = node.downtime == 0;
-                let free = up && node.lock.is_none();
-                let can_issue = up && self.can_issue(state, node);
+                let is_up = node.downtime == 0;
+                let is_free = is_up && node.lock.is_none();
+                let can_issue = is_up && self.can_issue(state, node);
                 for proposal in self.proposals(state) {
-                    add(phase == Phase::Acquiring && free && can_issue, client, node_index, Act::Grant(proposal));
+                    add(phase == Phase::Acquiring && is_free && can_issue, client, node_index, Act::Grant(proposal));
                     let can_reply =
                         link.pending == PendingRequest::NextToken && (can_issue || !node.is_held_by(client));
-                    add(can_reply && up, client, node_index, Act::NextToken(proposal));
+                    add(can_reply && is_up, client, node_index, Act::NextToken(proposal));
                 }
-                let can_ask_again = node.is_held_by(client) && !node.quarantine && !link.valid && up;
+                let can_ask_again = node.is_held_by(client) && !node.quarantine && !link.valid && is_up;
                 add(phase == Phase::Acquiring && can_ask_again, client, node_index, Act::AskAgain);
-                add(matches!(link.pending, PendingRequest::Raise { .. }) && up, client, node_index, Act::Raise);
-                add(matches!(phase, Phase::Holding { .. }) && valid && free, client, node_index, Act::Fill);
+                add(matches!(link.pending, PendingRequest::Raise { .. }) && is_up, client, node_index, Act::Raise);
+                add(matches!(phase, Phase::Holding { .. }) && has_key_quorum && is_free, client, node_index, Act::Fill);
             }
-            let needs_token = phase == Phase::Acquiring && valid || phase == Phase::NextToken;
-            add(needs_token && given, client, 0, Act::Agree);
+            let needs_token = phase == Phase::Acquiring && has_key_quorum || phase == Phase::NextToken;
+            add(needs_token && has_token_quorum, client, 0, Act::Agree);
             add(
-                is_agreeing && raised && (valid || self.has_mutant(Mutant::CountsExpiredVotes)),
+                is_agreeing && has_raised_quorum && (has_key_quorum || self.has_mutant(Mutant::CountsExpiredVotes)),
                 client,
                 0,
                 Act::BecomeHolder,
             );
             let can_retry = matches!(phase, Phase::Agreeing { holds: false, .. });
             add(can_retry && !self.is_timed(), client, 0, Act::Retry);
-            let can_hand_off = matches!(phase, Phase::Holding { .. }) && valid && state.tokens > 0;
+            let can_hand_off = matches!(phase, Phase::Holding { .. }) && has_key_quorum && state.tokens > 0;
             add(can_hand_off && !self.is_timed(), client, 0, Act::HandOff);
             add(
                 phase != Phase::Acquiring || state.nodes.iter().any(|node| node.is_held_by(client)),

@@ -7,7 +7,7 @@ use super::{Mode, Owner, Ticket};
 pub(super) struct Holder {
     pub(super) owner: Owner,
     pub(super) mode: Mode,
-    /// The reference count.
+    /// How many times the owner was granted the lock. Each grant needs its own release.
     pub(super) count: u32,
 }
 
@@ -29,6 +29,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    /// Returns the hold of `owner`, if it has one.
     pub(super) fn held(&self, owner: Owner) -> Option<&Holder> {
         self.holders.iter().find(|holder| holder.owner == owner)
     }

@@ -7,6 +7,7 @@ use pilotman_testkit_mssql::StandIn;
 
 use super::TIMEOUT;
 
+// Packet types.
 pub(crate) const BATCH: u8 = 0x01;
 pub(crate) const RPC: u8 = 0x03;
 pub(crate) const REPLY: u8 = 0x04;
@@ -14,6 +15,7 @@ pub(crate) const ATTENTION: u8 = 0x06;
 pub(crate) const LOGIN: u8 = 0x10;
 pub(crate) const PRELOGIN: u8 = 0x12;
 
+// Status bits of a packet: it is the last one of its message; it asks the server to reset the session.
 pub(crate) const LAST: u8 = 0x01;
 pub(crate) const RESET: u8 = 0x08;
 
@@ -56,6 +58,7 @@ impl RawClient {
     /// Connects and logs in, requesting this packet size.
     pub(crate) fn login(server: &StandIn, packet_size: u32) -> Self {
         let mut raw = Self::open(server);
+        // Option 1 is the encryption, and its value 2 means "not supported".
         raw.send(PRELOGIN, LAST, &prelogin(2));
         let (kind, body) = raw.message();
         assert_eq!((kind, body[option_offset(&body, 1)]), (REPLY, 2));
@@ -74,6 +77,7 @@ impl RawClient {
         self.stream.write_all(&packet).expect("the packet is sent");
     }
 
+    /// Sends an SQL batch, without reading the reply.
     pub(crate) fn batch(&mut self, text: &str) {
         let mut body = self.headers();
         body.extend(utf16(text));
@@ -86,6 +90,7 @@ impl RawClient {
         self
     }
 
+    /// Sends an attention (a request to cancel), without reading the reply.
     pub(crate) fn attention(&mut self) {
         self.send(ATTENTION, LAST, &[]);
     }
@@ -139,6 +144,7 @@ impl RawClient {
         headers
     }
 
+    /// Reads exactly `count` bytes.
     pub(crate) fn bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
         self.stream.read_exact(&mut bytes).expect("the server sends enough bytes");
@@ -166,9 +172,9 @@ impl RawClient {
         self.message_after(&[])
     }
 
-    /// Reads the rest of a message that starts with the bytes in `read`.
-    pub(crate) fn message_after(&mut self, read: &[u8]) -> (u8, Vec<u8>) {
-        let mut buffered = read.to_vec();
+    /// Reads the rest of a message that starts with the bytes in `already_read`.
+    pub(crate) fn message_after(&mut self, already_read: &[u8]) -> (u8, Vec<u8>) {
+        let mut buffered = already_read.to_vec();
         let mut whole = Vec::new();
         loop {
             if buffered.len() < 8 {
@@ -196,8 +202,9 @@ impl RawClient {
         self.reply_after(&[])
     }
 
-    pub(crate) fn reply_after(&mut self, read: &[u8]) -> Vec<Token> {
-        let (kind, body) = self.message_after(read);
+    /// Reads the rest of a reply that starts with the bytes in `already_read`.
+    pub(crate) fn reply_after(&mut self, already_read: &[u8]) -> Vec<Token> {
+        let (kind, body) = self.message_after(already_read);
         assert_eq!(kind, REPLY);
         self.tokens(&body)
     }
@@ -210,80 +217,81 @@ impl RawClient {
 
     fn tokens(&mut self, body: &[u8]) -> Vec<Token> {
         let mut tokens = Vec::new();
-        let mut at = 0;
-        while at < body.len() {
-            let kind = body[at];
-            at += 1;
-            let u16_at = |at: usize| u16::from_le_bytes([body[at], body[at + 1]]);
-            let i32_at = |at: usize| i32::from_le_bytes(body[at..at + 4].try_into().unwrap());
+        let mut offset = 0;
+        while offset < body.len() {
+            let kind = body[offset];
+            offset += 1;
+            let u16_at = |offset: usize| u16::from_le_bytes([body[offset], body[offset + 1]]);
+            let i32_at = |offset: usize| i32::from_le_bytes(body[offset..offset + 4].try_into().unwrap());
             match kind {
                 0x81 => {
-                    let count = u16_at(at);
-                    at += 2;
+                    let count = u16_at(offset);
+                    offset += 2;
                     self.column_types.clear();
                     for _ in 0..count {
-                        at += 6;
-                        let kind = body[at];
+                        offset += 6;
+                        let kind = body[offset];
                         self.column_types.push(kind);
-                        at += match kind {
+                        offset += match kind {
                             0x26 | 0x68 | 0x6d | 0x6f | 0x24 => 2,
                             0xa5 => 3,
                             0xe7 => 8,
                             other => panic!("a column of type {other:#04x}"),
                         };
-                        at += 1 + usize::from(body[at]) * 2;
+                        offset += 1 + usize::from(body[offset]) * 2;
                     }
                     tokens.push(Token::Columns(count.into()));
                 }
                 0xd1 => {
                     for kind in &self.column_types {
-                        at += match kind {
-                            0xa5 | 0xe7 => match u16_at(at) {
+                        offset += match kind {
+                            0xa5 | 0xe7 => match u16_at(offset) {
                                 0xffff => 2,
                                 length => 2 + usize::from(length),
                             },
-                            _ => 1 + usize::from(body[at]),
+                            _ => 1 + usize::from(body[offset]),
                         };
                     }
                     tokens.push(Token::Row);
                 }
                 0x79 => {
-                    tokens.push(Token::Status(i32_at(at)));
-                    at += 4;
+                    tokens.push(Token::Status(i32_at(offset)));
+                    offset += 4;
                 }
                 0xac => {
-                    at += 2;
-                    at += 1 + usize::from(body[at]) * 2;
-                    at += 7;
+                    offset += 2;
+                    offset += 1 + usize::from(body[offset]) * 2;
+                    offset += 7;
                     // Only numbers are returned here.
-                    assert_eq!(body[at], 0x26);
-                    at += 2;
-                    at += 1 + usize::from(body[at]);
+                    assert_eq!(body[offset], 0x26);
+                    offset += 2;
+                    offset += 1 + usize::from(body[offset]);
                     tokens.push(Token::ReturnValue);
                 }
-                0xaa => tokens.push(Token::Error(i32_at(at + 2))),
-                0xab => tokens.push(Token::Info(i32_at(at + 2))),
+                0xaa => tokens.push(Token::Error(i32_at(offset + 2))),
+                0xab => tokens.push(Token::Info(i32_at(offset + 2))),
                 0xad => tokens.push(Token::LoginAck),
                 0xe3 => {
-                    if body[at + 2] == 8 {
-                        self.transaction = u64::from_le_bytes(body[at + 4..at + 12].try_into().unwrap());
+                    // Change 8 begins a transaction, 9 commits it, and 10 rolls it back.
+                    if body[offset + 2] == 8 {
+                        self.transaction = u64::from_le_bytes(body[offset + 4..offset + 12].try_into().unwrap());
                     }
-                    if matches!(body[at + 2], 9 | 10) {
+                    if matches!(body[offset + 2], 9 | 10) {
                         self.transaction = 0;
                     }
-                    tokens.push(Token::EnvChange(body[at + 2]));
+                    tokens.push(Token::EnvChange(body[offset + 2]));
                 }
                 0xfd..=0xff => {
-                    tokens.push(Token::Done { kind, status: u16_at(at) });
-                    at += 12;
+                    tokens.push(Token::Done { kind, status: u16_at(offset) });
+                    offset += 12;
                 }
                 other => panic!("{other:#04x} isn't a token: {tokens:?}"),
             }
             if matches!(kind, 0xaa | 0xab | 0xad | 0xe3) {
-                at += 2 + usize::from(u16_at(at));
+                offset += 2 + usize::from(u16_at(offset));
             }
         }
-        assert_eq!(at, body.len(), "the reply ends in the middle of a token: {tokens:?}");
+        assert_eq!(offset, body.len(), "the reply ends in the middle of a token: {tokens:?}");
         tokens
     }
 }
@@ -308,6 +316,7 @@ pub(crate) fn option_offset(body: &[u8], option: u8) -> usize {
     usize::from(u16::from_be_bytes([entry[1], entry[2]]))
 }
 
+/// Builds a LOGIN7 message. Its fixed part has 94 bytes, and is followed by the text fields.
 pub(crate) fn login7(user: &str, password: &str, database: &str, packet_size: u32) -> Vec<u8> {
     let mut fixed = vec![0; 4];
     fixed.extend(0x7400_0004_u32.to_le_bytes());

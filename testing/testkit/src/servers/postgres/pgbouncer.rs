@@ -25,8 +25,8 @@ pub enum Pooling {
     Transaction,
 }
 
-/// PgBouncer on a loopback port, for a [`Postgres`]. Dropping it stops PgBouncer. It can be killed, frozen and
-/// restarted on the same port.
+/// A PgBouncer process on a loopback port, in front of a [`Postgres`]. The process can be killed, frozen and restarted
+/// on the same port. Dropping this value stops it.
 #[derive(Debug)]
 pub struct PgBouncer {
     // Drop order matters: the process must exit before its directory is removed.
@@ -60,7 +60,7 @@ impl PgBouncer {
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
         let (process, port) =
-            port::start_on_free(|port| spawn_server(&program, pooling, server_port, directory, port))?;
+            port::start_on_free(|port| spawn_pgbouncer(&program, pooling, server_port, directory, port))?;
         Ok(Self { process, program, directory: directory.to_owned(), pooling, server_port, port, _temp_dir: temp_dir })
     }
 
@@ -119,7 +119,7 @@ impl PgBouncer {
     pub fn restart(&mut self) -> io::Result<()> {
         self.kill()?;
         self.process = port::start_on_same(|| {
-            spawn_server(&self.program, self.pooling, self.server_port, &self.directory, self.port)
+            spawn_pgbouncer(&self.program, self.pooling, self.server_port, &self.directory, self.port)
         })?;
         Ok(())
     }
@@ -130,7 +130,7 @@ impl PgBouncer {
     }
 }
 
-/// Starts PgBouncer and its server. PgBouncer's URL and process come first in the result.
+/// Starts PgBouncer and a PostgreSQL server. PgBouncer's URL and process come first in the result.
 pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     user::make_directory(scratch.path())?;
     let installation = Installation::new(|program| scratch.program(program), &super::INITDB, &super::SERVER)?;
@@ -141,7 +141,7 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     Ok(Started { urls: vec![pool.url(), server.url()], processes: vec![pool.process, server.into_process()] })
 }
 
-fn spawn_server(
+fn spawn_pgbouncer(
     program: &Path,
     pooling: Pooling,
     server_port: u16,
