@@ -12,9 +12,9 @@ const MAX_UNITS_IN_EMULATOR: usize = 256;
 const EMULATOR_ENDPOINT: &str = "http://127.0.0.1:10000/devstoreaccount1";
 /// The maximum number of slashes in a blob name.
 const MAX_SLASHES: usize = 253;
-/// The length of the readable prefix of a hashed strict name.
+/// Under the strict name rule, how many characters of a hashed name stay readable.
 const READABLE_PREFIX_CHARS: usize = 100;
-/// The maximum length of a strict name without a hash.
+/// Under the strict name rule, longer names are hashed.
 const MAX_PLAIN_LENGTH: usize = 200;
 
 /// The name rule, prefix and limits of one container.
@@ -51,6 +51,7 @@ impl Naming {
         let name = blob.strip_prefix(self.prefix.trim_start_matches('/'))?;
         let is_hashed = match self.rule {
             NameRule::Strict => name.contains('~'),
+            // A SHA-512 hash in base 64 ends with `==`.
             _ => blob.ends_with("=="),
         };
         (!name.is_empty() && !is_hashed && self.blob(name).is_ok_and(|again| again == blob)).then(|| name.to_owned())
@@ -70,7 +71,7 @@ pub(crate) fn record_blob(lock_blob: &str, kind: &str) -> String {
     base + &suffix
 }
 
-/// Maps a name as the .NET library and its SDK do.
+/// Maps a name as the .NET library and the Azure SDK for .NET do.
 fn dotnet(name: &str, max_units: usize) -> String {
     let valid = make_valid(name);
     let mapped = match valid == name && utf16_len(name) <= max_units {
@@ -80,7 +81,8 @@ fn dotnet(name: &str, max_units: usize) -> String {
     // Azure treats backslashes as slashes, and the SDK omits leading slashes.
     let mapped = mapped.replace('\\', "/");
     let mapped = mapped.trim_start_matches('/');
-    // Hash a name with characters that Azure rejects. The .NET library can't lock it, so no compatibility is needed.
+    // If Azure rejects any character, hash the name. The .NET library can't lock such a name, so there is no mapping
+    // to match.
     match mapped.chars().any(is_forbidden) {
         true => {
             let plain: String = mapped.chars().map(|c| if is_forbidden(c) { '_' } else { c }).collect();
@@ -198,6 +200,7 @@ mod tests {
             assert_eq!(mapped(name), format!("{start}{}", sha(name)), "{name}");
         }
         let long = "x".repeat(1025);
+        // The hash takes 88 of the 1024 characters.
         assert_eq!(mapped(&long), "x".repeat(936) + &sha(&long));
         let deep = "a/".repeat(254) + "a";
         assert_eq!(mapped(&deep), "a/".repeat(253) + "aSLASHa" + &sha(&deep));

@@ -25,10 +25,10 @@ pub(crate) const WITHHELD_VARIABLE: &str = "PILOTMAN_BACKEND_WITHHELD";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inheritance {
     Kept,
-    /// The URL contains a secret. [`WITHHELD_VARIABLE`] is set instead, so that nested calls don't silently use the
-    /// default backend.
+    /// The URL contains a secret. [`WITHHELD_VARIABLE`] is set instead, so that a `pilotman` call inside the job
+    /// doesn't silently use the default backend.
     Withheld,
-    /// The job doesn't inherit the variable, because it doesn't name the backend in use.
+    /// The variable doesn't name the backend in use, so the job doesn't inherit it.
     Removed,
 }
 
@@ -45,7 +45,7 @@ pub(crate) enum Origin {
 pub(crate) struct Backend {
     url: String,
     pub(crate) origin: Origin,
-    /// The labels displayed with this holder.
+    /// The labels that are displayed when this process holds a lock.
     labels: Labels,
 }
 
@@ -98,7 +98,7 @@ impl Backend {
         self.connect_with_retry_option(false)
     }
 
-    /// Connects. With `retry_unreachable`, waits continue while the backend is unreachable.
+    /// Connects. With `retry_unreachable`, a waiter keeps waiting while the backend is unreachable.
     pub(crate) fn connect_with_retry_option(&self, retry_unreachable: bool) -> Result<Connection, Failure> {
         let open = |url: &str| {
             let locks = Locks::builder().use_url(url).labels(self.labels.clone()).build();
@@ -127,7 +127,7 @@ impl Backend {
         }
     }
 
-    /// Decides whether the job inherits the variable: only if it names this backend and has no secret.
+    /// Decides whether the job inherits [`VARIABLE`]. The variable must name this backend and contain no secret.
     pub(crate) fn inheritance(&self) -> Inheritance {
         match self.origin {
             Origin::Environment if secret::contains_secret(&self.url) => Inheritance::Withheld,
@@ -136,7 +136,8 @@ impl Backend {
         }
     }
 
-    /// Returns the URL without secrets. Omits the options, unless the URL has no host or path to name the server.
+    /// Returns the URL without secrets. Keeps the options only if the URL has neither a host nor a path, because the
+    /// options then name the server.
     pub(crate) fn server(&self) -> String {
         let shown = secret::redact(&self.url);
         match shown.split_once('?') {
@@ -145,12 +146,12 @@ impl Backend {
         }
     }
 
-    /// Returns the spellings of the server's address. Nested calls compare them to decide whether they use the same
-    /// server. No spelling contains a secret.
+    /// Returns the spellings of the server's address. A nested `pilotman` call compares the spellings to decide whether
+    /// it uses the same server as the outer call. No spelling contains a secret.
     pub(crate) fn server_spellings(&self) -> BTreeSet<String> {
         let (server, mut all) = (self.server(), BTreeSet::from([identity::servers(&self.url)]));
-        // Add the two spellings that older versions compare. Omit them if the nodes are redacted, because different
-        // quorums would then look the same.
+        // Add the two spellings that older versions of `pilotman` compare. Omit them if the Redlock nodes are redacted,
+        // because different sets of nodes would then look the same.
         if !server.to_lowercase().contains("node=***") {
             all.extend([identity::canonical(&server), server]);
         }

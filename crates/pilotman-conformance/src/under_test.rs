@@ -18,7 +18,7 @@ type EachCase = dyn Fn() -> (String, Box<dyn Any>) + Send + Sync;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct LoseHold<'a> {
-    /// The backend's namespace.
+    /// The backend's namespace; see [`UnderTest::new`].
     pub place: &'a str,
     /// The name of the lock, as the case passed it to `Locks`.
     pub name: &'a str,
@@ -104,8 +104,8 @@ impl UnderTest {
     }
 
     /// Sets a function that prepares the run, such as by starting a server. It returns the place, and a value that is
-    /// dropped at the end of the run. It is called once before the first case. It is not called for `--list`, nor in
-    /// child processes, which get the place from their parent.
+    /// dropped at the end of the run. The function is called once before the first case. It is not called for `--list`,
+    /// nor in child processes, which get the place from their parent.
     ///
     /// All cases share the returned place, so [`leak_check`](Self::leak_check) runs once, after the last case. A fixed
     /// [`place`](Self::place) is ignored. Use [`each_case`](Self::each_case) to give each case its own place.
@@ -118,24 +118,25 @@ impl UnderTest {
     }
 
     /// Sets a function that prepares a place for each case. It returns the place, and a value that is dropped after the
-    /// case, on the same thread. Use it instead of [`set_up`](Self::set_up). It is not called for `--list`, nor in
-    /// child processes.
+    /// case, on the same thread. The function is not called for `--list`, nor in child processes. Use this method
+    /// instead of [`set_up`](Self::set_up).
     pub fn each_case(mut self, prepare: impl Fn() -> (String, Box<dyn Any>) + Send + Sync + 'static) -> Self {
         self.each_case = Some(Box::new(prepare));
         self
     }
 
     /// Sets a hook that forces a hold to be lost, for example by deleting a key, removing a file or killing a session.
-    /// The hook returns `false` if it doesn't support the primitive, but must support mutexes if the backend claims
-    /// `loss`. If there is no hook or it returns `false`, the suite falls back to `force_release` where available.
+    /// The hook returns `false` if it doesn't support the primitive, but must support mutexes if the backend has the
+    /// `loss` capability. If there is no hook or it returns `false`, the suite falls back to `force_release` where
+    /// available.
     pub fn lose(mut self, lose: impl Fn(&LoseHold<'_>) -> bool + Send + Sync + 'static) -> Self {
         self.lose = Some(Box::new(lose));
         self
     }
 
-    /// Sets a function that checks a place after each case, when all locks are released. It must panic if something is
-    /// left. The suite itself always checks that each name can be acquired again. It also checks that no holders or
-    /// waiters remain, if the backend can report them.
+    /// Sets a function that checks a place after each case, when all locks are released. The function must panic if
+    /// anything was left behind. The suite itself always checks that each name can be acquired again. It also checks
+    /// that no holders or waiters remain, if the backend can report them.
     pub fn leak_check(mut self, check: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.leak_check = Some(Box::new(check));
         self
@@ -216,6 +217,7 @@ impl UnderTest {
         self.each_case.is_some()
     }
 
+    /// Returns whether a [`lose`](Self::lose) hook is set.
     pub(crate) fn has_lose(&self) -> bool {
         self.lose.is_some()
     }

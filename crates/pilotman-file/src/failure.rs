@@ -50,8 +50,8 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
     error.with_source(std::io::Error::from(errno)).with_advice(advice).no_effect(true)
 }
 
-/// Treats a damaged or inaccessible file as absent. Other errors, such as a lack of descriptors, say nothing about the
-/// file, so they remain errors.
+/// Treats a damaged or inaccessible file as absent. Other errors, such as running out of file descriptors, say nothing
+/// about the file, so they are passed on.
 pub(crate) fn skip_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
     match result {
         Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => {

@@ -17,11 +17,11 @@ use crate::shared::{Shared, lock};
 use crate::sizes::HeldPermitCounter;
 use crate::waiters::Waiters;
 
-/// The maximum number of permit files kept open. A semaphore up to this size can be searched without closing a file,
-/// which would wake waiters.
+/// The maximum number of permit files kept open. Closing a file wakes waiters. A semaphore up to this size can be
+/// searched without closing one.
 pub(crate) const MAX_SPARE_FILES: usize = 64;
-/// A semaphore with more than [`MAX_SPARE_FILES`] permits first tries random permits from a growing range of indexes
-/// (the *window*), so a mostly free semaphore creates few files.
+/// The initial size of the *window*. If a semaphore has more than [`MAX_SPARE_FILES`] permits, an attempt first tries
+/// random permits from a growing range of indexes, the window. A mostly free semaphore thus needs few files.
 const FIRST_WINDOW: u32 = 16;
 const TRIES_PER_WINDOW: u32 = 4;
 
@@ -43,7 +43,7 @@ pub(crate) struct Permits {
 struct State {
     /// Open files that this process has not locked.
     spare: Vec<(u32, Arc<LockFile>)>,
-    /// Counts the holders when other callers use a higher permit count.
+    /// Counts the held permits, in case other callers opened the semaphore with more permits.
     counter: HeldPermitCounter,
     /// Whether the last full search skipped a file that this process can't open.
     has_inaccessible_permits: bool,
@@ -86,7 +86,7 @@ impl Permits {
             hold.file
                 .unlock()
                 .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).may_have_taken_effect())?;
-            // Keep the file open: closing it would wake waiters that can't have the permit either.
+            // Keep the file open: closing it would wake waiters, which can't get the permit either.
             if state.spare.len() < MAX_SPARE_FILES {
                 state.spare.push((hold.index, hold.file.clone()));
             }
@@ -95,7 +95,7 @@ impl Permits {
     }
 
     fn find_permit(&self, state: &mut State, shared: &Shared, no_retry: bool) -> Result<Option<OpenFileHold>> {
-        // Close the spare files after an error, because one may never work again, as with a stale NFS handle.
+        // Close the spare files after an error, because one of them might be broken for good (a stale NFS handle).
         if let Some(hold) = self.try_spare(state, shared, no_retry).inspect_err(|_| state.spare.clear())? {
             return Ok(Some(hold));
         }
@@ -121,7 +121,7 @@ impl Permits {
             match self.try_index(state, shared, index, no_retry) {
                 Ok(None) => {}
                 Err(error) if error.kind() == ErrorKind::Misconfigured => {
-                    // Another user may have denied access to this file. Try the other permits, but give up after
+                    // Another user might have denied access to this file. Try the other permits, but give up after
                     // `MAX_SPARE_FILES` such errors.
                     unusable_files += 1;
                     if unusable_files == self.count.min(MAX_SPARE_FILES as u32) {
@@ -156,7 +156,7 @@ impl Permits {
                 state.spare.swap_remove(position);
             }
         }
-        // Start the next attempt elsewhere, so that processes don't compete for the same permits.
+        // Start the next attempt at a random spare file, so that processes don't compete for the same permits.
         if !state.spare.is_empty() {
             let offset = shared.random() as usize % state.spare.len();
             state.spare.rotate_left(offset);

@@ -48,7 +48,7 @@ pub(crate) type Row = Vec<Value>;
 pub(crate) type Arguments<'a> = &'a [(&'static str, Value)];
 
 /// A connection that is logged in. Don't use it after a [`Failure`] that [ends the session](Failure::ends_session), or
-/// after dropping any unfinished call other than [`Client::rows_until`].
+/// after dropping the future of an unfinished call. Only the future of [`Client::rows_until`] is safe to drop.
 pub(crate) trait Client: Send + 'static {
     /// Calls a procedure, and returns its status.
     fn call(

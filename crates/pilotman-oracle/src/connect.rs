@@ -18,9 +18,11 @@ use crate::worker::{self, Worker};
 const MAX_MODULE_BYTES: usize = 48;
 /// The maximum number of concurrent logins.
 const MAX_LOGINS: usize = 8;
-/// The number of threads that may hang in connects or abandoned calls, in addition to those of sessions in use.
+/// How many extra threads are allowed, besides one per session. They cover threads that hang in a login or in an
+/// abandoned call.
 const MAX_HUNG_THREADS: usize = 64;
-/// Separate limits for the control connections that kill sessions, so that hung session logins can't block a kill.
+/// Control connections are used to kill sessions. They have their own limits, so that ordinary logins that hang can't
+/// block a kill.
 const MAX_CONTROL_LOGINS: usize = 4;
 const MAX_CONTROL_THREADS: usize = 16;
 
@@ -96,8 +98,9 @@ impl Connector {
             Ok(answer) => answer,
             Err(failure) => return Err(failure::map_connect_error(&self.oracle, failure)),
         };
-        // A standby's locks are independent of the primary's.
+        // The outputs are the SID, the instance and the database role, in that order.
         let role = text(&answer, 2);
+        // A standby's locks are independent of the primary's.
         if role.as_deref().is_some_and(|role| role != "PRIMARY") {
             return Err(Error::misconfigured(format!(
                 "this database is a standby ({}), so its locks don't exclude the primary's clients",

@@ -24,7 +24,7 @@ pub(crate) struct NodeState {
 #[derive(Debug, Default)]
 struct State {
     path: Option<String>,
-    /// The transaction that created the node.
+    /// The id of the transaction that created the node.
     zxid: i64,
     /// When the node was last known to exist.
     seen_at: Option<Time>,
@@ -52,7 +52,8 @@ impl NodeState {
         Self { id, lock, state, creation_ended: Notify::new() }
     }
 
-    /// Records the result of the creation. Returns whether the node was abandoned meanwhile.
+    /// Records the result of the creation: the node's path and zxid, or `None` if it failed. Returns whether the node
+    /// was abandoned meanwhile.
     pub(crate) fn end_creation(&self, created: Option<(String, i64)>) -> bool {
         let mut state = lock(&self.state);
         state.is_creating = false;
@@ -81,7 +82,7 @@ impl NodeState {
         }
     }
 
-    /// Records whether a deletion has an unknown outcome.
+    /// Records whether a deletion was sent and its outcome is still unknown.
     pub(crate) fn set_deleting(&self, is_deleting: bool) {
         lock(&self.state).is_deleting = is_deleting;
     }
@@ -97,7 +98,7 @@ impl NodeState {
         lock(&self.state).zxid == stat.czxid
     }
 
-    /// Records that the node existed, according to a request that was sent at the time `sent`.
+    /// Records when the node was last known to exist. `sent` is when the request that finds or creates it was sent.
     pub(crate) fn set_seen(&self, sent: Time) {
         lock(&self.state).seen_at = Some(sent);
     }
@@ -159,7 +160,7 @@ impl NodeState {
         lock(&self.state).is_sweeping = false;
     }
 
-    /// Returns the reason if the node is gone or its lease has expired.
+    /// Returns why the hold was lost, if the node is gone or its lease has expired.
     pub(crate) fn loss(&self) -> Option<LossReason> {
         let state = lock(&self.state);
         if state.is_gone { Some(LossReason::Gone) } else { state.has_expired.then_some(LossReason::Expired) }

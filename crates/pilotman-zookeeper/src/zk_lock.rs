@@ -40,8 +40,9 @@ impl NodeOptions {
         Self { layout, acl, assume_path_exists, owner: OnceLock::new() }
     }
 
+    /// Records the description of this process when the backend starts.
     pub(crate) fn start(&self, environment: &Environment) {
-        // A backend belongs to one engine. If a second engine starts it, keep the first owner.
+        // A backend belongs to one engine. If a second engine starts it, keep the first description.
         let _ = self.owner.set(environment.process());
     }
 

@@ -17,7 +17,7 @@ const MAX_SLEEP: f64 = 0.800;
 /// A minimal polling client for a Redis key or a lock file.
 #[derive(Debug)]
 pub enum PlainLock {
-    /// A key with an expiry, set on a majority of these nodes.
+    /// Clients of the nodes, and a key. To lock is to set the key, with an expiry, on a majority of the nodes.
     Redis(Vec<Client>, String),
     /// An exclusive `flock`.
     File(File),

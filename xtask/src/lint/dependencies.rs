@@ -49,7 +49,8 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
     })
 }
 
-/// Returns whether a crate in the layer `from` may depend on one in `to`. `for_tests` means a dev-dependency.
+/// Returns whether a crate in the layer `from` is allowed to depend on a crate in `to`.
+/// `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     use Role::{Backend, Command, Conformance, Core, Facade, Session, Testkit, Tool};
     let always_allowed = match from {

@@ -39,12 +39,12 @@ fn violation_at(list: &[TokenTree], index: usize) -> Option<String> {
     }
     if is_punct(list.get(index), '#') {
         let attribute = bracketed(list.get(index + 1))?;
-        let conditional = is_ident(attribute.first(), "cfg_attr")
+        let is_conditionally_ignored = is_ident(attribute.first(), "cfg_attr")
             && matches!(attribute.get(1), Some(TokenTree::Group(group))
                 if group.stream().into_iter().any(|tree| is_ident(Some(&tree), "ignore")));
-        // A slow test may be ignored, because `cargo xtask test --full` still runs it.
+        // `#[ignore]` is allowed on a slow test, because `cargo xtask test --full` still runs it.
         let is_long = matches!(attribute.get(2), Some(reason) if reason.to_string().starts_with("\"long: "));
-        if (is_ident(attribute.first(), "ignore") && !is_long) || conditional {
+        if (is_ident(attribute.first(), "ignore") && !is_long) || is_conditionally_ignored {
             return Some("test is ignored: enable it, or use `#[ignore = \"long: …\"]` if it is just slow".to_owned());
         }
     }

@@ -23,12 +23,12 @@ pub(crate) fn measure(port: u16) -> Result<(), Failure> {
     measure_with_hold_time("hand-off-1ms", port, Duration::from_millis(1))
 }
 
-fn measure_with_hold_time(prefix: &str, port: u16, hold: Duration) -> Result<(), Failure> {
+fn measure_with_hold_time(prefix: &str, port: u16, hold_time: Duration) -> Result<(), Failure> {
     let work = |side: &str| Work {
         side: side.to_owned(),
         ports: vec![port],
         tasks: TASKS,
-        hold,
+        hold: hold_time,
         time: RUN_DURATION,
         rounds: usize::MAX,
     };

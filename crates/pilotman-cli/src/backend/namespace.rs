@@ -26,7 +26,7 @@ pub(super) fn options(url: &str) -> BTreeMap<String, String> {
             _ => None,
         };
     }
-    // PostgreSQL's default database has the name of the user.
+    // If the URL names no database, PostgreSQL uses the one that is named after the user.
     let has_path = address.splitn(4, '/').nth(3).is_some_and(|path| !path.is_empty());
     if let Some(user) = user.filter(|_| address.starts_with("postgres") && !has_path) {
         selected.entry("database".into()).or_insert(user);

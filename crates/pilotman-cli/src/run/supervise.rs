@@ -20,10 +20,10 @@ use super::wrapper::{Scope, Wrapper};
 use crate::events::{Event, Reporter};
 use crate::exit::Failure;
 
-/// The thread that watches for a lost lock starts after this time, so short jobs don't pay for it.
+/// The delay before the thread that watches for a lost lock starts. Short jobs thus avoid the cost of a thread.
 const LOSS_WATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// How often a lease is checked, to report that it is at risk.
+/// How often to check whether a lease is at risk.
 const RISK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often to resend `SIGKILL` to the process tree until the child is dead. New processes may appear in between.
@@ -81,7 +81,7 @@ pub(crate) struct Progress {
     last_ambiguous_signal: Option<(Signal, Moment)>,
     /// When the first `SIGKILL` was due.
     killing_since: Option<Moment>,
-    /// Whether the child was reported as overdue.
+    /// Whether the child was reported as overdue; see [`KILL_TIMEOUT`].
     overdue: bool,
     /// Whether the child was last seen stopped.
     is_child_stopped: bool,
@@ -89,9 +89,9 @@ pub(crate) struct Progress {
     stop: Option<Stop>,
     /// A `SIGCHLD` arrived, so an orphaned process that the guardian adopted may need reaping.
     should_reap_orphans: bool,
-    /// When the child ended, if the processes that it left behind (*leftovers*) must end too.
+    /// The time at which the child ended. Set only if the processes that it left behind (*leftovers*) must end too.
     child_ended_at: Option<Moment>,
-    /// Whether those processes were sent `SIGTERM`.
+    /// Whether the leftovers were sent `SIGTERM`.
     leftovers_signalled: bool,
     /// Whether the child had the terminal when it ended.
     had_terminal: bool,
@@ -194,11 +194,11 @@ impl Supervisor<'_> {
     }
 
     /// Sends `SIGTERM` to the processes that are still running one grace period after the child ended. Returns the time
-    /// until that is due.
+    /// until the signal is due.
     fn signal_leftovers(&mut self) -> Option<Duration> {
         let child_ended_at = self.progress.child_ended_at.filter(|_| !self.progress.leftovers_signalled)?;
-        let left = self.grace.checked_sub(child_ended_at.elapsed());
-        if left.is_none() {
+        let grace_left = self.grace.checked_sub(child_ended_at.elapsed());
+        if grace_left.is_none() {
             self.progress.leftovers_signalled = true;
             tree::terminate_all(None);
             tree::signal_all(Signal::SIGCONT, None);
@@ -209,7 +209,7 @@ impl Supervisor<'_> {
                  sent them TERM and waiting (interrupt pilotman to kill them)",
             );
         }
-        left
+        grace_left
     }
 
     /// Kills the whole tree, and returns the delay until the next round.
@@ -239,8 +239,8 @@ impl Supervisor<'_> {
         match signal {
             Signal::SIGCHLD => self.progress.should_reap_orphans = true,
             Signal::SIGCONT => {}
-            // This process reached its CPU limit, not the child, so ask the child to end instead of forwarding the
-            // signal.
+            // It was this process, not the child, that reached its CPU limit. So ask the child to end instead of
+            // forwarding the signal.
             Signal::SIGXCPU => self.child.signal(Signal::SIGTERM)?,
             _ => self.child.signal(signal)?,
         }
@@ -256,7 +256,7 @@ impl Supervisor<'_> {
         self.child.signal(Signal::SIGCONT)
     }
 
-    /// Reaps the exited child. Its process group id can be reused once it is reaped, so the group is signalled first.
+    /// Reaps the exited child. Its process group is signalled first, because reaping frees the group's id for reuse.
     fn handle_exit(&mut self, hold: Option<&Hold>) -> Result<Status, Failure> {
         let loss = hold.filter(|_| !self.progress.lost).and_then(Hold::loss);
         self.progress.lost |= loss.is_some();
@@ -350,18 +350,18 @@ impl Supervisor<'_> {
     }
 
     /// Continues the child after the wrapper has continued.
-    fn handle_resume(&mut self, stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
+    fn handle_resume(&mut self, wrapper_stopped: bool, watch: &LossWatch) -> Result<(), Failure> {
         let Some(Stop { by_terminal, had_terminal }) = self.progress.stop.take() else { return Ok(()) };
-        if !stopped {
-            // The wrapper's group is orphaned, so it didn't stop. Send SIGHUP if the child needs the terminal, as the
-            // kernel would.
+        if !wrapper_stopped {
+            // The wrapper didn't stop, because its process group is orphaned. If the child needs the terminal, send
+            // SIGHUP as the kernel would.
             if by_terminal {
                 self.child.signal(Signal::SIGHUP)?;
             }
             return self.resume();
         }
         if watch.loss_reason.get().is_some() && self.on_lost == OnLost::Kill {
-            // The child must not continue without its lock. `check_hold` ends it.
+            // The child must not continue without its lock. `check_hold` ends the child.
             return Ok(());
         }
         self.terminal.lend_again(self.child.pid(), had_terminal);
@@ -376,7 +376,8 @@ struct LossWatch {
     listening: bool,
     /// That thread couldn't start, so the supervisor polls the hold.
     polls: bool,
-    /// Local locks are polled only as a last resort: the check is a system call, which hangs if the file system does.
+    /// Whether the locks are on this machine. Such locks are polled only as a last resort: the check is a system call,
+    /// which hangs if the file system does.
     is_local: bool,
     /// Why the hold was lost.
     loss_reason: Arc<OnceLock<LossReason>>,

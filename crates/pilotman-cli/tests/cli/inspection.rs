@@ -47,7 +47,7 @@ fn holders_are_shown_with_pid_of_wrapper() {
 }
 
 #[test]
-fn list_shows_names() {
+fn list_subcommand_shows_names() {
     let scratch = Scratch::new();
     assert_eq!(code(&scratch.run(&["list"])), 0, "a missing directory means that there are no locks");
     assert_eq!(json(&out(&scratch.run(&["list", "--json"]))), json("[]"));
@@ -62,7 +62,7 @@ fn list_shows_names() {
 }
 
 #[test]
-fn name_prints_lock_file() {
+fn name_subcommand_prints_lock_file() {
     let scratch = Scratch::new();
     let name = |arguments: &[&str]| out(&scratch.run(&[&["name"], arguments].concat()));
     assert!(name(&["x"]).starts_with(scratch.path("locks").to_str().unwrap()));

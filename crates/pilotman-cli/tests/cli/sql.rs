@@ -70,7 +70,7 @@ fn job_runs_under_a_lock_and_others_wait_for_it() {
         }
         let status = server.status();
         assert_eq!((&status["held"], status["holders"].as_array().unwrap().len()), (&true.into(), 1), "{status}");
-        // Killing the holder ends its session, and so its lock.
+        // Dropping `holder` kills its process. That ends its session, which frees the lock.
         drop(holder);
         let output = waiter.wait_with_output().unwrap();
         assert_eq!((code(&output), out(&output).as_str()), (0, "next\n"), "{output:?}");
@@ -171,6 +171,7 @@ fn doctor_finds_nothing_that_endangers_locks() {
     }
 }
 
+/// A force release of the holders that `inspect` returned doesn't affect a later holder.
 #[test]
 fn force_release_spares_holder_that_was_not_shown() {
     for server in Server::all("shown") {

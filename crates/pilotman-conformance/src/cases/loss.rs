@@ -94,6 +94,7 @@ fn release_while_watched(ctx: &Ctx) {
     }
 }
 
+/// Releasing or dropping a lost hold doesn't affect the next holder.
 fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
     let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
     for dropped in [true, false] {
@@ -119,7 +120,7 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
 fn ends_the_work(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let lock = client.mutex(&name);
-    let (sender, held) = std::sync::mpsc::channel();
+    let (sender, started) = std::sync::mpsc::channel();
     let mutex = client.locks.mutex(&name);
     let work = ctx.handle().spawn(async move {
         mutex
@@ -130,7 +131,7 @@ fn ends_the_work(ctx: &Ctx) {
             })
             .await
     });
-    held.recv_timeout(STEP_TIMEOUT).expect("the work should start");
+    started.recv_timeout(STEP_TIMEOUT).expect("the work should start");
     // The `lose` hook needs the guard, which `run` owns, so use `force_release` instead.
     let other = ctx.client();
     if ctx.capabilities.force_release {
@@ -165,6 +166,7 @@ fn is_told_after_the_work(ctx: &Ctx) {
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
 }
 
+/// If the lock is not lost, `run` returns the result of its closure.
 fn work_without_loss_returns(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.mutex_name());
     let async_mutex = client.locks.mutex(&name);

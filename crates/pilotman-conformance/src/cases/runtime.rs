@@ -44,7 +44,7 @@ fn drop_in_a_plain_thread(ctx: &Ctx, primitive: Exclusive) {
 
 fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
     let other = ctx.client();
-    for background in [true, false] {
+    for in_background in [true, false] {
         let (client, held_name, awaited_name) = (ctx.client(), ctx.mutex_name(), ctx.mutex_name());
         let blocker = other.mutex(&awaited_name).take();
         let runtime =
@@ -60,7 +60,7 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
         runtime.spawn(async move { drop(waiting.acquire().await) });
         taken.recv_timeout(STEP_TIMEOUT).expect("the task should get the lock");
         std::thread::sleep(settle_time());
-        match background {
+        match in_background {
             true => runtime.shutdown_background(),
             false => drop(runtime),
         }
@@ -117,6 +117,7 @@ fn a_runtime_without_timers_or_io(ctx: &Ctx) {
     pollster::block_on(async { mutex.acquire_timeout(STEP_TIMEOUT).await.unwrap().release().await }).unwrap();
 }
 
+/// Dropping a guard releases the lock even while the caller's runtime is blocked.
 fn a_blocked_runtime_is_no_obstacle(ctx: &Ctx) {
     let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
     let runtime = Builder::new_current_thread().enable_all().build().expect("can't build a runtime");

@@ -7,8 +7,8 @@ use crate::{Error, Result};
 /// The schedule on which a contended lock is left free, so that programs that poll for it don't starve.
 ///
 /// A *turn* is an interval in which only non-waiting attempts can get the lock. Time is divided into periods. If a
-/// contended hold spans the end of a period, its release starts a turn. There is thus one turn per period, no matter
-/// how often or how long clients wait. Clients need only a clock to agree on the schedule.
+/// contended lock is held across the end of a period, its release starts a turn. There is thus one turn per period, no
+/// matter how often or how long clients wait. To agree on the schedule, clients need only a clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeTurns {
     period: Duration,

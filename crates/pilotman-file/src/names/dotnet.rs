@@ -6,12 +6,13 @@ use unicode_properties::{GeneralCategory, UnicodeGeneralCategory};
 /// The maximum length of a file name in UTF-16 units: the readable prefix, the hash and the extension.
 const PORTABLE_LENGTH: usize = 64;
 const HASH_LENGTH: usize = 32;
+/// The length of the shortest form of a file name: a truncated hash.
 const MIN_LENGTH: usize = 12;
 const EXTENSION: &str = ".lock";
 const READABLE_LENGTH: usize = PORTABLE_LENGTH - HASH_LENGTH - EXTENSION.len();
 
-/// Returns the file name in the longest form that has at most `max_bytes` bytes, or `None` if not even the shortest
-/// form fits.
+/// Returns the longest of three forms that fits in `max_bytes`: the full file name, the hash alone, or a truncated
+/// hash. Returns `None` if no form fits.
 pub(super) fn file_name(name: &str, max_bytes: usize) -> Option<String> {
     let hash = hash(name, HASH_LENGTH);
     let portable = format!("{}{hash}{EXTENSION}", readable(name));
@@ -46,7 +47,7 @@ fn readable_unit(unit: u16) -> char {
 pub(super) fn hash(name: &str, length: usize) -> String {
     const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
     let digest = Sha512::digest(name.as_bytes());
-    let bit = |at: usize| usize::from(digest[at / 8] >> (at % 8) & 1);
+    let bit = |index: usize| usize::from(digest[index / 8] >> (index % 8) & 1);
     (0..length)
         .map(|character| (0..5).fold(0, |value, offset| value | bit(character * 5 + offset) << offset))
         .map(|value| char::from(ALPHABET[value]))
@@ -90,8 +91,8 @@ mod tests {
 
     #[test]
     fn letters_and_digits_match_dotnet() {
-        // Rust's `is_alphanumeric` also accepts the fraction, the Roman numeral, the combining mark and the circled
-        // letter.
+        // Unlike .NET, Rust's `is_alphanumeric` accepts the fraction, the Roman numeral, the combining mark and the
+        // circled letter.
         assert_eq!(readable("é ü߀½ⅧⒶ中\u{345}-٣"), "é_ü߀___中__٣");
         assert_eq!(readable("🦉x"), "__x");
         assert_eq!(readable("𝒳"), "__");
@@ -116,6 +117,7 @@ mod tests {
         for (character, count) in counts.iter().enumerate() {
             let character = character as u8;
             if character.is_ascii_uppercase() || (b'2'..=b'7').contains(&character) {
+                // A hash is as long as the alphabet, so each character appears once per name on average.
                 assert!(count.abs_diff(names) < names / 10, "{}: {count}", character as char);
             } else {
                 assert_eq!(*count, 0);

@@ -106,7 +106,7 @@ async fn failed_attempt_leaves_no_lock() {
     let database = Database::start();
     let locks = locks(&database);
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();
-    // The first error leaves the session usable. The second ends the session, so a new one is opened.
+    // ORA-20001 leaves the session usable. ORA-00600 ends the session, so a new one is opened.
     database.fail_next(20_001, "ORA-20001: raised by a trigger");
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!(error.has_no_effect() && error.to_string().contains("ORA-20001"), "{error}");
@@ -165,6 +165,7 @@ async fn connecting_to_a_silent_listener_times_out() {
         let error = locks.mutex("m").acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(start.elapsed() < Duration::from_secs(6), "attempt {nth} took {:?}", start.elapsed());
+        // By the last attempt, hung logins have used up the limit on concurrent logins.
         if nth == 11 {
             assert!(error.to_string().contains("earlier logins"), "{error}");
         }
@@ -175,7 +176,7 @@ async fn connecting_to_a_silent_listener_times_out() {
     drop(listener);
 }
 
-/// The thin driver connects to something that is not a database. It must return an error for any response.
+/// The thin driver connects to a server that is not a database. The attempt must fail, whatever that server responds.
 #[cfg(feature = "thin")]
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_response_is_an_error_with_thin_driver() {

@@ -14,13 +14,13 @@ use pilotman_os::{OsBackend, OsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The limit for steps that should time out quickly. It allows for a busy machine, but is below the two seconds that
-/// they would take if they ignored their timeouts.
+/// The limit for steps that should time out quickly. It allows for a busy machine, but is below two seconds. A step
+/// that ignored its timeout would wait that long for the stopped process.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(1900);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 
-/// The layout of the table's *members* (per-process slots) and hash buckets.
+/// The layout of the shared lock table: its *members* (per-process slots) and hash buckets.
 const MEMBERS_OFFSET: u64 = 4096;
 const MEMBER_BYTES: u64 = 64;
 const BUCKETS_OFFSET: u64 = MEMBERS_OFFSET + 2048 * MEMBER_BYTES;
@@ -76,7 +76,7 @@ impl Stopped {
             table.read_exact_at(&mut bytes, offset).unwrap();
             u32::from_ne_bytes(bytes)
         };
-        // A member's first field is its thread id, and the fourth is its pid.
+        // A member's fields have four bytes each. The first is its thread id, and the fourth is its pid.
         let member = (0..2048)
             .map(|index| MEMBERS_OFFSET + index * MEMBER_BYTES)
             .find(|offset| read_u32(offset + 12) == child.id())
@@ -87,24 +87,24 @@ impl Stopped {
         let (_, key) = physical.rsplit_once('-').unwrap();
         let bucket = u64::from_str_radix(&key[..16], 16).unwrap() % 4096;
         let stopped = Self { child, table, latch: BUCKETS_OFFSET + bucket * BUCKET_BYTES };
-        stopped.write(thread);
+        stopped.set_latch(thread);
         stopped
     }
 
     /// Sets the latch's futex word.
-    fn write(&self, word: u32) {
+    fn set_latch(&self, word: u32) {
         self.table.write_all_at(&word.to_ne_bytes(), self.latch).unwrap();
     }
 
     /// Simulates the process finishing its operation, by clearing the latch.
     fn continues(&mut self) {
-        self.write(0);
+        self.set_latch(0);
     }
 
-    /// Kills the process, and marks the latch as the kernel would.
+    /// Kills the process, and sets `FUTEX_OWNER_DIED` in the latch, as the kernel would.
     fn dies(&mut self) {
         self.dies_unnoticed();
-        self.write(0x4000_0000);
+        self.set_latch(0x4000_0000);
     }
 
     /// Kills the process, and leaves the latch unmarked.
@@ -181,7 +181,7 @@ fn waiter_gets_lock_when_stopped_process_continues_or_dies() {
     for end in [Stopped::continues as fn(&mut Stopped), Stopped::dies, Stopped::dies_unnoticed] {
         let mut stopped = Stopped::owning_latch(directory.path(), &locks);
         let waiting = locks.mutex("a");
-        // On a very busy machine, the wait may fail because it takes too long.
+        // On a very busy machine, the latch can stay held so long that the wait fails. Retry in that case.
         let waiter = std::thread::spawn(move || {
             let start = Instant::now();
             loop {
@@ -212,7 +212,7 @@ fn failed_release_is_retried() {
     drop(permit);
     assert!(locks.semaphore("s", 2).try_acquire().unwrap().is_some(), "other buckets are not blocked");
     stopped.continues();
-    // Only the background retry can release it now: `inspect` makes no attempt.
+    // Only the background retry can release `a` now, because `inspect` doesn't try to acquire it.
     eventually("the lock is released", || locks.inspect("a", Primitive::Mutex).unwrap().holders.is_empty());
     assert!(locks.mutex("a").try_acquire().unwrap().is_some());
 }

@@ -1,8 +1,9 @@
 //! Models how a client enrolls nodes, and lifts their quarantine if none of the nodes has ever been used.
 //!
-//! To *enroll* a node is to give it a membership record with a quarantine and a nonce. A node has a nonce only until it
-//! can vote. If all nodes have one, the client *claims* each node by replacing the nonce that it read with its own. It
-//! then lifts the quarantine of each node that still has the client's nonce.
+//! To *enroll* a node is to give it a membership record with a quarantine and a nonce. A node loses its nonce once it
+//! can vote. The client reads every node's nonce. If all nodes have one, the client *claims* each node: if the node's
+//! nonce is unchanged, the client replaces it with its own. The client then lifts the quarantine of each node that
+//! still has the client's nonce.
 
 use super::state::{EnrollPhase, Nonce, Progress, Record, State};
 use super::{Mutant, Quarantine};
@@ -46,9 +47,10 @@ impl Quarantine {
             EnrollPhase::Claiming => {
                 let node = &mut state.nodes[node_index];
                 node.check_record(self.setup.lease);
-                let is_same = node.progress[client] == Progress::Same || self.has_mutant(Mutant::ClaimsAnyNonce);
+                let is_nonce_unchanged =
+                    node.progress[client] == Progress::Same || self.has_mutant(Mutant::ClaimsAnyNonce);
                 node.progress[client] = Progress::Done;
-                if is_same && node.record.is_some_and(|record| record.nonce.is_some()) {
+                if is_nonce_unchanged && node.record.is_some_and(|record| record.nonce.is_some()) {
                     node.set_nonce(own_nonce);
                 } else if !self.has_mutant(Mutant::LiftsWithSomeClaims) {
                     return state.start_phase(client, EnrollPhase::Asking);
@@ -63,8 +65,8 @@ impl Quarantine {
                 let node = &mut state.nodes[node_index];
                 node.check_record(self.setup.lease);
                 node.progress[client] = Progress::Done;
-                let lifts = |record: Record| record.nonce == own_nonce || lifts_any_nonce && record.nonce.is_some();
-                if node.record.is_some_and(lifts) {
+                let can_lift = |record: Record| record.nonce == own_nonce || lifts_any_nonce && record.nonce.is_some();
+                if node.record.is_some_and(can_lift) {
                     node.set_nonce(None);
                     node.record.iter_mut().for_each(|record| record.left = 0);
                 }

@@ -9,7 +9,7 @@ use std::hash::{Hash, Hasher};
 use super::{CLIENTS, NODES, START_TIME, Setup};
 use crate::explore::fingerprint;
 
-/// The owner of a key whose client has finished.
+/// The `owner` value for a key whose client has finished.
 const NOBODY: u8 = CLIENTS as u8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -44,7 +44,7 @@ impl PendingRequest {
 /// A client's view of a node, and its request in flight to that node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
-    /// The client believes that it has the key.
+    /// The client believes that it holds the lock's key on this node.
     pub(super) valid: bool,
     /// The token that the node gave.
     pub(super) given: Option<u8>,
@@ -90,6 +90,7 @@ pub(super) struct Node {
     pub(super) counter: Option<u8>,
     /// The node has issued a token in this tick.
     pub(super) has_issued: bool,
+    /// Whether the node is in quarantine.
     pub(super) quarantine: bool,
     /// The remaining downtime.
     pub(super) downtime: u8,
@@ -137,9 +138,11 @@ pub struct State {
     /// The token of the last holder.
     pub(super) last: u8,
     pub(super) now: u8,
-    /// How many more tokens the nodes may give. `losses` and `ticks` count down in the same way.
+    /// How many more tokens the nodes can give.
     pub(super) tokens: u8,
+    /// How many more times a node can lose its data.
     pub(super) losses: u8,
+    /// How many more ticks can pass.
     pub(super) ticks: u8,
 }
 
@@ -173,6 +176,7 @@ impl State {
         }
     }
 
+    /// Resets the client to `Acquiring`. Its keys stay on the nodes, owned by [`NOBODY`].
     pub(super) fn end(&mut self, client: usize) {
         self.clients[client] = Phase::Acquiring;
         for node in &mut self.nodes {
@@ -213,8 +217,8 @@ impl fmt::Display for State {
             }
             for (client, link) in node.links.iter().enumerate().filter(|(_, link)| **link != Link::NEW) {
                 write!(f, "; {}", name(client))?;
-                for (word, is) in [("valid", link.valid), ("raised", link.raised)] {
-                    write!(f, "{}", if is { format!(" {word}") } else { String::new() })?;
+                for (word, is_set) in [("valid", link.valid), ("raised", link.raised)] {
+                    write!(f, "{}", if is_set { format!(" {word}") } else { String::new() })?;
                 }
                 if let Some(given) = link.given {
                     write!(f, " given {given}")?;

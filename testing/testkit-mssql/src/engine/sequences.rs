@@ -11,6 +11,7 @@ use crate::wire::types::Type;
 #[derive(Debug, Clone)]
 pub(crate) struct Sequence {
     pub(crate) object_id: i64,
+    /// The data type of the values.
     pub(crate) kind: Type,
     pub(crate) start: i64,
     pub(crate) increment: i64,

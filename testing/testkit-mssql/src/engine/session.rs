@@ -33,6 +33,7 @@ pub(crate) enum Interrupt {
 #[derive(Debug, Clone)]
 pub(crate) struct Activity {
     pub(crate) database: String,
+    /// Whether the session is executing a request.
     pub(crate) running: bool,
     /// `@@TRANCOUNT`.
     pub(crate) transactions: u32,
@@ -49,7 +50,7 @@ pub(crate) struct Session {
     pub(crate) program: String,
     pub(crate) client: SocketAddr,
     pub(crate) encrypted: bool,
-    /// Signals an event that ends a wait. Used with the mutex of the lock table.
+    /// Wakes the session from a wait, such as a wait for a lock. Used with the mutex of the lock table.
     pub(crate) woken: Condvar,
     stream: TcpStream,
     activity: Mutex<Activity>,
@@ -57,6 +58,7 @@ pub(crate) struct Session {
     attentions: AtomicU64,
     /// How many attentions have been acknowledged.
     acknowledged: AtomicU64,
+    /// Whether the client disconnected or sent invalid TDS.
     gone: AtomicBool,
     killed: AtomicBool,
     inbox: Mutex<VecDeque<Item>>,

@@ -20,14 +20,14 @@ pub(super) struct Clock {
 impl Clock {
     /// Creates a clock with no offset, backed by a file in this directory.
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
-        let clock = Self { file: directory.join("clock"), preload: library()? };
+        let clock = Self { file: directory.join("clock"), preload: find_libfaketime()? };
         clock.set(0)?;
         Ok(clock)
     }
 
     /// Sets the offset in seconds.
     pub(super) fn set(&self, seconds: i64) -> io::Result<()> {
-        // The library may read the file at any moment, so replace it atomically.
+        // libfaketime might read the file at any moment, so replace it atomically.
         let new = self.file.with_extension("new");
         fs::write(&new, format!("{seconds:+}s\n"))?;
         fs::rename(new, &self.file)
@@ -54,7 +54,7 @@ impl Clock {
     }
 }
 
-/// Removes libfaketime's shared memory, which remains after a kill.
+/// Removes libfaketime's shared memory, which a killed process leaves behind.
 pub(super) fn remove_shared_memory(pid: u32) {
     for name in [format!("faketime_shm_{pid}"), format!("sem.faketime_sem_{pid}")] {
         // Ignore errors: other versions of the library might not create these files.
@@ -62,7 +62,7 @@ pub(super) fn remove_shared_memory(pid: u32) {
     }
 }
 
-fn library() -> io::Result<PathBuf> {
+fn find_libfaketime() -> io::Result<PathBuf> {
     // The directory depends on the architecture.
     let found = fs::read_dir("/usr/lib")?
         .filter_map(|entry| Some(entry.ok()?.path().join("faketime").join(LIBRARY)))
