@@ -34,7 +34,7 @@ pub(crate) fn has_code(error: &SdkError, codes: &[&str]) -> bool {
     service_error(error).is_some_and(|response| codes.contains(&response.code))
 }
 
-/// Returns whether the blob doesn't exist. A response to `HEAD` has no body, and may have no code.
+/// Returns whether the blob doesn't exist. A response to `HEAD` has no body, so it might lack an error code.
 pub(crate) fn is_missing_blob(error: &SdkError) -> bool {
     service_error(error).is_some_and(|response| {
         response.status == 404
@@ -87,7 +87,8 @@ pub(crate) fn is_transient(error: &SdkError) -> bool {
     }
 }
 
-/// Returns whether a credential that failed may succeed a moment later, because only its connection failed.
+/// Returns whether the error, or an SDK error that it wraps, is transient. If so, a failed request for an access token
+/// is worth retrying.
 pub(crate) fn has_transient_cause(error: &SdkError) -> bool {
     let inner = || error.get_ref().and_then(|inner| inner.downcast_ref::<SdkError>());
     is_transient(error) || inner().is_some_and(has_transient_cause)
@@ -104,7 +105,7 @@ pub(crate) fn is_auth_failure(error: &SdkError) -> bool {
         || service_error(error).is_some_and(|response| matches!(response.status, 401 | 403))
 }
 
-/// Returns the error of a request that was not sent, because it could not be signed.
+/// Returns the error for a request that could not be signed, and so was not sent.
 pub(crate) fn not_signed(error: Error) -> SdkError {
     let text = error.to_string();
     SdkError::with_error(SdkKind::Credential, error, text)
@@ -184,7 +185,8 @@ fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
     error.no_effect(is_rejected)
 }
 
-/// Returns the innermost cause of an error, without URLs, which may contain a SAS.
+/// Returns `: ` followed by the error's innermost cause. Returns an empty string if there is no cause, or if it is a
+/// `reqwest` error: those quote the URL, which can contain a shared access signature (SAS).
 fn cause(error: &SdkError) -> String {
     innermost(error).map_or_else(String::new, |cause| format!(": {}", printable(&cause)))
 }
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_have_kind_and_code_of_response() {
+    fn response_determines_error_kind_and_its_code_is_quoted() {
         for (status, code, kind, has_no_effect) in [
             (403, "AuthenticationFailed", ErrorKind::Misconfigured, true),
             (401, "", ErrorKind::Misconfigured, true),

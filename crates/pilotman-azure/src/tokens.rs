@@ -1,4 +1,4 @@
-//! Issues fencing tokens from a counter in the blob's metadata, which is written under the lease.
+//! Issues fencing tokens from a counter in the blob's metadata. Only the holder of the lease writes the counter.
 //!
 //! A deletion, an upload or a failover can remove the counter or roll it back. To keep tokens increasing even then, the
 //! counter is raised to the time at which the service granted the lease, in microseconds since 1970.
@@ -21,11 +21,11 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 
 /// Returns the next token of a held lease. Takes one request, or two if the properties of the blob are unknown.
 pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &BlobLease) -> Result<u64> {
-    let mut known = lease.properties().clone();
+    let mut known_properties = lease.properties().clone();
     for _ in 0..MAX_TRIES {
-        let mut properties = match known.take() {
+        let mut properties = match known_properties.take() {
             Some(properties) => properties,
-            None => properties(store, blob).await?,
+            None => read_properties(store, blob).await?,
         };
         let mut token = next_value(&properties)?;
         if let Some(seen) =
@@ -53,7 +53,7 @@ pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &Blo
     Err(Error::unavailable("can't write the fencing token: the blob keeps changing under the lease"))
 }
 
-async fn properties(store: &Store, blob: &Blob) -> Result<Properties> {
+async fn read_properties(store: &Store, blob: &Blob) -> Result<Properties> {
     match retry(store, || blob.properties()).await.answer {
         Ok(properties) => Ok(properties),
         Err(error) if failure::is_missing_blob(&error) => Err(Error::lost(LossReason::Gone)),
@@ -61,11 +61,11 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Properties> {
     }
 }
 
-/// Raises a token that is behind the service's clock. The service reports whole seconds, so the local clock supplies
-/// the fraction.
+/// Returns `token`, or the service's time in microseconds if the token is not ahead of it. The service reports whole
+/// seconds, so the local clock supplies the fraction.
 fn raise_to_clock(token: u64, service_seconds: u64, local_micros: u64) -> u64 {
-    let second = service_seconds * MICROS_PER_SECOND;
-    if token > second { token } else { local_micros.clamp(second, second + MICROS_PER_SECOND - 1) }
+    let second_start = service_seconds * MICROS_PER_SECOND;
+    if token > second_start { token } else { local_micros.clamp(second_start, second_start + MICROS_PER_SECOND - 1) }
 }
 
 /// Returns the counter plus one.

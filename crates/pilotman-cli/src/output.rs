@@ -11,7 +11,8 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
 
 /// Prints `text`. Returns `false` if the reader is gone.
 pub(crate) fn try_print(text: &str) -> Result<bool, Failure> {
-    // Turn a write beyond `ulimit -f` into an error. Blocking a valid signal can't fail.
+    // With SIGXFSZ blocked, a write that exceeds `ulimit -f` returns an error instead of killing the process.
+    // Blocking a valid signal can't fail.
     #[cfg(unix)]
     let _ = nix::sys::signal::SigSet::from(nix::sys::signal::SIGXFSZ).thread_block();
     let mut out = stdout().lock();

@@ -7,8 +7,8 @@ use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 mod dotnet;
 
-/// The longest path that a system call accepts, without its NUL. This is Linux's limit, the largest of the common ones;
-/// other systems refuse longer paths themselves.
+/// The longest path that a system call accepts, not counting the final NUL. This is Linux's limit, the largest among
+/// common systems. The others enforce their lower limits themselves.
 const PATH_MAX: usize = 4095;
 /// The maximum length of a file name, in bytes.
 const NAME_MAX: usize = 255;
@@ -83,7 +83,7 @@ pub(crate) fn map(directory: &Path, rule: NameRule, name: &str) -> Result<BaseNa
     Ok(BaseName { directory: directory.to_owned(), file: file.into(), is_exact: false })
 }
 
-/// Returns how many bytes of a path are left for a file name in `directory`.
+/// Returns how many bytes a file name in `directory` can have before its path exceeds [`PATH_MAX`].
 fn room_for_name(directory: &Path) -> usize {
     let length = directory.as_os_str().len();
     let slash = usize::from(directory != Path::new("/"));
@@ -98,17 +98,18 @@ fn too_long(directory: &Path) -> Error {
     .with_advice("use a directory with a shorter path")
 }
 
-/// Builds a file name from a readable prefix and a SHA-512 hash, truncated to 260 bits. The .NET rule never produces
-/// the `.lck` extension.
+/// Builds a file name from a readable prefix and the first 260 bits of a SHA-512 hash (52 base-32 characters). The
+/// .NET rule never produces the `.lck` extension, so the two rules can't collide.
 fn strict(name: &str) -> String {
     format!("{}-{}.lck", dotnet::readable(name), dotnet::hash(name, 52))
 }
 
 /// Returns whether the .NET rule or the strict rule may have produced this file name.
 pub(crate) fn is_mapped(file: &str) -> bool {
-    let hash_only =
+    // If the directory's path is very long, the .NET rule uses only a base-32 hash of 32 or 12 characters.
+    let is_hash_only =
         matches!(file.len(), 12 | 32) && file.bytes().all(|b| b.is_ascii_uppercase() || (b'2'..=b'7').contains(&b));
-    file.ends_with(".lock") || file.ends_with(".lck") || hash_only
+    file.ends_with(".lock") || file.ends_with(".lck") || is_hash_only
 }
 
 fn exact(directory: &Path, name: &str) -> Result<BaseName> {
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_names_differ_for_any_difference() {
+    fn strict_rule_maps_different_names_to_different_files() {
         let long = "x".repeat(10_000);
         let names = ["a/b", "a_b", "A_b", "a b", &long, &format!("{long}y"), "é", "e\u{301}", "..", "🦉🦉"];
         let files: std::collections::HashSet<_> = names.iter().map(|name| strict(name)).collect();

@@ -17,7 +17,8 @@ use crate::lock_path::LockPath;
 
 /// The maximum size of a *note*: the lock's kind and name, written into its file for `list`. A longer note is omitted.
 const MAX_NOTE_BYTES: usize = 4096;
-/// Temp directory cleaners (systemd-tmpfiles) skip files with the sticky bit. The bit has no other effect.
+/// Programs that clean temporary directories (systemd-tmpfiles) skip files that have the sticky bit. The system
+/// otherwise ignores this bit on files.
 const STICKY: u32 = if cfg!(target_os = "linux") { 0o1000 } else { 0 };
 
 /// How to open a file.
@@ -66,8 +67,8 @@ pub(crate) fn open_existing(lock_path: &LockPath, trust: Trust, access: Access) 
     }
 }
 
-// These flags keep an open from following a link, waiting for a FIFO or acquiring a controlling terminal, and keep
-// children from inheriting the descriptor.
+// With these flags, `openat` doesn't follow a link, wait for a FIFO or acquire a controlling terminal, and children
+// don't inherit the descriptor.
 fn flags() -> OFlags {
     OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY
 }
@@ -85,8 +86,8 @@ fn open_in(
     let remote = is_remote(directory);
     let opened = match access {
         Access::Write => open(OFlags::RDWR),
-        // A user-chosen file may be a program, which can't be executed while it is open for writing. Remote files are
-        // the exception: file servers grant exclusive locks only on writable descriptors.
+        // Open a user-chosen file read-only: it might be a program, which can't be executed while it is open for
+        // writing. Remote files are the exception: file servers grant exclusive locks only on writable descriptors.
         Access::Lock if lock_path.is_user_chosen && !remote => open(OFlags::RDONLY),
         // Read-only files and running programs can be locked too.
         Access::Lock => open(OFlags::RDWR).or_else(|errno| match errno {
@@ -120,7 +121,7 @@ pub(crate) fn set_sticky_bit(file: impl AsFd, stat: &Stat, trust: Trust) {
     }
 }
 
-/// Returns the error for a file that can't be opened. If a permission is missing, it names the owner and mode.
+/// Returns the error for a file that can't be opened. If access is denied, the error names the file's owner and mode.
 fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error {
     let error = failed("can't open", &lock_path.path, errno);
     if !matches!(errno, Errno::ACCESS | Errno::PERM) {

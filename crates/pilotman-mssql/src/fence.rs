@@ -20,8 +20,8 @@
 //! }
 //! ```
 //!
-//! **Call `admit` before you read what the write depends on.** `admit` waits for open transactions of earlier holders,
-//! so anything read before the call may be stale.
+//! **Call `admit` before you read the data that the write depends on.** `admit` waits for open transactions of earlier
+//! holders, so anything read before the call may be stale.
 //!
 //! **Unverified against a real server**: no SQL Server was available, and the test stand-in has no tables. To test
 //! fenced writes on your server, run
@@ -37,8 +37,8 @@
 //!     fence_token bigint NOT NULL DEFAULT 0;
 //! ```
 //!
-//! [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] then go into the `UPDATE`. If it changes no row, a newer holder has written, or
-//! the row is missing:
+//! [`SET_ROW`] and [`ROW_IS_NOT_NEWER`] then go into the `UPDATE`. If it changes no row, either a newer holder has
+//! written or the row is missing:
 //!
 //! ```
 //! use pilotman_mssql::fence::{ROW_IS_NOT_NEWER, SET_ROW};
@@ -61,7 +61,7 @@ use crate::failure::{self, Failure};
 use crate::wire;
 
 /// The longest lock name that fits the table's index, in UTF-16 units.
-const MAX_LOCK_NAME: usize = 350;
+const MAX_LOCK_NAME_UNITS: usize = 350;
 const NO_TRANSACTION_ERROR: u32 = 50_042;
 
 /// Creates the table `pilotman_fence`, unless it exists. The table has one row for each pair of lock name and
@@ -129,7 +129,7 @@ where
 /// Checks that no newer holder of the lock has written in this database, and records the fence. Call it first in the
 /// transaction, before the reads that the write depends on.
 ///
-/// The call waits for open transactions that are fenced by the same lock, up to `SET LOCK_TIMEOUT`.
+/// The call waits for open transactions that are fenced by the same lock, for as long as `SET LOCK_TIMEOUT` allows.
 ///
 /// # Errors
 ///
@@ -157,7 +157,7 @@ async fn check_and_store<S>(client: &mut Client<S>, fence: &Fence) -> Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    check_length(fence.lock().encode_utf16().count(), MAX_LOCK_NAME, "characters")?;
+    check_length(fence.lock().encode_utf16().count(), MAX_LOCK_NAME_UNITS, "characters")?;
     if fence.lock().ends_with(' ') {
         return Err(Error::invalid_name("the name ends with a space, which SQL Server ignores"));
     }

@@ -1,6 +1,6 @@
 //! Limits a session to the watches that the driver can restore on a new connection. Callers poll if they get no watch.
 //!
-//! A failed restore loses all holds of the session. It fails in two cases:
+//! If the driver can't restore the watches, the session loses all its holds. That happens in two cases:
 //!
 //! - The driver sends the watches before its SASL login is complete, and the server requires that login.
 //! - The watches need several requests. The driver gives them all the same id, and then rejects the second reply.
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The maximum total size of the paths whose watches the driver can restore in one request.
+/// The driver can restore the watches in one request if their paths total at most this many bytes.
 const MAX_PATH_BYTES: usize = 128 * 1024;
 
 /// The bytes that are left for watched paths.

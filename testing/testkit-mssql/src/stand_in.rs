@@ -160,7 +160,8 @@ impl StandIn {
         self.server.sessions().into_iter().filter(|session| self.server.kill(session.id)).count()
     }
 
-    /// Simulates a suspended or unreachable server, which doesn't accept, read, send or notice disconnects.
+    /// Simulates a suspended or unreachable server: it accepts no connections, reads and sends nothing, and doesn't
+    /// notice disconnects.
     pub fn freeze(&self) {
         self.server.gate.close();
     }
@@ -272,7 +273,7 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
         if let Ok(copy) = stream.try_clone() {
             streams.lock().unwrap_or_else(PoisonError::into_inner).insert(number, copy);
         }
-        let (server, open) = (Arc::clone(server), Arc::clone(streams));
+        let (server, open_streams) = (Arc::clone(server), Arc::clone(streams));
         let thread = thread::Builder::new().name(format!("mssql {client}"));
         let spawned = thread.spawn(move || {
             // An error ends only this connection. A panic is a bug in the stand-in, so it is logged.
@@ -281,7 +282,7 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
                 server.log_unknown("the stand-in panicked".to_owned());
             }
             let _ = stream.shutdown(Shutdown::Both);
-            open.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
+            open_streams.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
         });
         threads.extend(spawned);
     }
@@ -294,21 +295,21 @@ fn accept(server: &Arc<Server>, listener: &TcpListener, streams: &Streams) {
 }
 
 /// Resolves deadlocks and closes idle sessions in the background.
-fn run_monitor(server: &Server, interval: Duration) {
-    let mut next = Instant::now() + interval;
+fn run_monitor(server: &Server, deadlock_interval: Duration) {
+    let mut next_deadlock_check = Instant::now() + deadlock_interval;
     while !server.gate.ended() {
-        thread::sleep(IDLE_CHECK_INTERVAL.min(interval));
+        thread::sleep(IDLE_CHECK_INTERVAL.min(deadlock_interval));
         server.gate.pass();
-        if Instant::now() >= next {
+        if Instant::now() >= next_deadlock_check {
             server.resolve_deadlocks();
-            next = Instant::now() + interval;
+            next_deadlock_check = Instant::now() + deadlock_interval;
         }
         if let Some(limit) = server.settings().idle_limit {
-            let idle = |session: &crate::engine::session::Session| {
+            let is_idle = |session: &crate::engine::session::Session| {
                 let activity = session.activity();
                 !activity.running && activity.idle_since.elapsed() > limit
             };
-            for session in server.sessions().into_iter().filter(|session| idle(session)) {
+            for session in server.sessions().into_iter().filter(|session| is_idle(session)) {
                 server.kill(session.id);
             }
         }

@@ -22,12 +22,12 @@ pub(crate) struct Row {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Figure {
     name: String,
-    /// `None` if the metric has a ceiling but was not measured.
+    /// `None` if the figure has a ceiling but was not measured.
     value: Option<f64>,
     unit: String,
     /// `None` if the figure is informational and has no ceiling.
     at_most: Option<f64>,
-    /// Whether the figure meets its budget. `true` if it has no budget.
+    /// Whether the figure stays within its ceiling. `true` if it has no ceiling.
     within: bool,
 }
 

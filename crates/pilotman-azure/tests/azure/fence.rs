@@ -13,7 +13,7 @@ use crate::common::{azurite, locks, new_container};
 #[tokio::test]
 async fn upload_keeps_metadata_and_honors_the_callers_conditions() {
     let endpoint = azurite();
-    let (container, name) = new_container(&endpoint, "fenced").await;
+    let (container, container_name) = new_container(&endpoint, "fenced").await;
     let blob = container.blob_client("invoice-42.json");
     let fence = |token| Fence::new("Größe 42", "redis/mutex", token).unwrap();
     let metadata = HashMap::from([("customer".to_owned(), "7".to_owned())]);
@@ -33,7 +33,7 @@ async fn upload_keeps_metadata_and_honors_the_callers_conditions() {
     let fenced_by = metadata.get("fenced_by").map(String::as_str);
     assert_eq!(fenced_by, Some("lock=Gr%C3%B6%C3%9Fe%2042&source=redis/mutex&epoch=0&token=7"));
     // The data blob must not look like a lock, or it could be listed and force-released.
-    assert!(locks(&endpoint, &name).list().await.unwrap().is_empty());
+    assert!(locks(&endpoint, &container_name).list().await.unwrap().is_empty());
 
     let error = fence::upload(&blob, &Fence::new("x".repeat(5000), "redis/mutex", 9).unwrap(), "4", None).await;
     assert_eq!(error.unwrap_err().kind(), ErrorKind::InvalidName);

@@ -10,11 +10,11 @@ use nix::unistd::Pid;
 /// An environment in the form that `exec` takes.
 pub(super) type Variables = *const *const c_char;
 
-/// Starts `file` with the command line `line`, which includes `argv[0]`. The new process first calls `prepare`, which
+/// Starts `file` with `command_line`, which includes `argv[0]`. The new process first calls `prepare`, which
 /// returns its environment.
 ///
-/// The new process shares the memory of this one until `exec`, as with `posix_spawn`. A `fork` would copy the page
-/// tables, and then each page that either process writes.
+/// The new process shares the memory of this one until `exec`, as with `posix_spawn`. A `fork` would be slower: it
+/// copies the page tables, and later each page that either process writes to.
 ///
 /// # Safety
 ///
@@ -23,7 +23,7 @@ pub(super) type Variables = *const *const c_char;
 #[expect(unsafe_code, reason = "posix_spawn can't set the parent-death signal")]
 pub(super) unsafe fn spawn(
     file: &Path,
-    line: &[OsString],
+    command_line: &[OsString],
     mut prepare: impl FnMut() -> Result<Variables, Errno>,
 ) -> io::Result<Pid> {
     use std::ffi::{CString, c_int, c_void};
@@ -40,7 +40,7 @@ pub(super) unsafe fn spawn(
     }
 
     let file = CString::new(file.as_os_str().as_bytes())?;
-    let words = line.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
+    let words = command_line.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
     let arguments: Vec<_> = words.iter().map(|word| word.as_ptr()).chain([std::ptr::null()]).collect();
     let mut failure = None;
     let mut child: &mut dyn FnMut() = &mut || match prepare() {
@@ -63,7 +63,7 @@ pub(super) unsafe fn spawn(
     Err(errno.into())
 }
 
-/// Starts `file` with the command line `line`, which includes `argv[0]`. The new process first calls `prepare`, which
+/// Starts `file` with `command_line`, which includes `argv[0]`. The new process first calls `prepare`, which
 /// returns its environment.
 ///
 /// # Safety
@@ -73,7 +73,7 @@ pub(super) unsafe fn spawn(
 #[expect(unsafe_code, reason = "the standard library can't change a variable after the fork")]
 pub(super) unsafe fn spawn(
     file: &Path,
-    line: &[OsString],
+    command_line: &[OsString],
     mut prepare: impl FnMut() -> Result<Variables, Errno> + Send + Sync + 'static,
 ) -> io::Result<Pid> {
     use std::os::unix::process::CommandExt;
@@ -83,7 +83,7 @@ pub(super) unsafe fn spawn(
     }
 
     let mut command = std::process::Command::new(file);
-    if let Some((program, arguments)) = line.split_first() {
+    if let Some((program, arguments)) = command_line.split_first() {
         command.arg0(program).args(arguments);
     }
     // SAFETY: the caller vouches for `prepare`. The child has one thread, so it may replace its environment.

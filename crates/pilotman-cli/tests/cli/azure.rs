@@ -24,6 +24,7 @@ fn credentials_are_read_from_environment() {
     let token = out(&output).trim().strip_suffix(" azure").and_then(|token| token.parse::<u64>().ok());
     assert!(token > Some(1_700_000_000_000_000), "tokens start at the Unix time in microseconds: {output:?}");
     assert!(err(&output).is_empty(), "a secret in the environment must cause no warning: {output:?}");
+    // A blob name can't end with a dot. The mapped name has 4 readable characters and an 88-character hash.
     assert_eq!(out(&run(&url, &["name", "a."])).trim().len(), 92, "the name is mapped to a valid blob name");
     let output = run(&url, &["list"]);
     assert!(out(&output).contains("nightly"), "{output:?}");
@@ -32,7 +33,7 @@ fn credentials_are_read_from_environment() {
 }
 
 #[test]
-fn key_in_an_argument_is_warned_about_and_not_shown() {
+fn key_in_an_argument_causes_a_warning_and_is_not_shown() {
     let key = "aHVudGVyMg==";
     let url = format!("azblob://locks?endpoint=http://127.0.0.1:1/acc&account-key={key}");
     let output = pilotman_command(&["--backend", &url, "run", "-n", "x", "--", "true"]).output().unwrap();

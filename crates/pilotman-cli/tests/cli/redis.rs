@@ -199,23 +199,25 @@ fn server_that_is_down_causes_status_69() {
 
 /// A hung server renews nothing, so the job must be dead before the lease ends.
 #[test]
-fn frozen_server_ends_command_before_lease_expires() {
+fn job_is_killed_before_lease_expires_if_server_freezes() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
     const LEASE: Duration = Duration::from_secs(6);
     let mut server = Node::start(&[]).unwrap();
-    let survives_term = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
-    let mut command =
-        command_for(&server.url(), &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", survives_term]);
+    let script_that_survives_term = "trap 'echo term' TERM; echo held $$; while :; do sleep 0.02; done";
+    let mut command = command_for(
+        &server.url(),
+        &["run", "--json", "--lease", "6s", "x", "--", "sh", "-c", script_that_survives_term],
+    );
     command.stderr(Stdio::piped());
     let mut holder = Running::start(command, "held ");
     let child = Pid::from_raw(holder.child_pid());
     server.freeze().unwrap();
     // No renewal succeeds from here on.
-    let frozen = Instant::now();
+    let frozen_at = Instant::now();
     until("the end of the job", || kill(child, None).is_err());
-    assert!(frozen.elapsed() < LEASE, "the job outlived its lease: {:?}", frozen.elapsed());
+    assert!(frozen_at.elapsed() < LEASE, "the job outlived its lease: {:?}", frozen_at.elapsed());
     assert_eq!(holder.next_line().as_deref(), Some("term"), "the job gets TERM before KILL");
     let stderr = holder.wrapper.stderr.take().unwrap();
     assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
@@ -318,7 +320,7 @@ fn doctor_reports_problems_with_advice() {
 }
 
 #[test]
-fn failed_acquire_of_several_locks_releases_them_before_exit() {
+fn failure_to_acquire_all_locks_releases_the_acquired_ones_before_exit() {
     let server = Node::start(&[]).unwrap();
     server.cli(&["RPUSH", "c", "not a lock"]).unwrap();
     for _ in 0..10 {
@@ -344,7 +346,7 @@ fn job_is_retried_after_loss_noticed_at_release() {
 /// Runs a job that exits with 3 and leaves a daemon. Deletes the lock's key during or after the job. The next renewal
 /// is far off, so no renewal can reveal the loss.
 #[cfg(target_os = "linux")]
-fn assert_late_loss(url_options: &str, options: &[&str], is_during_job: bool) {
+fn assert_late_loss(url_options: &str, options: &[&str], deletes_during_job: bool) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -354,7 +356,7 @@ fn assert_late_loss(url_options: &str, options: &[&str], is_during_job: bool) {
     let mut command = command_for(&url, &[&["run", "--json"], options, &job].concat());
     command.stdin(Stdio::piped()).stderr(std::fs::File::create(scratch.path("events")).unwrap());
     let mut job = Running::start(command, "daemon ");
-    if !is_during_job {
+    if !deletes_during_job {
         drop(job.wrapper.stdin.take());
         std::thread::sleep(Duration::from_secs(1));
     }
@@ -362,7 +364,11 @@ fn assert_late_loss(url_options: &str, options: &[&str], is_during_job: bool) {
     drop(job.wrapper.stdin.take());
     let status = job.wrapper.wait().unwrap().code().unwrap();
     let daemon_survived = kill(Pid::from_raw(job.child_pid()), nix::sys::signal::Signal::SIGKILL).is_ok();
-    assert_eq!((status, daemon_survived), if is_during_job { (76, false) } else { (3, true) }, "{url} {options:?}");
+    assert_eq!(
+        (status, daemon_survived),
+        if deletes_during_job { (76, false) } else { (3, true) },
+        "{url} {options:?}"
+    );
     assert_eq!(kinds(&events(&scratch.read("events"))), ["acquired", "lost", "exit"]);
 }
 
@@ -384,7 +390,7 @@ fn key_deleted_after_job_does_not_change_exit_status() {
 }
 
 #[test]
-fn redaction_does_not_reveal_password_that_occurs_elsewhere() {
+fn redaction_does_not_reveal_a_password_that_matches_other_text() {
     let message = |password: &str| {
         err(&command_for(&format!("127.0.0.1:1,password={password},x"), &["name", "x"]).output().unwrap())
     };

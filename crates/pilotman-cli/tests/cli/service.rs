@@ -18,7 +18,7 @@ fn unit() -> HashMap<&'static str, &'static str> {
 /// Imitates `systemctl stop`. With `KillMode=mixed`, systemd sends `TERM` only to the main process. `SuccessExitStatus`
 /// lists the exit statuses that count as clean.
 #[test]
-fn stopping_unit_signals_job_once_and_exits_cleanly() {
+fn job_gets_one_signal_and_exit_is_clean_when_unit_is_stopped() {
     let unit = unit();
     assert_eq!(unit["KillMode"], "mixed", "with the default KillMode, the job would get each signal twice");
     let scratch = Scratch::new();
@@ -36,7 +36,7 @@ fn stopping_unit_signals_job_once_and_exits_cleanly() {
 
 /// The unit needs `NotifyAccess=all`, because the job is not the process that systemd started.
 #[test]
-fn systemd_variables_with_the_wrapper_pid_get_the_job_pid() {
+fn wrapper_pid_in_systemd_variables_is_replaced_by_job_pid() {
     assert_eq!(unit()["NotifyAccess"], "all");
     let scratch = Scratch::new();
     let show = "echo $LISTEN_PID $WATCHDOG_PID $OTHER_PID $$ ${LISTEN_PIDFDID-none}";
@@ -47,14 +47,14 @@ fn systemd_variables_with_the_wrapper_pid_get_the_job_pid() {
     let mut service = Command::new("sh");
     service.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).stdin(Stdio::null()).stdout(Stdio::piped());
     let service = service.spawn().unwrap();
-    let main = service.id().to_string();
+    let wrapper_pid = service.id().to_string();
     let output = service.wait_with_output().unwrap();
     let text = out(&output);
     let [listen, watchdog, other, job, pidfd_id] = text.split_whitespace().collect::<Vec<_>>()[..] else {
         panic!("{output:?}")
     };
-    assert_eq!((listen, watchdog, other), (job, "7", &*main));
-    assert_ne!(job, main);
+    assert_eq!((listen, watchdog, other), (job, "7", &*wrapper_pid));
+    assert_ne!(job, wrapper_pid);
     assert_eq!(pidfd_id, "none", "LISTEN_PIDFDID identifies the wrapper, so the job must not get it");
 }
 

@@ -1,7 +1,7 @@
 //! Runs the first released version of `pilotman` alongside the current build, on every backend that can start here.
 //!
-//! Stored formats stay compatible. So two versions on one server or directory must exclude each other, hand off locks,
-//! and issue increasing tokens.
+//! Stored formats stay compatible, so two versions that share a server or directory must exclude each other, hand off
+//! locks to each other, and issue increasing tokens.
 //!
 //! `cargo xtask compat --full` builds the first release and runs these tests. Plain `cargo test` skips them.
 

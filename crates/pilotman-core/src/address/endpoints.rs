@@ -5,8 +5,8 @@ use std::net::Ipv6Addr;
 
 /// An address without a scheme: `host:port[,host:port…]` or `host[:port][,host[:port]…],option=value…`.
 ///
-/// The Redis backend interprets it. A build without that backend must still recognize the form, so that its error can
-/// name the missing Cargo feature.
+/// The Redis backend interprets such addresses. A build without that backend must still recognize them, so that the
+/// error message can name the missing Cargo feature.
 pub struct EndpointList<'a> {
     /// The hosts, each with its port if it has one.
     pub endpoints: Vec<(&'a str, Option<u16>)>,

@@ -31,8 +31,8 @@ pub(super) struct TimeLimit {
 }
 
 impl TimeLimit {
-    /// Creates a timer that counts from `started`. Unlimited waits probe too, because a wait only survives an outage
-    /// once it has seen contention.
+    /// Creates a timer that counts from `started`. A wait without a timeout also sends probes, because it can outlast
+    /// an outage only if it has already found the lock to be held.
     pub(super) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, is_contended: bool) -> Self {
         let clock = lock_queue.engine.clock.clone();
         let (limit, since) = match wait {
@@ -40,8 +40,8 @@ impl TimeLimit {
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
         };
         let (ends, probe_interval) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
-        let first = if is_contended { ends } else { since.after(probe_interval) };
-        Self { limit, since, ends, timer: Sleep::until(clock, first), probe_interval, is_contended }
+        let first_alarm = if is_contended { ends } else { since.after(probe_interval) };
+        Self { limit, since, ends, timer: Sleep::until(clock, first_alarm), probe_interval, is_contended }
     }
 
     /// Resolves at the timeout: to `Ok` if the lock was found to be held, and to an error otherwise.

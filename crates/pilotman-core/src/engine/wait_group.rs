@@ -30,6 +30,7 @@ impl WaitGroup {
         Pending(self.clone())
     }
 
+    /// Returns the number of in-flight operations.
     pub(super) fn pending(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }

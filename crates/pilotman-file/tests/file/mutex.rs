@@ -81,7 +81,7 @@ fn stale_descriptor_of_removed_file_does_not_grant_the_lock() {
     assert!(one.try_acquire().unwrap().is_none());
     two.release(&held);
     assert!(one.is_free());
-    // A move doesn't change the link count, so it takes up to a second to be noticed.
+    // Renaming the file doesn't change its link count, so the backend takes up to a second to notice.
     std::fs::rename(&path, directory.path().join("moved")).unwrap();
     std::thread::sleep(Duration::from_millis(1100));
     let held = two.take();
@@ -225,7 +225,7 @@ fn dotnet_locks_and_this_backend_exclude_each_other() {
 }
 
 #[test]
-fn backends_exclude_each_other() {
+fn backend_instances_exclude_each_other() {
     let directory = tempfile::tempdir().unwrap();
     let inside = AtomicU32::new(0);
     std::thread::scope(|scope| {
@@ -265,6 +265,7 @@ fn tokens_increase_across_processes() {
     let workers = [run(), run(), run()];
     workers.into_iter().for_each(assert_succeeds);
     let last: u64 = std::fs::read_to_string(directory.path().join("last")).unwrap().parse().unwrap();
+    // Three workers acquire 50 times each, and get two tokens for each hold.
     assert_eq!(last, 3 * 50 * 2);
     let lock = fenced(directory.path(), "a", MUTEX);
     let held = lock.take();

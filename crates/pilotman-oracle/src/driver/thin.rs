@@ -43,10 +43,10 @@ impl Thin {
     pub(crate) fn new(oracle: &Oracle) -> Result<Self> {
         pilotman_session::install_crypto_provider();
         let config = oracledb::Config::default();
-        let named = config.set_program(oracle.program()).map_err(|_| {
+        let config = config.set_program(oracle.program()).map_err(|_| {
             Error::misconfigured("the application name has characters that Oracle's network names don't support")
         })?;
-        let mut config = named
+        let mut config = config
             .set_connect_string(&oracle.connect_string)
             // Omit the driver's error: it quotes the connect string, which may contain a password.
             .map_err(|error| {
@@ -76,7 +76,7 @@ impl Thin {
     }
 }
 
-/// Returns the failure for a panic during connect. The driver panics for login methods that it doesn't support.
+/// Turns a panic in `connect` into a `Failure`. The driver panics for login methods that it doesn't support.
 fn login_panic(panic: &(dyn Any + Send)) -> Failure {
     let panic_text =
         panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
@@ -159,7 +159,7 @@ fn value(row: &Row, index: usize, db_type: &DbType) -> Result<Value, Failure> {
 
 /// Runs `work` on a statement or cursor, and turns a driver panic into a failure. After such a panic, dropping the
 /// statement panics too. A second panic during unwinding would abort the process, so the statement is dropped only
-/// after the first is caught.
+/// after the first panic is caught.
 fn catch_driver_panic<S, T>(mut statement: S, work: impl FnOnce(&mut S) -> Result<T, Failure>) -> Result<T, Failure> {
     let result = catch_panic(|| work(&mut statement));
     catch_panic(|| {
@@ -222,8 +222,8 @@ impl Connection for Session {
         }
     }
 
-    /// Closes the connection first: on drop, the driver logs off from an open connection, and waits for the response
-    /// without a timeout.
+    /// Closes the connection instead of just dropping it. If an open connection is dropped, the driver logs off and
+    /// waits for the response without a timeout.
     fn abort(self: Box<Self>) {
         self.close();
     }
@@ -238,7 +238,7 @@ fn is_tls_refusal(text: &str) -> bool {
 
 fn map_driver_error(error: oracledb::Error) -> Failure {
     let kind = error.kind();
-    let permanent = match kind {
+    let is_permanent = match kind {
         ErrorKind::DbError(error) => {
             return Failure::server(u32::try_from(error.code()).unwrap_or(0), error.message());
         }
@@ -254,5 +254,5 @@ fn map_driver_error(error: oracledb::Error) -> Failure {
         _ => is_tls_refusal(&error.to_string()),
     };
     let failure = Failure::session_lost(error.to_string());
-    if permanent { failure.permanent() } else { failure }
+    if is_permanent { failure.permanent() } else { failure }
 }

@@ -3,8 +3,8 @@
 //!
 //! A guard may be dropped on any thread, and the thread that took the lock may have ended long ago. So the list belongs
 //! to a dedicated *lock thread*, which lives as long as the process, and other threads only write to the memory that
-//! the kernel reads. The list's only entry is the futex word of the process. Its `pending` pointer names the *latch*
-//! (the futex lock on a bucket of the table) that the process is taking or holding.
+//! the kernel reads. The list's only entry is the futex word of the process. The list's `pending` pointer identifies
+//! the *latch* (the futex lock on a bucket of the table) that the process is taking or holding.
 
 use std::sync::atomic::{AtomicIsize, AtomicPtr, AtomicU32, Ordering};
 
@@ -42,8 +42,8 @@ impl Robust {
         let end = (&raw const self.list).cast::<Node>().cast_mut();
         self.node.next.store(end, Ordering::SeqCst);
         self.list.store((&raw const self.node).cast_mut(), Ordering::SeqCst);
-        // SAFETY: the head has the layout that the kernel expects and lives for ever. The kernel only reads it, when
-        // the thread ends, and then writes only to words that contain the thread's id.
+        // SAFETY: the head has the layout that the kernel expects and lives for ever. The kernel never writes to
+        // it. When the thread ends, the kernel reads it, and writes only to words that contain the thread's id.
         #[allow(unsafe_code)]
         let result = unsafe { libc::syscall(libc::SYS_set_robust_list, &raw const *self, HEAD_SIZE) };
         if result == 0 { Ok(()) } else { Err(last_error()) }
@@ -55,14 +55,15 @@ impl Robust {
         self.offset.store(offset, Ordering::SeqCst);
     }
 
-    /// Announces that this process may take `latch`. Call this before the thread id is written to the latch.
+    /// Tells the kernel that this process is about to try to take `latch`. Call this before the thread id is written to
+    /// the latch.
     pub(crate) fn begin(&self, latch: &AtomicU32) {
         let address = (&raw const *latch as isize).wrapping_sub(self.offset.load(Ordering::Relaxed));
         // The kernel adds the offset to this number. Nothing dereferences it.
         self.pending.store(std::ptr::without_provenance_mut(address as usize), Ordering::SeqCst);
     }
 
-    /// Announces that the latch was released.
+    /// Tells the kernel that the latch was released.
     pub(crate) fn end(&self) {
         self.pending.store(std::ptr::null_mut(), Ordering::SeqCst);
     }

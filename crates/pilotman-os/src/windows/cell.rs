@@ -1,4 +1,4 @@
-//! Passes the result of a wait from the background thread that waits for the kernel object to the waiting task.
+//! A background thread waits for a kernel object on behalf of a task. This module passes the result to that task.
 
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};

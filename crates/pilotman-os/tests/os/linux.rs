@@ -11,8 +11,8 @@ use pilotman_core::{Error, ErrorKind, HoldState, NameRule, Primitive, Release};
 use pilotman_os::{OsBackend, OsOptions};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
-const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
+const ROLE_ENV_VAR: &str = "PILOTMAN_OS_TEST_ROLE";
+const DIRECTORY_ENV_VAR: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 
 fn locks_with(options: OsOptions) -> Locks {
     Locks::from(pilotman_core::Locks::builder_shared(Arc::new(OsBackend::new(options).unwrap())).build())
@@ -22,7 +22,7 @@ fn locks(directory: &Path) -> Locks {
     locks_with(OsOptions::new().directory(directory))
 }
 
-fn table(directory: &Path) -> PathBuf {
+fn table_path(directory: &Path) -> PathBuf {
     directory.join(format!("pilotman-os-1-{}", rustix::process::geteuid().as_raw()))
 }
 
@@ -42,8 +42,8 @@ fn refusal(directory: &Path) -> Error {
 fn child(test: &str, role: &str, directory: &Path) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture", "--test-threads=1"])
-        .env(ROLE, role)
-        .env(DIRECTORY, directory)
+        .env(ROLE_ENV_VAR, role)
+        .env(DIRECTORY_ENV_VAR, directory)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
@@ -52,7 +52,7 @@ fn child(test: &str, role: &str, directory: &Path) -> Child {
 
 /// Returns the role and directory that [`child`] passed to this process, or `None` in the parent.
 fn role() -> Option<(String, PathBuf)> {
-    Some((std::env::var(ROLE).ok()?, std::env::var_os(DIRECTORY).unwrap().into()))
+    Some((std::env::var(ROLE_ENV_VAR).ok()?, std::env::var_os(DIRECTORY_ENV_VAR).unwrap().into()))
 }
 
 #[track_caller]
@@ -80,7 +80,7 @@ fn windows_options_and_invalid_directory_are_refused() {
 #[test]
 fn non_table_file_is_refused_and_unchanged() {
     let directory = tempfile::tempdir().unwrap();
-    let path = table(directory.path());
+    let path = table_path(directory.path());
     std::fs::write(&path, "gold").unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
     assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
@@ -88,7 +88,7 @@ fn non_table_file_is_refused_and_unchanged() {
     // The length alone doesn't make it a table.
     let other = tempfile::tempdir().unwrap();
     drop(locks(other.path()).mutex("a").try_acquire().unwrap());
-    let length = std::fs::metadata(table(other.path())).unwrap().len();
+    let length = std::fs::metadata(table_path(other.path())).unwrap().len();
     std::fs::File::options().write(true).open(&path).unwrap().set_len(length).unwrap();
     assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "not a lock table");
 
@@ -96,7 +96,7 @@ fn non_table_file_is_refused_and_unchanged() {
     std::fs::create_dir(&path).unwrap();
     assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
     std::fs::remove_dir(&path).unwrap();
-    symlink(table(other.path()), &path).unwrap();
+    symlink(table_path(other.path()), &path).unwrap();
     assert_refused(refusal(directory.path()), ErrorKind::Misconfigured, "");
 }
 
@@ -106,12 +106,12 @@ fn unsafe_directory_is_refused() {
     let file = directory.path().join("file");
     std::fs::write(&file, "").unwrap();
     assert_refused(refusal(&file), ErrorKind::Misconfigured, "directory");
-    let open = directory.path().join("open");
-    std::fs::create_dir(&open).unwrap();
-    std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o777)).unwrap();
-    assert_refused(refusal(&open), ErrorKind::Misconfigured, "writable by other users");
-    std::fs::set_permissions(&open, std::fs::Permissions::from_mode(0o1777)).unwrap();
-    assert!(locks(&open).mutex("a").try_acquire().unwrap().is_some());
+    let world_writable = directory.path().join("open");
+    std::fs::create_dir(&world_writable).unwrap();
+    std::fs::set_permissions(&world_writable, std::fs::Permissions::from_mode(0o777)).unwrap();
+    assert_refused(refusal(&world_writable), ErrorKind::Misconfigured, "writable by other users");
+    std::fs::set_permissions(&world_writable, std::fs::Permissions::from_mode(0o1777)).unwrap();
+    assert!(locks(&world_writable).mutex("a").try_acquire().unwrap().is_some());
     assert_refused(refusal(Path::new("/proc")), ErrorKind::Misconfigured, "");
 }
 
@@ -120,20 +120,20 @@ fn table_is_private_unless_shared() {
     let directory = tempfile::tempdir().unwrap();
     let private = locks(directory.path());
     let _held = private.mutex("a").try_acquire().unwrap().unwrap();
-    assert_eq!(std::fs::metadata(table(directory.path())).unwrap().mode() & 0o777, 0o600);
+    assert_eq!(std::fs::metadata(table_path(directory.path())).unwrap().mode() & 0o777, 0o600);
     let sharing = locks_with(OsOptions::new().directory(directory.path()).shared(true));
     assert!(sharing.mutex("a").try_acquire().unwrap().is_some(), "a shared table is separate");
     let shared = directory.path().join("pilotman-os-1-shared");
     assert_eq!(std::fs::metadata(shared).unwrap().mode() & 0o777, 0o666, "the umask doesn't matter");
 
-    let open = tempfile::tempdir().unwrap();
-    drop(locks(open.path()).mutex("a").try_acquire().unwrap());
-    std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o660)).unwrap();
-    assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "accessible to other users");
+    let exposed = tempfile::tempdir().unwrap();
+    drop(locks(exposed.path()).mutex("a").try_acquire().unwrap());
+    std::fs::set_permissions(table_path(exposed.path()), std::fs::Permissions::from_mode(0o660)).unwrap();
+    assert_refused(refusal(exposed.path()), ErrorKind::Misconfigured, "accessible to other users");
     if rustix::process::geteuid().is_root() {
-        std::fs::set_permissions(table(open.path()), std::fs::Permissions::from_mode(0o600)).unwrap();
-        chown(table(open.path()), Some(65534), None).unwrap();
-        assert_refused(refusal(open.path()), ErrorKind::Misconfigured, "another user");
+        std::fs::set_permissions(table_path(exposed.path()), std::fs::Permissions::from_mode(0o600)).unwrap();
+        chown(table_path(exposed.path()), Some(65534), None).unwrap();
+        assert_refused(refusal(exposed.path()), ErrorKind::Misconfigured, "another user");
     }
 }
 
@@ -159,7 +159,7 @@ fn running_out_of_file_descriptors_is_an_error() {
     }
     let directory = tempfile::tempdir().unwrap();
     assert!(child(TEST, "limited", directory.path()).wait().unwrap().success());
-    assert!(table(directory.path()).exists());
+    assert!(table_path(directory.path()).exists());
 }
 
 #[test]
@@ -195,19 +195,19 @@ fn odd_names_are_distinct() {
 }
 
 #[test]
-fn removed_table_loses_holds_and_is_replaced() {
+fn removing_the_table_ends_its_holds_and_a_new_one_is_created() {
     let directory = tempfile::tempdir().unwrap();
     let (one, other) = (locks(directory.path()), locks(directory.path()));
     let (watched, polled) = (one.mutex("a").acquire().unwrap(), one.mutex("b").acquire().unwrap());
     let lost = watched.lost();
-    std::fs::remove_file(table(directory.path())).unwrap();
+    std::fs::remove_file(table_path(directory.path())).unwrap();
     assert_eq!(polled.ensure_held().unwrap_err().kind(), ErrorKind::Lost);
     pollster::block_on(lost);
     assert_eq!(watched.state(), HoldState::Lost);
     // Within a second, all processes find the new table.
     eventually("both use the new table", || {
         let (mine, theirs) = (one.mutex("c").try_acquire().unwrap(), other.mutex("c").try_acquire().unwrap());
-        mine.is_some() && theirs.is_none() && table(directory.path()).exists()
+        mine.is_some() && theirs.is_none() && table_path(directory.path()).exists()
     });
     assert!(matches!(watched.release().unwrap(), Release::AlreadyLost(_)));
 }
@@ -224,9 +224,9 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
     // The offsets of the header's `boot` and `pid_namespace` fields.
     for offset in [8, 16] {
         let directory = tempfile::tempdir().unwrap();
-        let path = table(directory.path());
-        let locks_now = locks(directory.path());
-        let guard = locks_now.mutex("a").acquire().unwrap();
+        let path = table_path(directory.path());
+        let first_locks = locks(directory.path());
+        let guard = first_locks.mutex("a").acquire().unwrap();
         std::fs::File::options().write(true).open(&path).unwrap().write_all_at(&[1; 8], offset).unwrap();
         let is_reset = || {
             let mut number = [0; 8];
@@ -239,8 +239,8 @@ fn unused_table_of_other_boot_or_namespace_is_reset() {
             assert!(directory.path().join("refused").exists());
         }
         drop(guard);
-        drop(locks_now);
-        // The lock thread of this process leaves the table a moment later.
+        drop(first_locks);
+        // The lock thread of this process stops using the table a moment later.
         eventually("the table is reset", || {
             locks(directory.path()).mutex("a").try_acquire().is_ok_and(|guard| guard.is_some()) && is_reset()
         });
@@ -273,8 +273,8 @@ fn process_of_other_pid_namespace_is_refused() {
     let status = unshare_command()
         .arg(std::env::current_exe().unwrap())
         .args([TEST, "--exact", "--nocapture", "--test-threads=1"])
-        .env(ROLE, "stranger")
-        .env(DIRECTORY, directory.path())
+        .env(ROLE_ENV_VAR, "stranger")
+        .env(DIRECTORY_ENV_VAR, directory.path())
         .status()
         .unwrap();
     assert!(status.success() && directory.path().join("refused").exists(), "{status}");
@@ -378,11 +378,11 @@ fn stopped_waiter_blocks_nobody() {
     let (one, other) = (locks(directory.path()), locks(directory.path()));
     let guard = one.mutex("a").acquire().unwrap();
     let mut first = child(TEST, "waiter", directory.path());
-    let waits = |count| one.inspect("a", Primitive::Mutex).unwrap().waiters == Some(count);
-    eventually("the child waits", || waits(1));
+    let has_waiters = |count| one.inspect("a", Primitive::Mutex).unwrap().waiters == Some(count);
+    eventually("the child waits", || has_waiters(1));
     let waiting = other.mutex("a");
     let second = std::thread::spawn(move || waiting.acquire().map(drop));
-    eventually("both wait", || waits(2));
+    eventually("both wait", || has_waiters(2));
     let pid = rustix::process::Pid::from_raw(first.id().try_into().unwrap()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
     let status = format!("/proc/{}/status", first.id());
@@ -413,9 +413,9 @@ fn stopped_writer_blocks_readers_only_briefly() {
     reading.release().unwrap();
     let holders = || locks.inspect("a", Primitive::Read).unwrap().holders;
     if !admits_readers() {
-        let named = format!("pid {} ", writer.id());
+        let writer_prefix = format!("pid {} ", writer.id());
         let holders = holders();
-        assert!(holders.is_empty() || holders[0].owner.starts_with(&named), "{holders:?}");
+        assert!(holders.is_empty() || holders[0].owner.starts_with(&writer_prefix), "{holders:?}");
     }
     eventually("the writer loses its turn", admits_readers);
     assert_eq!(holders(), [], "nobody keeps readers out");
@@ -451,17 +451,17 @@ fn forked_child_has_its_own_locks() {
         // SAFETY: this process has threads, but none of them is in the middle of an operation, so the child can
         // continue.
         #[allow(unsafe_code)]
-        let forked = unsafe { libc::fork() };
-        if forked == 0 {
+        let child_pid = unsafe { libc::fork() };
+        if child_pid == 0 {
             let passed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 // The parent's `Locks` value doesn't work in the child.
                 let refused = parent.mutex("b").try_acquire().map(drop).unwrap_err().kind() == ErrorKind::Closed;
                 drop(guard);
                 let own = locks(&directory);
                 let taken = own.mutex("b").try_acquire().unwrap();
-                let kept = own.mutex("a").try_acquire().unwrap().is_none();
+                let is_still_held_by_parent = own.mutex("a").try_acquire().unwrap().is_none();
                 std::mem::forget(taken);
-                refused && kept && locks(&directory).mutex("b").try_acquire().unwrap().is_none()
+                refused && is_still_held_by_parent && locks(&directory).mutex("b").try_acquire().unwrap().is_none()
             }));
             let passed = passed.unwrap_or(false);
             // SAFETY: ends the child at once, without the exit handlers of the parent.
@@ -473,8 +473,8 @@ fn forked_child_has_its_own_locks() {
         let mut status = 0;
         // SAFETY: waits for the child of the fork above.
         #[allow(unsafe_code)]
-        let ended = unsafe { libc::waitpid(forked, &raw mut status, 0) };
-        assert!(ended == forked && libc::WIFEXITED(status) && libc::WEXITSTATUS(status) == 7, "{status}");
+        let ended_pid = unsafe { libc::waitpid(child_pid, &raw mut status, 0) };
+        assert!(ended_pid == child_pid && libc::WIFEXITED(status) && libc::WEXITSTATUS(status) == 7, "{status}");
         assert!(parent.mutex("a").try_acquire().unwrap().is_none(), "the child released nothing");
         assert!(parent.mutex("b").try_acquire_for(TIMEOUT).unwrap().is_some(), "the locks of the child ended with it");
         guard.release().unwrap();

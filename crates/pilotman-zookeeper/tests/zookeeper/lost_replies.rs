@@ -8,7 +8,7 @@ use crate::common::{
     WAIT_LIMIT, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
 
-/// The opcode of a deletion, which precedes the path.
+/// The opcode of a delete request. In the request, it precedes the path.
 const DELETE_OPCODE: [u8; 4] = [0, 0, 0, 2];
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,7 +22,7 @@ async fn node_is_found_after_lost_reply() {
         let proxy = Proxy::in_front_of(port).unwrap();
         let ours = locks_with(options(proxy.port()).layout(layout).session_timeout(ms(20_000)));
         ours.check().await.unwrap();
-        // The client must not mistake this node for its own.
+        // `ours` must not mistake the node of this other holder for its own.
         let other = locks_with(options(port).layout(layout));
         let held = other.mutex(&name).acquire().await.unwrap();
         proxy.lose_reply(needle, 0);
@@ -79,8 +79,8 @@ async fn release_succeeds_after_lost_reply() {
     ours.close().await;
 }
 
-/// The job's start is recorded even though the reply is lost. All other clients will skip the job, so this one must run
-/// it.
+/// The job's start is recorded even though the reply is lost. All other clients will skip the job, so this client must
+/// run it.
 #[tokio::test(flavor = "multi_thread")]
 async fn job_runs_after_lost_reply() {
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();

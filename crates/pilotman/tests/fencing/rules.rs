@@ -36,8 +36,8 @@ pub(crate) fn assert_older_fences_rejected<R: Resource>() {
     });
 }
 
-/// Races several writers on a new resource, which has no stored fence yet to compare or lock. The highest token must
-/// win.
+/// Races several writers on a new resource. It has no stored fence yet, so there is nothing to compare with or to lock.
+/// The highest token must win.
 pub(crate) fn assert_highest_token_wins_initial_race<R: Resource>() {
     const WRITERS: u64 = 6;
     for _ in 0..5 {

@@ -19,7 +19,8 @@ pub(super) struct RecoveryTicks {
 
 impl HandOff {
     /// Checks liveness from `state`. Skips a state in which a client can still act in this tick, because the search
-    /// also reaches the state after that action. Attempts are finite, so every such chain ends in a checked state.
+    /// also reaches the state after that action. Clients make a finite number of attempts, so every chain of skipped
+    /// states ends in a state that is checked.
     pub(super) fn check_liveness(&self, state: &State) -> Result<(), String> {
         if (0..self.setup.clients).any(|client| self.due_action(state, client).is_some()) {
             return Ok(());
@@ -65,7 +66,7 @@ impl HandOff {
     fn run_one_tick(&self, state: &mut State) -> Result<(), String> {
         let mut steps = 0;
         loop {
-            let before = steps;
+            let steps_before = steps;
             for client in 0..self.setup.clients {
                 while let Some(act) = self.due_action(state, client) {
                     self.act(state, Action { client: client as u8, act })?;
@@ -75,7 +76,7 @@ impl HandOff {
                     }
                 }
             }
-            if steps == before {
+            if steps == steps_before {
                 break;
             }
         }
@@ -84,7 +85,8 @@ impl HandOff {
         Ok(())
     }
 
-    /// Returns whether the clock may advance when `Setup::prompt` is set.
+    /// Returns whether the clock is allowed to advance under `Setup::prompt`: no client has an action that is due in
+    /// this tick. Stray requests and releases can wait.
     pub(super) fn can_tick(&self, state: &State) -> bool {
         (0..self.setup.clients)
             .all(|client| matches!(self.due_action(state, client), None | Some(Act::ServeStray | Act::Release)))

@@ -1,10 +1,10 @@
-//! Models the mutex hand-off on one Redis, following the scripts and `waiting.rs` in `pilotman-redis`.
+//! Models the mutex hand-off on one Redis server, following the scripts and `waiting.rs` in `pilotman-redis`.
 //!
 //! Waiters queue on the server, ordered by a number called their *ticket*. A release hands the lock to the first waiter
-//! and notifies it (a *push*). A client that needs no fencing token first tries a plain `SET`, and undoes it if there
-//! are waiters.
+//! and sends that waiter a notification (a *push*). A client that needs no fencing token starts with a plain `SET`, and
+//! undoes it if there are waiters.
 //!
-//! Time passes in global ticks. Messages and clients may be delayed without limit, so slow networks and stopped
+//! Time passes in global ticks. Messages and clients can be delayed without limit, so slow networks and stopped
 //! processes need not be modelled as separate faults. The number of other faults is bounded.
 
 mod canonical;
@@ -72,7 +72,7 @@ pub struct Setup {
     /// The maximum number of faults of all kinds combined.
     pub max_total_faults: u8,
     /// Whether messages and clients are never delayed beyond the current tick. Even then, a request on a broken
-    /// connection may arrive at any time, and a holder may keep the lock for any time.
+    /// connection can arrive at any time, and a holder can keep the lock for any length of time.
     pub prompt: bool,
     /// The actions that lead to the state from which the search starts.
     pub before: &'static [Action],

@@ -15,7 +15,7 @@ use super::{Scratch, ServerKind, Started};
 use crate::needs::{PGBOUNCER, Package, Program};
 use installation::Installation;
 
-/// The user in all URLs, which is the superuser of its server.
+/// The user in all URLs. This user is the server's superuser.
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const PASSWORD: &str = "pw-locker";
@@ -45,7 +45,7 @@ const BASEBACKUP: Program = Program {
 const PSQL: Program =
     Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN_BIN_DIRECTORIES };
 
-/// The programs of another version, from conda-forge.
+/// The programs of a PostgreSQL version other than Debian's. They come from conda-forge.
 struct VersionPrograms {
     initdb: Program,
     server: Program,
