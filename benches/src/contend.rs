@@ -31,7 +31,7 @@ pub struct Work {
     pub tasks: usize,
     /// How long each hold lasts.
     pub hold: Duration,
-    /// Each task stops after this time or after `rounds` holds, whichever comes first.
+    /// How long each task runs, unless it completes `rounds` holds sooner.
     pub time: Duration,
     /// The maximum number of holds per task.
     pub rounds: usize,
@@ -69,7 +69,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Spawns this program with `worker` as its first argument, and waits until it has connected.
+    /// Spawns this program with `worker` as its first argument, and waits until the new process has connected.
     ///
     /// # Errors
     ///
@@ -195,8 +195,8 @@ pub struct Runs {
 }
 
 impl Runs {
-    /// Runs `processes` workers once, and adds their results. `requests` returns the servers' total request count, or
-    /// zero if the benchmark doesn't count requests.
+    /// Runs `processes` workers once, and adds their results. The callback `requests` returns the servers' total
+    /// request count, or zero if the benchmark doesn't count requests.
     ///
     /// # Errors
     ///
@@ -235,8 +235,8 @@ impl Runs {
         self.requests / self.holds as f64
     }
 
-    /// Returns the ratio of the longest wait to the mean wait. Uses the median over the runs, because the overall
-    /// maximum mostly reflects machine noise.
+    /// Returns the ratio of the longest wait to the mean wait. Uses the median of the runs' ratios, because the
+    /// longest wait of all runs mostly reflects machine noise.
     pub fn unfairness(&self) -> f64 {
         quantile(&self.unfairness, 0.5)
     }

@@ -20,7 +20,7 @@ impl Kind {
     const ALL: [Self; 6] =
         [Self::Latency, Self::Throughput, Self::Fairness, Self::HandOff, Self::Command, Self::Growth];
 
-    /// Returns the heading and a description of the unit.
+    /// Returns the heading of the table, and a caption that explains its figures.
     pub(crate) fn title(self) -> (&'static str, &'static str) {
         match self {
             Self::Latency => ("Latency", "Microseconds to acquire and release a free mutex. Less is better."),
@@ -33,12 +33,12 @@ impl Kind {
     }
 }
 
-/// The target for `pilotman`, compared within a single run.
+/// The target for pilotman's result. Most goals are relative to the bare result of the same run.
 #[derive(Clone, Copy)]
 pub(crate) enum Goal {
     /// At most this multiple of the bare time.
     Multiple(f64),
-    /// At most this multiple of the bare time, or at most this many microseconds above it.
+    /// At most a multiple (first field) of the bare time, or at most the bare time plus a margin (second field, in µs).
     MultipleOr(f64, f64),
     /// At least this share of the bare throughput.
     Share(f64),
@@ -52,6 +52,7 @@ pub(crate) struct Row {
     pub(crate) kind: Kind,
     pub(crate) name: String,
     goal: Goal,
+    /// Each side's name, and its result in each round.
     sides: Vec<(&'static str, Vec<f64>)>,
 }
 
@@ -102,7 +103,7 @@ impl Row {
         self.medians().find(|(side, _)| ![BARE, PILOTMAN].contains(side))
     }
 
-    fn line(&self) -> String {
+    fn table_line(&self) -> String {
         let ratio = self.median(PILOTMAN) / self.median(BARE);
         let (comparison, goal) = match self.goal {
             Goal::Multiple(multiple) => (format!(", {ratio:.2} times as long"), format!("{multiple} times")),
@@ -128,7 +129,7 @@ pub(crate) fn tables(rows: &[Row]) -> String {
             Kind::Growth => "| | pilotman |\n|---|---|",
             _ => "| | bare | pilotman | other library | goal |\n|---|---|---|---|---|",
         };
-        let lines: String = rows.iter().filter(|row| row.kind == kind).map(Row::line).collect();
+        let lines: String = rows.iter().filter(|row| row.kind == kind).map(Row::table_line).collect();
         format!("## {heading}\n\n{unit}\n\n{head}\n{lines}")
     };
     Kind::ALL.map(section).join("\n")

@@ -27,7 +27,7 @@ pub(crate) struct Acquired {
 pub(crate) struct BlobLease {
     /// The properties of the blob, if known. Only the holder of the lease can change them.
     properties: Mutex<Option<Properties>>,
-    /// When the service granted the lease, in seconds since 1970 by its clock.
+    /// When the service granted the lease, in seconds since 1970 by the service's clock.
     pub(crate) granted_at: u64,
 }
 
@@ -37,9 +37,9 @@ impl BlobLease {
         self.properties.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the metadata of `properties` under the lease, with this process as the owner.
+    /// Writes the metadata of `properties` to the blob, using the lease `id`. Records this process as the owner.
     pub(crate) async fn write(&self, store: &Store, blob: &Blob, id: &str, mut properties: Properties) -> Answer<()> {
-        // After a failure, the ETag is unknown.
+        // Forget the properties first, because the ETag is unknown if the write fails.
         *self.properties() = None;
         properties.set(OWNER_KEY, Some(store.owner()));
         let etag = retry(store, || blob.write(Some(id), &properties.etag, &properties.metadata)).await.answer?;
@@ -47,8 +47,8 @@ impl BlobLease {
         Ok(())
     }
 
-    /// Writes this process's name to a blob that another client wrote last. Acquiring a lease doesn't change the blob,
-    /// so without the new ETag a force release couldn't tell this holder from the previous one.
+    /// Writes this process's name to a blob that another client wrote last. The write changes the blob's ETag, which
+    /// acquiring a lease doesn't do. A force release needs the new ETag to tell this holder from the previous one.
     async fn record_owner(&self, store: &Store, blob: &Blob, id: &str) -> Answer<()> {
         let known = self.properties().clone();
         let properties = match known {
@@ -85,9 +85,9 @@ pub(crate) struct LeaseRequest {
 
 /// Acquires the lease. Returns `None` if another holder has it.
 pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: LeaseRequest) -> Result<Option<Acquired>> {
-    let (mut created, mut creates) = (None, 0);
-    // When holders delete their blobs on release, a free lock has no blob, so create it up front. Don't do that for a
-    // blob that outlives its holds, which is missing only on first use.
+    let (mut created, mut create_count) = (None, 0);
+    // When holders delete their blobs on release, a free lock has no blob, so create the blob before trying to
+    // lease it. Skip that for a blob that is kept after a release, because such a blob is missing only on first use.
     if request.expects_no_blob
         && !request.wants_token
         && !store.keeps_blobs()
@@ -107,7 +107,7 @@ pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: Lease
                     match lease.record_owner(store, blob, id).await {
                         Ok(()) => {}
                         Err(error) if failure::is_lease_lost(&error) => return Ok(None),
-                        // The lease is valid without the holder's name in the blob, and a policy may forbid writes.
+                        // Only warn: a policy might forbid writes, and the lease is valid without the holder's name.
                         Err(error) => {
                             let error = store.request_error("can't write the holder's name to the blob", &error);
                             tracing::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
@@ -129,10 +129,10 @@ pub(crate) async fn acquire(store: &Store, blob: &Blob, id: &str, request: Lease
             }
             Err(error) if failure::is_leased(&error) => return Ok(None),
             // Others create and delete the blob faster than this attempt can lease it.
-            Err(error) if failure::is_missing_blob(&error) && creates == MAX_CREATES => return Ok(None),
+            Err(error) if failure::is_missing_blob(&error) && create_count == MAX_CREATES => return Ok(None),
             Err(error) if failure::is_missing_blob(&error) => {
                 created = create(store, blob, request.wants_token).await?;
-                creates += 1;
+                create_count += 1;
             }
             Err(error) => {
                 let failed = store.request_error("can't acquire the lease", &error);
@@ -155,8 +155,8 @@ async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<
     let RetryResult { answer, is_uncertain, .. } = retry(store, || blob.create(metadata.clone())).await;
     match answer {
         Ok(properties) => Ok(Some(properties)),
-        // Created by another process, or by an earlier try whose response was lost. It may be leased, or about to be
-        // deleted.
+        // The blob was created by another process, or by an earlier try whose response was lost. It might be leased, or
+        // about to be deleted.
         Err(error) if failure::has_code(&error, &["BlobAlreadyExists", "LeaseIdMissing", "ConditionNotMet"]) => {
             tracing::trace!(is_uncertain, "another process has created the blob of the lock");
             Ok(None)
@@ -183,8 +183,8 @@ pub(crate) async fn release(store: &Store, blob: &Blob, id: &str, lease: &BlobLe
     release_lease(store, blob, id, properties).await
 }
 
-/// Releases the lease that an attempt of unknown outcome may have acquired, and deletes the blob that it may have
-/// created.
+/// Undoes an attempt whose outcome is unknown: releases its lease if it acquired one, and deletes the blob if that is
+/// disposable.
 pub(crate) async fn undo(store: &Store, blob: &Blob, id: &str) -> Result<()> {
     let Some(properties) = properties(store, blob).await? else { return Ok(()) };
     if properties.is_leased() {
@@ -217,8 +217,9 @@ async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
 /// Ends the lease: deletes a disposable blob if possible, and otherwise releases the lease. Returns whether the lease
 /// still existed.
 async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<Properties>) -> Result<bool> {
-    // If a retry finds the lease gone, the first try may have removed it. So that counts as success, but only after a
-    // response is known to be lost. Inferring an SDK retry from a slow response could hide a real loss.
+    // If a retry finds the lease gone, the first try may have removed it. That counts as success only if the first
+    // try's response is known to be missing (`has_lost_response`). `is_uncertain` is not enough: it also guesses from a
+    // slow response that the SDK has retried, and a wrong guess could hide the loss of the lock.
     let (mut may_have_deleted, mut denied) = (false, None);
     if let Some(properties) = properties.filter(Properties::is_disposable).filter(|_| store.may_delete_blobs()) {
         let RetryResult { answer, has_lost_response, .. } =

@@ -21,15 +21,15 @@ use crate::under_test::UnderTest;
 const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The maximum number of locks that the quick tier's load test holds at once.
-const QUICK_NAMES: usize = 1000;
+const QUICK_TIER_MAX_LOCKS: usize = 1000;
 
 /// A placeholder namespace, used when a backend is created only to read its capabilities.
 const PLACEHOLDER_PLACE: &str = "listing";
 
-/// Runs the suite. Call this from the `main` of a test target with `harness = false`. It supports the arguments of
-/// `cargo test`.
+/// Runs the suite. Call this from the `main` of a test target with `harness = false`. The suite accepts the usual
+/// arguments of `cargo test`.
 ///
-/// The suite starts the same program again as child processes, so do nothing with side effects before this call.
+/// The suite runs the same program again in child processes, so avoid side effects before this call.
 #[must_use = "it is the exit code of the test target"]
 pub fn main(under_test: UnderTest) -> ExitCode {
     run(vec![under_test], Tiers::FullOnly)
@@ -41,7 +41,7 @@ pub fn main(under_test: UnderTest) -> ExitCode {
 /// the primitive from case to case. The full tier, `cargo test -- --include-ignored`, runs every case with both APIs
 /// and all primitives. It includes the backends that are [only in the full tier](UnderTest::full_tier_only).
 ///
-/// Do nothing with side effects before this call, as with [`main`].
+/// As with [`main`], avoid side effects before this call.
 #[must_use = "it is the exit code of the test target"]
 pub fn main_all(backends: impl IntoIterator<Item = UnderTest>) -> ExitCode {
     run(backends.into_iter().collect(), Tiers::QuickAndFull)
@@ -68,7 +68,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
             continue;
         }
         if !is_full {
-            under_test.names = under_test.names.min(QUICK_NAMES);
+            under_test.names = under_test.names.min(QUICK_TIER_MAX_LOCKS);
         }
         if let Some(settle) = under_test.settle {
             crate::api::raise_settle_time(settle);
@@ -78,7 +78,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
         let (all, quick) = backend_trials(&under_test, &place, tiers);
         // Omit ignored cases, which would drown out the results. `--list` still shows them.
         trials.extend(all.into_iter().filter(|trial| is_full || arguments.list || quick.contains(trial.name())));
-        // `kept` must live until the end, because dropping it stops the server.
+        // `kept` owns what the set-up started, such as a server, so it must live until the end.
         shared.push((under_test, place, kept));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
@@ -117,7 +117,7 @@ impl Place {
     }
 }
 
-/// Returns a place that no other case uses.
+/// Returns a place that no other case uses, and a value that must stay alive until the case ends.
 fn new_place(under_test: &UnderTest) -> (String, Option<Box<dyn Any>>) {
     match under_test.prepare_case() {
         Some((place, kept)) => (place, Some(kept)),
@@ -145,17 +145,17 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         Tiers::FullOnly => chosen.iter().map(|variant| variant.name.clone()).collect(),
         Tiers::QuickAndFull => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
     };
-    let mut names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
+    let mut quick_trial_names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
     if !under_test.full_tier_only {
         trials = claim_trials(under_test, &prefix, &capabilities, &chosen);
-        names.extend(trials.iter().map(|trial| trial.name().to_owned()));
+        quick_trial_names.extend(trials.iter().map(|trial| trial.name().to_owned()));
     }
     for variant in chosen {
         let is_quick = quick.contains(&variant.name);
         trials.push(trial(under_test, place, &prefix, variant).with_ignored_flag(!is_quick));
     }
-    (trials, names)
+    (trials, quick_trial_names)
 }
 
 /// Cases with many locks or callers. They run one at a time, because several would exceed the limit of open files or
@@ -182,7 +182,7 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
             // The send fails if the case took so long that the receiver gave up.
             let _ = sender.send(skipped);
         })?;
-        // Heavy cases need up to 20 s of processor time, which a busy machine spreads over minutes.
+        // Heavy cases need up to 20 s of processor time, which can take minutes on a busy machine.
         let timeout = if is_heavy { 3 * CASE_TIMEOUT } else { CASE_TIMEOUT };
         match done.recv_timeout(timeout) {
             Ok(None) => Ok(Completion::Completed),
@@ -223,7 +223,8 @@ fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     text.unwrap_or("the case panicked").to_owned()
 }
 
-/// Returns the trials that check that the suite knows and tests each capability that the backend claims.
+/// Returns two trials. One checks that each of the backend's claimed capabilities is tested. The other checks that the
+/// suite knows every capability.
 fn claim_trials(
     under_test: &Arc<UnderTest>,
     prefix: &str,
@@ -269,7 +270,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     /// Returns a backend with a fixed place, and with a `set_up` function that counts its calls.
-    fn counted(calls: &Arc<AtomicUsize>) -> UnderTest {
+    fn with_counted_set_up(calls: &Arc<AtomicUsize>) -> UnderTest {
         let calls = calls.clone();
         UnderTest::new("counted", MemoryBackend::shared).place("fixed").set_up(move || {
             calls.fetch_add(1, Ordering::SeqCst);
@@ -280,7 +281,7 @@ mod tests {
     #[test]
     fn set_up_runs_once_and_its_value_is_kept() {
         let calls = Arc::default();
-        let (place, kept) = Place::for_backend(&counted(&calls), false);
+        let (place, kept) = Place::for_backend(&with_counted_set_up(&calls), false);
         assert_eq!(place, Place::Shared("p40001-3fa2".to_owned()));
         assert_eq!(kept.and_then(|kept| kept.downcast::<&str>().ok()).as_deref(), Some(&"a server"));
         assert_eq!(calls.load(Ordering::SeqCst), 1);
@@ -289,7 +290,7 @@ mod tests {
     #[test]
     fn listing_skips_set_up() {
         let calls = Arc::default();
-        let (place, kept) = Place::for_backend(&counted(&calls), true);
+        let (place, kept) = Place::for_backend(&with_counted_set_up(&calls), true);
         assert_eq!((place, kept.is_none()), (Place::Shared(PLACEHOLDER_PLACE.to_owned()), true));
         assert_eq!(calls.load(Ordering::SeqCst), 0);
     }

@@ -24,8 +24,8 @@ pub(crate) struct Wakers {
 }
 
 impl Wakers {
-    /// Registers or updates a waker. The first call stores the waiter's key in `id`. Returns the waker that was
-    /// replaced, if any, which the caller must drop outside any mutex.
+    /// Registers or updates a waker. A task's first call assigns it an id, and stores that in `id`. Returns the
+    /// replaced waker, if any, which the caller must drop while holding no mutex.
     #[must_use]
     pub(crate) fn set(&mut self, id: &mut Option<u64>, waker: &Waker) -> Option<Waker> {
         let id = *id.get_or_insert_with(|| {
@@ -42,7 +42,7 @@ impl Wakers {
         }
     }
 
-    /// Removes a waker. Drop it outside any mutex, because wakers run arbitrary code.
+    /// Removes a waker and returns it. Drop it while holding no mutex, because dropping a waker can run arbitrary code.
     #[must_use]
     pub(crate) fn remove(&mut self, id: u64) -> Option<Waker> {
         let index = self.waiting.iter().position(|(known, _)| *known == id)?;

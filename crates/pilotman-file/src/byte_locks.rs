@@ -17,23 +17,23 @@ enum Request {
 
 /// Adds a shared lock. Never blocks.
 pub(crate) fn share(file: &LockFile, bytes: Range<u64>) -> Result<()> {
-    call(file, Request::Share, bytes).map(drop)
+    call_fcntl(file, Request::Share, bytes).map(drop)
 }
 
 /// Unlocks all bytes from `start` on.
 pub(crate) fn unlock_from(file: &LockFile, start: u64) -> Result<()> {
     // To `fcntl`, a length of zero means that the range has no end.
-    call(file, Request::Unlock, start..start).map(drop)
+    call_fcntl(file, Request::Unlock, start..start).map(drop)
 }
 
 /// Returns the range of a lock that overlaps `bytes` and is held through another file description. If the returned
 /// range is empty, that lock covers all bytes from its start on.
 pub(crate) fn find(file: &LockFile, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
-    call(file, Request::Find, bytes)
+    call_fcntl(file, Request::Find, bytes)
 }
 
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
-fn call(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
+fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
     use std::os::fd::AsRawFd;
 
     let (command, kind) = match request {
@@ -56,6 +56,6 @@ fn call(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Option<R
 }
 
 #[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
-fn call(_: &LockFile, _: Request, _: Range<u64>) -> Result<Option<Range<u64>>> {
+fn call_fcntl(_: &LockFile, _: Request, _: Range<u64>) -> Result<Option<Range<u64>>> {
     Err(Errno::NOSYS)
 }

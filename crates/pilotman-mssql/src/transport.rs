@@ -19,7 +19,7 @@ pub(crate) const HEADER_LENGTH: usize = 8;
 pub(crate) const END_OF_MESSAGE: u8 = 1;
 /// The packet type that carries the TLS handshake.
 const PRELOGIN: u8 = 0x12;
-/// The TDS token at the end of a statement, which is all that an acknowledgement contains.
+/// The TDS token that ends the reply to a statement. A cancellation's acknowledgement consists of this token alone.
 const DONE: u8 = 0xFD;
 const DONE_LENGTH: usize = 13;
 /// The `DONE` status flag that acknowledges a cancellation.
@@ -48,8 +48,8 @@ pub(crate) struct TlsSocket {
     wraps_in_packets: bool,
     header: Vec<u8>,
     /// The number of bytes left to read in the incoming packet.
-    left: usize,
-    /// The body of the next packet to send, which is collected until a flush.
+    body_bytes_left: usize,
+    /// The body of the next packet to send. Writes are appended to it until the next flush.
     next_body: Vec<u8>,
     /// The packet that is being written, and how much of it was sent.
     outgoing: (Vec<u8>, usize),
@@ -57,7 +57,14 @@ pub(crate) struct TlsSocket {
 
 impl TlsSocket {
     pub(crate) fn new(socket: Socket, wraps_in_packets: bool) -> Self {
-        Self { socket, wraps_in_packets, header: Vec::new(), left: 0, next_body: Vec::new(), outgoing: (Vec::new(), 0) }
+        Self {
+            socket,
+            wraps_in_packets,
+            header: Vec::new(),
+            body_bytes_left: 0,
+            next_body: Vec::new(),
+            outgoing: (Vec::new(), 0),
+        }
     }
 
     pub(crate) fn finish_handshake(&mut self) {
@@ -71,22 +78,23 @@ impl AsyncRead for TlsSocket {
         if !this.wraps_in_packets {
             return Pin::new(&mut this.socket).poll_read(cx, buf);
         }
-        while this.left == 0 {
+        while this.body_bytes_left == 0 {
             if ready!(fill(&mut this.socket, cx, &mut this.header, HEADER_LENGTH))? == 0 {
                 return Poll::Ready(Ok(()));
             }
             if this.header.len() == HEADER_LENGTH {
                 let header = std::mem::take(&mut this.header);
                 let length = packet_length(&header).filter(|_| header[0] == PRELOGIN);
-                this.left = length.ok_or_else(|| malformed("this is not a packet of a TLS handshake"))? - HEADER_LENGTH;
+                this.body_bytes_left =
+                    length.ok_or_else(|| malformed("this is not a packet of a TLS handshake"))? - HEADER_LENGTH;
             }
         }
-        let max_length = buf.remaining().min(this.left);
+        let max_length = buf.remaining().min(this.body_bytes_left);
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(max_length));
         ready!(Pin::new(&mut this.socket).poll_read(cx, &mut part))?;
         let read = part.filled().len();
         buf.advance(read);
-        this.left -= read;
+        this.body_bytes_left -= read;
         Poll::Ready(Ok(()))
     }
 }
@@ -173,31 +181,32 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// Finds the end of a message in the bytes that are written.
+/// Follows the outgoing bytes to detect the end of a message.
 #[derive(Debug, Default)]
 struct MessageTracker {
     header: Vec<u8>,
-    left: usize,
+    body_bytes_left: usize,
     is_complete: bool,
 }
 
 impl MessageTracker {
     fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.is_complete {
-            let missing = if self.left > 0 { self.left } else { HEADER_LENGTH - self.header.len() };
+            let missing =
+                if self.body_bytes_left > 0 { self.body_bytes_left } else { HEADER_LENGTH - self.header.len() };
             let (part, rest) = bytes.split_at(bytes.len().min(missing));
             bytes = rest;
-            if self.left > 0 {
-                self.left -= part.len();
+            if self.body_bytes_left > 0 {
+                self.body_bytes_left -= part.len();
             } else {
                 self.header.extend_from_slice(part);
-                self.left = if self.header.len() < HEADER_LENGTH {
+                self.body_bytes_left = if self.header.len() < HEADER_LENGTH {
                     0
                 } else {
                     packet_length(&self.header).unwrap_or(HEADER_LENGTH) - HEADER_LENGTH
                 };
             }
-            if self.left == 0 && self.header.len() == HEADER_LENGTH {
+            if self.body_bytes_left == 0 && self.header.len() == HEADER_LENGTH {
                 self.is_complete = self.header[1] & END_OF_MESSAGE != 0;
                 self.header.clear();
             }
@@ -213,8 +222,8 @@ pub(crate) struct Transport {
     traffic: Arc<Traffic>,
     /// Buffered bytes to pass to the driver before reading from the server, and the read position.
     buffered: (Vec<u8>, usize),
-    /// Whether the driver is still in its pre-login exchange, which this crate has already completed with the server.
-    /// The driver's writes are discarded meanwhile.
+    /// Whether the driver is still performing its pre-login exchange. This crate has already done that exchange with
+    /// the server, so the driver's writes are discarded while this is set.
     is_in_prelogin: bool,
     /// Tracks the end of the login message, if only the login is encrypted.
     login: Option<MessageTracker>,
@@ -248,7 +257,8 @@ impl Transport {
             }
         }
         if self.traffic.is_waiting() && self.packet[1] & END_OF_MESSAGE == 0 {
-            // Withhold this partial reply until the wait is cancelled, because the driver can't stop in the middle of a
+            // The server has sent the first part of its reply early, to announce the grant. The caller responds by
+            // cancelling the request. Withhold the packet until then, because the driver can't stop in the middle of a
             // TDS token.
             self.traffic.mark_partial();
             return Poll::Pending;

@@ -53,11 +53,11 @@ impl Owner {
     }
 }
 
-/// Acquires an exclusive lock that ends with the connection's transaction, whether that commits or not. Returns whether
-/// the lock was acquired.
+/// Acquires an exclusive lock that lasts until the connection's transaction commits or rolls back. Returns whether the
+/// lock was acquired.
 ///
-/// The lock excludes a [`Mutex`](pilotman_core::Mutex) with the same `resource`, which is SQL Server's name for the
-/// lock; [`resource_name`](crate::resource_name) maps a lock name to it. The
+/// `resource` is SQL Server's name for the lock. [`resource_name`](crate::resource_name) derives it from a lock name.
+/// The lock excludes a [`Mutex`](pilotman_core::Mutex) with the same resource name. The
 /// [`command_timeout`](tiberius::Config::command_timeout) of the connection must be longer than the wait, or unset.
 ///
 /// # Errors
@@ -68,8 +68,8 @@ impl Owner {
 ///
 /// # Cancel safety
 ///
-/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close it, which rolls the
-/// transaction back.
+/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close the connection,
+/// which rolls the transaction back.
 ///
 /// # Cost
 ///
@@ -82,7 +82,7 @@ where
 }
 
 /// Acquires an exclusive lock that lasts until [`unlock_on`] or the end of the connection. Returns whether the lock was
-/// acquired. Unlike [`lock_in`], it needs no transaction, and the end of one doesn't release the lock.
+/// acquired. Unlike [`lock_in`], it needs no transaction, and ending a transaction doesn't release the lock.
 ///
 /// # Errors
 ///
@@ -107,11 +107,11 @@ where
 ///
 /// # Errors
 ///
-/// `Unavailable` if the connection failed. The lock ends with it.
+/// `Unavailable` if the connection failed. The lock ends with the connection.
 ///
 /// # Cancel safety
 ///
-/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close it.
+/// Not cancel safe: dropping the future leaves the connection in the middle of a statement. Close the connection.
 ///
 /// # Cost
 ///
@@ -120,8 +120,8 @@ pub async fn unlock_on<S>(client: &mut Client<S>, resource: &str) -> Result<bool
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    // Use the statement that checks before it releases: releasing a lock that isn't held is an error, which may roll
-    // back the user's transaction (`XACT_ABORT`).
+    // Use `release_all`, which first checks that the lock is held. Releasing a lock that isn't held is an error, which
+    // can roll back the user's transaction (`XACT_ABORT`).
     let rows = wire::rows(client, &release_all(1), &[resource.into()]).await.map_err(Failure::from);
     let rows = rows.map_err(|failure| with_context(failure::statement_error(failure), resource))?;
     match rows.first().and_then(|row| row.first()).and_then(Value::text) {
@@ -168,6 +168,7 @@ where
         }
     }
     // The server's locks are re-entrant and pilotman's are not, so refuse a lock that this connection holds.
+    // Columns 1 and 2 contain the modes in which the session and the transaction hold it.
     let is_held =
         [1, 2].iter().any(|column| row.get(*column).and_then(Value::text).is_some_and(|mode| mode != "NoLock"));
     if is_held {

@@ -10,7 +10,8 @@ use crate::sequence;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Layout {
-    /// The layout of the .NET library DistributedLock: `lock-`, `read-`, `write-`, `semaphore-`.
+    /// The layout of the .NET library DistributedLock. Node names start with `lock-`, `read-`, `write-` or
+    /// `semaphore-`.
     #[default]
     DotNet,
     /// The layout of Apache Curator's `InterProcessMutex`, `InterProcessReadWriteLock` and `InterProcessSemaphoreV2`.
@@ -64,7 +65,7 @@ pub(crate) const LEASES: &str = "leases";
 pub(crate) const KINDS: [Kind; 4] = [Kind::Mutex, Kind::Read, Kind::Write, Kind::Permit];
 
 impl Layout {
-    /// Returns whether this kind has its nodes in [`GATE`] and [`LEASES`].
+    /// Returns whether nodes of this kind are created below [`GATE`] and [`LEASES`].
     pub(crate) fn has_gate(self, kind: Kind) -> bool {
         (self, kind) == (Self::Curator, Kind::Permit)
     }
@@ -118,7 +119,8 @@ impl Layout {
     }
 }
 
-/// Returns whether a node is deleted when its session ends. Other nodes are data, whatever their names.
+/// Returns whether a node is deleted when its session ends. Other nodes are never holders or waiters, whatever their
+/// names.
 pub(crate) fn is_ephemeral(stat: &Stat) -> bool {
     // An owner of `i64::MIN` marks a container node.
     !matches!(stat.ephemeral_owner, 0 | i64::MIN)
@@ -131,7 +133,7 @@ pub(crate) fn attempt_prefix(id: AttemptId) -> String {
 }
 
 /// Returns whether a node in [`GATE`] and one in [`LEASES`] have the same [`attempt_prefix`]. Curator itself gives each
-/// node a different prefix, so the result is always `false` for its nodes.
+/// node a different prefix, so the result is always `false` for nodes that Curator created.
 pub(crate) fn is_same_attempt(waiter: &str, lease: &str) -> bool {
     let prefix = waiter.rsplit_once(Layout::Curator.marker(Kind::Mutex));
     prefix.is_some_and(|(prefix, _)| !prefix.is_empty() && lease.starts_with(prefix))

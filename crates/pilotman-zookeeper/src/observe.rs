@@ -23,7 +23,7 @@ pub(crate) fn observe(sessions: &Arc<SessionManager>, node: &Arc<AttemptNode>) {
 /// Runs until the node is deleted or the session ends. In the latter case, the session itself reports the loss.
 async fn watch(observed: Weak<AttemptNode>, path: String, _reservation: OwnedSemaphorePermit) {
     loop {
-        // A strong reference would keep the session open, so drop it before waiting.
+        // `node` is a strong reference that keeps the session open, so drop it before waiting for a change.
         let Some(node) = observed.upgrade() else { return };
         if node.session.has_ended() {
             return;

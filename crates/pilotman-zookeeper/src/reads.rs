@@ -7,7 +7,7 @@ use crate::session::Session;
 
 /// The maximum number of nodes in one request.
 const BATCH_NODES: usize = 128;
-/// The maximum total size of the paths in one request. By default, a server closes the connection on a request of
+/// The maximum total size of the paths in one request. By default, a server closes the connection if a request reaches
 /// 1 MiB.
 const BATCH_BYTES: usize = 128 * 1024;
 
@@ -25,7 +25,7 @@ pub(crate) async fn read(session: &Session, paths: &[String]) -> Result<Vec<Node
     Ok(try_join_all(batches).await?.into_iter().flatten().collect())
 }
 
-/// Reads the nodes with one request. ZooKeeper 3.5 doesn't support it.
+/// Reads the nodes with one multi-read request, which ZooKeeper 3.5 doesn't support.
 pub(crate) async fn multi_read(client: &Client, paths: &[String]) -> Result<Vec<Node>, DriverError> {
     let mut reader = client.new_multi_reader();
     for path in paths {
@@ -44,7 +44,7 @@ pub(crate) async fn multi_read(client: &Client, paths: &[String]) -> Result<Vec<
 
 async fn read_each(client: &Client, paths: &[String]) -> Result<Vec<Node>, DriverError> {
     let nodes = join_all(paths.iter().map(|path| client.get_data(path))).await;
-    // Other errors, such as throttling, don't show whether the node exists.
+    // Only `NoNode` and `NoAuth` show whether a node exists. Any other error, such as throttling, fails the whole read.
     let is_failure = |error: &&DriverError| !matches!(error, DriverError::NoNode | DriverError::NoAuth);
     match nodes.iter().find_map(|node| node.as_ref().err().filter(is_failure)) {
         Some(error) => Err(error.clone()),

@@ -63,7 +63,8 @@ impl SessionManager {
         if let Some(session) = self.current_session() {
             return Ok(session);
         }
-        // The timeout includes the wait for other callers. Otherwise their timeouts would add up.
+        // The timeout includes the time spent waiting for other callers that are opening a session. Otherwise the
+        // callers' timeouts would add up.
         self.within_connect_timeout(async {
             let opening = self.opening.clone().lock_owned().await;
             if let Some(session) = self.current_session() {
@@ -78,7 +79,7 @@ impl SessionManager {
                 opened.inspect_err(|error| tracing::debug!(%error, "can't open a session"))
             });
             task.await.unwrap_or_else(|error| match error.is_panic() {
-                // The driver and the resolver panic if the system refuses them a thread.
+                // The driver and the DNS resolver panic if they can't start a thread.
                 true => Err(tasks::start_error().with_source(error)),
                 false => Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")),
             })
@@ -155,7 +156,7 @@ impl SessionManager {
         }
     }
 
-    /// Schedules the lock's node (the parent of its holders' nodes) for deletion, because it may have no children left.
+    /// Schedules the lock's node (the parent of its holders' nodes) for deletion, as it might now be childless.
     pub(crate) fn schedule_parent_cleanup(&self, zk_lock: &ZkLock) {
         let node_options = &zk_lock.node_options;
         if !node_options.assume_path_exists

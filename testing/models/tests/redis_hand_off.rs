@@ -1,4 +1,5 @@
-//! Checks that the hand-off on one Redis is safe, and that the search catches each mutant (a deliberate defect).
+//! Checks that the hand-off on a single Redis server is safe, and that a search of the model's states catches each
+//! mutant (a deliberate defect).
 //!
 //! A *push* notifies a waiter that it was handed the lock. A *ticket* is the number that orders a queue entry.
 
@@ -9,7 +10,7 @@ const MAX_STATES: usize = 2_000_000;
 const ONE_OF_EACH_FAULT: Faults =
     Faults { disconnect: 1, lose_push: 1, lose_reply: 1, give_up: 1, crash: 1, cancel: 1, step_back: 1 };
 
-/// Two clients with one attempt each, no fault, and unbounded delays.
+/// Two clients with one attempt each, no faults, and unbounded delays (called "slow" in the labels below).
 const NO_FAULTS: Setup = Setup {
     clients: 2,
     attempts: [1; 3],
@@ -30,11 +31,11 @@ fn assert_safe(name: &str, setup: Setup) {
 }
 
 #[track_caller]
-fn assert_caught(mutant: Mutant, what: &str, setup: Setup) {
+fn assert_caught(mutant: Mutant, expected_violation: &str, setup: Setup) {
     let explored = explore(&HandOff::new(Setup { mutant: Some(mutant), ..setup }), MAX_STATES);
     println!("{mutant:?}: {explored}");
     let violation = explored.violation.expect("the mutant must be caught");
-    assert!(violation.what.contains(what), "caught for another reason: {}", violation.what);
+    assert!(violation.what.contains(expected_violation), "caught for another reason: {}", violation.what);
 }
 
 const TWO_HOLDERS: &str = "2 clients hold the lock";
@@ -138,8 +139,8 @@ fn attempt_ends_after_a_repeated_undo() {
     assert_caught(Mutant::ContinuesAfterRepeatedUndo, TWO_HOLDERS, setup);
 }
 
-/// Client A (index 0) holds the lock. C (2) queues and dies. The server's clock is set back. B (1) queues behind C. A
-/// releases, which hands the lock to B.
+/// Client 0 holds the lock. Client 2 queues and dies. The server's clock is set back. Client 1 queues behind client 2.
+/// Client 0 releases, which hands the lock to client 1.
 const DEAD_WAITER_AHEAD: [Action; 12] = [
     Action { client: 0, act: Act::Begin },
     Action { client: 0, act: Act::Serve },

@@ -14,9 +14,9 @@ const MDBOOK: Program =
     Program { command: "mdbook-0.5/bin/mdbook", package: Package::Conda("mdbook=0.5"), also_in: &[] };
 
 /// Builds the book in `target/book` and checks its links. If mdBook is not installed, warns and succeeds.
-pub(super) fn build(install: bool) -> Result<()> {
+pub(super) fn build(should_install: bool) -> Result<()> {
     let search = programs::search_path()?;
-    if install
+    if should_install
         && needs::find(&MDBOOK, &search).is_none()
         && let Err(error) = install::install(&BTreeSet::from([MDBOOK.package]))
     {

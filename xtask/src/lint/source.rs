@@ -40,7 +40,7 @@ impl Source {
     }
 }
 
-/// Calls `visit` for every list of sibling tokens: the file's own, and those inside each pair of brackets.
+/// Calls `visit` for every list of sibling tokens: the top-level list, and the list inside each pair of brackets.
 pub(super) fn for_each_token_list(tokens: &TokenStream, visit: &mut impl FnMut(&[TokenTree])) {
     let list: Vec<TokenTree> = tokens.clone().into_iter().collect();
     visit(&list);

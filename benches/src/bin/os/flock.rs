@@ -26,7 +26,7 @@ fn measure_one_crash(path: &Path, round: u64) -> Result<f64, Failure> {
     let mut line = String::new();
     BufReader::new(holder.stdout.take().ok_or("the holder's stdout is not piped")?).read_line(&mut line)?;
     let killer = thread::spawn(move || -> Result<Duration, Failure> {
-        // Give the waiter 10 to 30 ms to block, as `wake.rs` does.
+        // Give the waiter 10 to 30 ms to block, as `wake.rs` does. The prime 7919 spreads the rounds over that range.
         thread::sleep(Duration::from_micros(10_000 + round * 7_919 % 20_000));
         let killed = machine_time();
         holder.kill()?;

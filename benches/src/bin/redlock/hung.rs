@@ -13,7 +13,7 @@ use crate::server::{self, Server};
 const ROUNDS: usize = 3;
 /// The number of acquire/release pairs in each sample.
 const PAIRS: usize = 250;
-/// The pause between pairs. It stretches each sample, so that a node stays hung for longer than the library's request
+/// The pause between pairs. It makes each sample last longer, so that a node stays hung beyond the library's request
 /// timeout.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Time for a resumed node to reconnect and catch up.

@@ -39,8 +39,8 @@ async fn only_delete_permission_is_optional() {
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{rights}: {error}");
         assert!(error.to_string().contains("permission"), "{error}");
     }
-    // Locks work without the permission to delete, but their blobs remain. The backend finds that out once, not with
-    // each release.
+    // Locks work without the permission to delete, but their blobs remain. After the first denied deletion, the
+    // backend stops trying to delete for a while.
     let locks = locks_with(sas_options(&endpoint, &name, "rw"));
     for _ in 0..2 {
         locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
@@ -170,7 +170,7 @@ async fn https_to_a_plain_port_is_misconfigured() {
 }
 
 #[tokio::test]
-async fn rejection_names_an_expired_sas_or_a_wrong_clock() {
+async fn rejection_error_mentions_an_expired_sas_or_a_wrong_clock() {
     let endpoint = azurite();
     let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
     front.respond_with(
@@ -209,7 +209,7 @@ fn entra_variables_may_be_quoted() {
         return drop(AzureBlob::emulator("locks").unwrap().entra().unwrap());
     }
     let token_file = tempfile::NamedTempFile::new().unwrap();
-    // An empty path selects the client secret.
+    // With an empty token file path, the credential uses the client secret instead.
     for path in [String::new(), format!("\"{}\"", token_file.path().display())] {
         let output = std::process::Command::new(std::env::current_exe().unwrap())
             .arg("entra_variables_may_be_quoted")
@@ -232,7 +232,7 @@ async fn unknown_account_is_misconfigured() {
 }
 
 #[tokio::test]
-async fn rejection_names_a_firewall_or_disabled_keys() {
+async fn rejection_error_mentions_a_firewall_or_disabled_keys() {
     let endpoint = azurite();
     let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
     for (code, advice) in [("AuthorizationFailure", "firewall"), ("KeyBasedAuthenticationNotPermitted", "auth=entra")] {

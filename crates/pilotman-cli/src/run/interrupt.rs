@@ -12,13 +12,14 @@ use super::wrapper::{Scope, Wrapper};
 use crate::exit::Failure;
 use crate::panics;
 
-/// How long interrupted work may take to finish or clean up.
+/// How long to wait for interrupted work to finish or clean up.
 pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How the wait for a worker thread ended.
 pub(super) enum Completion<T> {
     Done(T),
-    /// Contains the result if it arrived just after the signal, so that the caller can undo the work.
+    /// A signal ended the wait. If the worker's result arrived just after the signal, it is included, so that the
+    /// caller can undo the work.
     Interrupted(Signal, Option<T>),
     TimedOut,
 }
@@ -41,7 +42,7 @@ impl<'a> Interrupts<'a> {
         if self.is_suspending { Err(mpsc::TryRecvError::Empty) } else { messages.try_recv() }
     }
 
-    /// Waits up to `limit` for one event. Returns a signal if the process must end.
+    /// Waits up to `limit` for one event. If the process must end, returns the signal that is the reason.
     pub(super) fn wait(&mut self, limit: Option<Duration>) -> Result<Option<Signal>, Failure> {
         match self.signals.next(self.wrapper, limit)? {
             Some(Notice::Signal(signal)) if Signals::is_terminating(signal) => return Ok(Some(signal)),
@@ -73,11 +74,11 @@ impl<'a> Interrupts<'a> {
             if let Ok(result) = self.try_recv(&result) {
                 return result.map(Completion::Done);
             }
-            let left = deadline.map(Moment::remaining);
-            if left == Some(Duration::ZERO) {
+            let time_left = deadline.map(Moment::remaining);
+            if time_left == Some(Duration::ZERO) {
                 return Ok(Completion::TimedOut);
             }
-            if let Some(signal) = self.wait(left)? {
+            if let Some(signal) = self.wait(time_left)? {
                 let late = result.recv_timeout(CANCEL_TIMEOUT).ok().and_then(Result::ok);
                 return Ok(Completion::Interrupted(signal, late));
             }

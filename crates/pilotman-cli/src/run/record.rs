@@ -19,10 +19,10 @@ use crate::exit::{Code, Failure};
 /// server may still record the start, and then every machine skips a job that never ran.
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long recording the end of a job or term may take.
+/// The time limit for recording the end of a job or term.
 const END_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The job run or leadership term recorded while the command runs, if any.
+/// What the backend has on record while the command runs: a run of a scheduled job, a leadership term, or nothing.
 #[derive(Debug, Clone)]
 pub(super) enum Record {
     Nothing,
@@ -30,7 +30,7 @@ pub(super) enum Record {
     Term(Term),
 }
 
-/// `Ok` holds the new record. `Err` holds the previous run, if it is so recent that the job is skipped.
+/// `Ok` contains the new record. `Err` contains the previous run, which is so recent that the job is skipped.
 type Start = Result<Record, LastRun>;
 
 /// Refuses a value that no leader can publish. Otherwise a standby would fail only when it has to take over.
@@ -96,7 +96,8 @@ impl Record {
         Interrupts::new(signals, wrapper).run(deadline, write)
     }
 
-    /// Records the end. Call it before the release. A failure that is recorded later overrides a success.
+    /// Records the end. Call this before releasing the lock. If a success is recorded, a later call can still replace
+    /// it with a failure.
     pub(super) fn end(self, succeeded: bool, locks: &Connection) -> Result<(), Failure> {
         let ended = match self {
             Self::Nothing => return Ok(()),

@@ -21,6 +21,7 @@ pub(super) struct Screen {
 struct RestoreGuard;
 
 impl Screen {
+    /// Takes over the terminal.
     pub(super) fn take() -> io::Result<Self> {
         let restore = RestoreGuard;
         enable_raw_mode()?;
@@ -48,7 +49,7 @@ impl Signals {
 
         use nix::sys::signal::{SigSet, Signal};
 
-        /// How long the view may take to exit after a signal, before the process ends anyway. Without this limit, a
+        /// How long to wait for the view to exit after a signal. Then the process ends anyway. Without this limit, a
         /// terminal stopped with Ctrl-S would block the exit.
         const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -88,7 +88,7 @@ fn killed_job_does_not_run_twice() {
 }
 
 #[test]
-fn times_that_contradict_each_other_are_refused() {
+fn invalid_durations_and_backends_without_records_are_refused() {
     let scratch = Scratch::new();
     for options in [&["--at-least", "0"][..], &["--at-least", "2h", "--at-most", "1h"], &["--at-most", "0"]] {
         let output = scratch.run(&[&["run"], options, &["x", "--", "true"]].concat());
@@ -104,10 +104,11 @@ fn times_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn skippable_job_retries_unavailable_backend_on_request() {
+fn skip_if_held_with_retry_unreachable_waits_for_backend_but_not_for_holder() {
     let scratch = Scratch::new();
     assert_eq!(code(&scratch.run(&["run", "--token", "x", "true"])), 0);
     let counter = std::fs::File::open(format!("{}.token", out(&scratch.run(&["name", "x"])).trim())).unwrap();
+    // The backend counts as unreachable while the file with the token counter is locked.
     counter.lock().unwrap();
     let job = ["run", "--skip-if-held", "--retry-unreachable", "--token", "--status-fd=1", "x", "false"];
     let waiter = Running::start(scratch.pilotman(&job), r#"{"event":"unreachable""#);
@@ -124,8 +125,8 @@ fn name_and_physical_name_share_the_last_run() {
     let [x, y, z] = ["x", "y", "z"].map(|name| out(&scratch.run(&["name", name])).trim().to_owned());
     assert_eq!([job(&["x"]), job(&["--physical", &x])], [0, 75]);
     assert_eq!([job(&["--physical", &y]), job(&["y"])], [0, 75]);
-    // Earlier versions store the record for a physical name as if that name were an ordinary one. So a run with
-    // `--physical PATH` and a run under the ordinary name `PATH` must also see each other's records.
+    // Earlier versions of pilotman store the record of `--physical PATH` under the ordinary name `PATH`. To stay
+    // compatible with them, runs with `--physical PATH` and runs with the name `PATH` must see each other's records.
     assert_eq!([job(&[&y]), job(&[&z]), job(&["--physical", &z])], [75, 0, 75]);
 
     let with_fallback =

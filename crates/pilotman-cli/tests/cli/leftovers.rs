@@ -7,8 +7,8 @@ use nix::unistd::Pid;
 
 use crate::common::*;
 
-/// Starts a job with a worker in another session. The worker runs `on_term` when it gets `TERM`. The job's main
-/// process exits when its stdin closes.
+/// Starts a job with a worker process in another Unix session (`setsid`). The worker runs `on_term` when it gets
+/// `TERM`. The job's main process exits when its stdin closes.
 fn start_job(scratch: &Scratch, options: &[&str], on_term: &str) -> Running {
     let worker = format!("trap '{on_term}' TERM; echo worker $$; for i in $(seq 600); do sleep 0.05; done");
     scratch.write("worker", &worker);
@@ -94,14 +94,14 @@ fn guardian_without_free_descriptors_ends_whole_tree() {
         assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "true"])), 0);
         scratch.read("worker").trim().parse().map(assert_dead).is_ok()
     };
-    // The guardian runs out of descriptors only at the lowest limits that still let the job start. Search for those
-    // limits, because they depend on how many descriptors are inherited.
+    // The guardian runs out of descriptors only under the lowest `ulimit -n` values that still let the job start.
+    // Search for the lowest two, because they depend on how many descriptors are inherited.
     assert_eq!((5..200).filter(|limit| job_starts_and_is_killed(*limit)).take(2).count(), 2);
 }
 
 /// After `unshare --pid` without `--mount-proc`, the pids in `/proc` belong to other processes.
 #[test]
-fn proc_of_another_pid_namespace_is_not_trusted() {
+fn procfs_of_another_pid_namespace_is_not_trusted() {
     let script = r#"echo 'setsid sh -c "kill -9 $1; sleep 0.3; echo ended"; true' >job
         echo 'exec $PILOTMAN run --close x sh job $$' >first
         unshare --pid --fork sh -c 'sh first; $PILOTMAN run x echo next'"#;
@@ -133,8 +133,9 @@ fn daemon_is_ended_if_job_exits_soon_after_sighup() {
     assert!(!daemon_survives(Signal::SIGHUP, "2s", "0"));
 }
 
+/// A *sidecar* is a process that a shell started before it replaced itself with the wrapper (`exec`).
 #[test]
-fn killed_guardian_spares_sidecar_in_another_session() {
+fn sidecar_in_another_session_survives_when_guardian_is_killed() {
     let scratch = Scratch::new();
     scratch.write("job", "setsid sleep 30 & echo $! >worker; until [ -s sidecar ]; do sleep 0.01; done; kill -9 $PPID");
     let script = r#"setsid sh -c 'setsid sleep 30 & echo $! >sidecar; wait' & exec "$0" --backend "$1" run x sh job"#;

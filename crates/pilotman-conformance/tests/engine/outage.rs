@@ -9,8 +9,8 @@ use crate::world::*;
 const WAIT_OPERATIONS: [Operation; 3] = [Operation::TryAcquire, Operation::Enqueue, Operation::Watch];
 const WAITING_MODES: [Waiting; 3] = [Waiting::Queue, Waiting::Watch, Waiting::Poll];
 
-/// Starts a waiter without a timeout. Its options differ from those of the holder, so it doesn't share the holder's
-/// in-process queue, and waits at the backend.
+/// Starts a waiter without a timeout. Its options differ from the holder's, so it waits at the backend instead of in
+/// the holder's in-process queue.
 fn waiter(world: &World) -> tokio::task::JoinHandle<pilotman_core::Result<()>> {
     let mutex = world.locks.mutex("a").retry(500 * MILLI);
     world.spawn(async move { mutex.acquire().await.map(drop) })
@@ -71,17 +71,17 @@ fn with_retry_unreachable_a_wait_lasts_until_its_timeout() {
         let mutex = world.locks.mutex("a");
         let without_option = start(mutex.clone());
         assert_eq!(world.run(without_option).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-        let (first, retrying) = (start(mutex.clone().retry_unreachable()), mutex.retry_unreachable());
+        let (timing_out, retrying) = (start(mutex.clone().retry_unreachable()), mutex.retry_unreachable());
         assert_eq!(world.run(retrying.try_acquire()).unwrap_err().kind(), ErrorKind::Unavailable);
         world.advance(21 * SECOND);
-        let error = world.run(first).unwrap().unwrap_err();
+        let error = world.run(timing_out).unwrap().unwrap_err();
         assert!(error.to_string().contains("refused for a test"), "the cause is missing: {error}");
-        let second = start(retrying);
+        let recovering = start(retrying);
         world.advance(10 * SECOND);
-        assert!(!second.is_finished(), "{waiting:?}");
+        assert!(!recovering.is_finished(), "{waiting:?}");
         world.faults.heal();
         world.advance(SECOND);
-        assert!(world.run(second).unwrap().unwrap(), "{waiting:?}");
+        assert!(world.run(recovering).unwrap().unwrap(), "{waiting:?}");
         world.assert_no_locks_left();
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn world_with_waiting(waiting: Waiting) -> World {
     world_with_backend(Faulty::new(MemoryBackend::new()).waiting(waiting))
 }
 
-/// Returns a world in which callers run their attempts and releases themselves.
+/// Returns a world in which attempts and releases run in the caller's task, not in a background task.
 pub(crate) fn direct_world() -> World {
     world_with_backend(Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue).made_by_callers())
 }
@@ -88,10 +88,12 @@ impl World {
         self.run(self.locks.mutex(name).lease(LEASE).acquire()).unwrap()
     }
 
+    /// Returns how many holders the mutex `name` has.
     pub(crate) fn holders(&self, name: &str) -> usize {
         self.run(self.locks.inspect(name, Primitive::Mutex)).unwrap().holders.len()
     }
 
+    /// Returns how often an operation was called.
     pub(crate) fn calls(&self, operation: Operation) -> usize {
         self.faults.calls(operation)
     }

@@ -22,7 +22,7 @@ const UNITS: [(&str, f64, &[&str]); 7] = [
 /// `Misconfigured` if the text is not a duration, or exceeds 100 years.
 pub fn parse_duration(text: &str) -> Result<Duration> {
     match parse_nanos(text.trim()) {
-        // More than 100 years must be a typo. Below that, an `f64` is precise enough.
+        // A duration of more than 100 years is surely a typo. For shorter ones, an `f64` is precise enough.
         Some(nanos) if nanos <= 100.0 * 365.25 * 86_400e9 => Ok(Duration::from_nanos(nanos.round() as u64)),
         _ => Err(Error::misconfigured("not a duration").with_advice("use a value such as 500ms, 10s, 1.5m or 1h30m")),
     }

@@ -9,7 +9,7 @@ use crate::{Error, LockOptions, Result};
 /// A URL query option. Declare it with [`url_options!`](crate::url_options).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UrlOption {
-    /// Its names. A URL may use only one of them.
+    /// The option's alternative names. A URL must not use more than one of them.
     pub names: &'static [&'static str],
     /// Its default, in Markdown; empty if it has none.
     pub default: &'static str,
@@ -55,13 +55,13 @@ pub struct UrlFormat {
     pub kind: &'static str,
     /// The schemes, in lower case and without `://`.
     pub schemes: &'static [&'static str],
-    /// Each form of the address, and its meaning in Markdown.
+    /// Each form that the address can take, and a Markdown description of that form.
     pub forms: &'static [(&'static str, &'static str)],
     /// The backend's option lists, excluding [`LOCK_OPTIONS`](super::LOCK_OPTIONS).
     pub options: &'static [&'static [UrlOption]],
     /// Parses an address. Most backends use [`Address::parse`] or [`Address::parse_with_hosts`].
     pub parse: fn(&str) -> Result<Address>,
-    /// Takes the backend's options from the address, and creates the backend without connecting.
+    /// Removes the backend's options from the address, and uses them to create the backend without connecting.
     pub create: fn(&mut Address) -> Result<Arc<dyn Backend>>,
 }
 

@@ -18,7 +18,7 @@ pub(super) trait Timed: Send + Sync {
     fn expire(self: Arc<Self>);
 }
 
-/// A set of deadlines, served by an alarm for the earliest one.
+/// A set of deadlines. An alarm is set for the earliest one.
 pub(super) struct Deadlines {
     clock: Arc<dyn Clock>,
     entries: Mutex<Entries>,
@@ -29,12 +29,12 @@ struct Entries {
     by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
     by_id: foldhash::HashMap<AttemptId, Time>,
     /// The time of the earliest alarm that is set, or `Time::NEVER` if there is none.
-    armed: Time,
+    alarm_time: Time,
 }
 
 impl Deadlines {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let entries = Entries { by_time: BTreeMap::new(), by_id: Default::default(), armed: Time::NEVER };
+        let entries = Entries { by_time: BTreeMap::new(), by_id: Default::default(), alarm_time: Time::NEVER };
         Arc::new(Self { clock, entries: Mutex::new(entries) })
     }
 
@@ -43,7 +43,7 @@ impl Deadlines {
             let mut entries = lock(&self.entries);
             entries.by_time.insert((deadline, id), timed);
             entries.by_id.insert(id, deadline);
-            entries.rearm()
+            entries.claim_next_alarm()
         };
         self.arm(next_alarm);
     }
@@ -73,11 +73,12 @@ impl Deadlines {
 }
 
 impl Entries {
-    /// Returns the time for a new alarm, or `None` if the current one is early enough.
-    fn rearm(&mut self) -> Option<Time> {
+    /// Records and returns the time for which the caller must set a new alarm. Returns `None` if there are no
+    /// deadlines, or if the current alarm is early enough.
+    fn claim_next_alarm(&mut self) -> Option<Time> {
         let ((first, _), _) = self.by_time.first_key_value()?;
-        (*first < self.armed).then(|| {
-            self.armed = *first;
+        (*first < self.alarm_time).then(|| {
+            self.alarm_time = *first;
             *first
         })
     }
@@ -89,11 +90,11 @@ impl Wake for Deadlines {
         let next_alarm = {
             let now = self.clock.now();
             let mut entries = lock(&self.entries);
-            if now < entries.armed && entries.armed != Time::NEVER {
+            if now < entries.alarm_time && entries.alarm_time != Time::NEVER {
                 // This alarm was superseded. Re-arming here would make alarms pile up.
                 return;
             }
-            entries.armed = Time::NEVER;
+            entries.alarm_time = Time::NEVER;
             while let Some((&(at, id), _)) = entries.by_time.first_key_value() {
                 if at > now {
                     break;
@@ -109,7 +110,7 @@ impl Wake for Deadlines {
                     due.push(timed);
                 }
             }
-            entries.rearm()
+            entries.claim_next_alarm()
         };
         self.arm(next_alarm);
         for timed in due {

@@ -20,7 +20,7 @@ struct IgnoresCase(MemoryBackend, CaseFolding);
 enum CaseFolding {
     /// Names that refer to the same lock have the same physical name.
     InClient,
-    /// The physical names differ, but the server treats them as one lock. MySQL does this with exact names.
+    /// The physical names differ, but the server treats them as one lock. MySQL does this with `names=exact`.
     OnServer,
 }
 
@@ -125,7 +125,7 @@ fn acquire_all_calls_that_use_different_aliases_do_not_deadlock() {
     run_with_timeout(|| {
         let locks = locks();
         std::thread::scope(|scope| {
-            // Sorted bytewise, the two calls acquire the same locks in opposite orders.
+            // Each call sorts its names bytewise, so the two calls acquire the same locks in opposite orders.
             for names in [[UPPER, "Z"], ["Z", LOWER]] {
                 let locks = &locks;
                 scope.spawn(move || {
@@ -150,7 +150,7 @@ async fn acquire_all_with_an_alias_times_out_and_leaves_nothing() {
         assert!(locks.try_acquire_all([LOWER, "m"]).await.unwrap().is_none());
         drop(guard);
         for name in [LOWER, "m"] {
-            // Wait, because the old queue entry is removed in the background.
+            // Use a timeout, because the timed-out call's queue entry is removed in the background.
             drop(locks.mutex(name).acquire_timeout(TIMEOUT).await.unwrap());
         }
     }

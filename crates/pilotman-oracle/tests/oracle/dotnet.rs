@@ -29,7 +29,7 @@ async fn assert_holders_are_pinged(database: &Database) {
     }
 }
 
-/// Sessions with holds are never idle for long, because the backend pings them.
+/// A session that holds a lock is never idle for long, because the backend pings it.
 #[tokio::test]
 async fn test_keepalive_protects_from_idle_session_killer() {
     let database = Database::start();
@@ -139,7 +139,7 @@ async fn oracle_name_compatibility() {
     assert!(long.starts_with(&"a".repeat(40)) && long.len() == 128 && long.ends_with("=="), "{long}");
 }
 
-/// Reads, upgrades, writes and a mutex of the same name, as in the .NET provider.
+/// Checks that a reader-writer lock and a mutex with the same name exclude each other, as in the .NET provider.
 #[tokio::test]
 async fn oracle_provider() {
     let database = Database::start();

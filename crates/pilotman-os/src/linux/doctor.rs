@@ -9,7 +9,7 @@ use super::layout::{ENTRIES, MEMBERS, TID};
 use super::shared::Shared;
 use super::table::{Table, check_creatable, copies_blocks};
 
-/// The lowest uid of a regular user. Files owned by system users survive a logout.
+/// The lowest uid of a regular user. Lower uids belong to system users, whose files systemd keeps at logout.
 const FIRST_REGULAR_USER: u32 = 1000;
 /// The uid range for systemd's `DynamicUser=`.
 const DYNAMIC_USERS: std::ops::RangeInclusive<u32> = 61_184..=65_519;
@@ -34,7 +34,7 @@ fn usage_findings(table: &Table) -> Vec<Finding> {
 
 pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
     let path = shared.location.path.display();
-    // Create neither the table nor its directory: `doctor` may run as a different user than the jobs.
+    // Create neither the table nor its directory: `doctor` might run as a different user than the jobs.
     let mut findings = match shared.join_existing_table()? {
         Some(process) => usage_findings(&process.table),
         None => {
@@ -82,7 +82,8 @@ fn removal_finding(shared: &Shared, owner: u32) -> Finding {
     Finding::note("unit", message).advice("set a directory, such as the unit's RuntimeDirectory=")
 }
 
-/// Returns the table's owner if systemd may remove the table, that is, if it is in `/dev/shm` and not owned by root.
+/// Returns the uid of the table's owner if systemd might remove the table. That is the case if the table is in
+/// `/dev/shm` and not owned by root.
 fn removable_table_owner(shared: &Shared) -> Option<u32> {
     if !shared.location.directory.starts_with("/dev/shm") {
         return None;

@@ -43,7 +43,7 @@ async fn hand_off_cost_is_independent_of_waiters() {
         let packets = count_packets(&server, sessions).await;
         let hand_offs = sessions as u64 - 1;
         println!("{hand_offs} hand-offs: {packets} packets");
-        // Waking all waiters would add about 40 * 40 / 2 packets.
+        // If each release woke all waiters, 40 sessions would send about 40 * 40 / 2 more packets.
         assert!(
             packets <= hand_offs * PACKETS_PER_HAND_OFF + HEARTBEAT_PACKETS,
             "{hand_offs} hand-offs took {packets} packets"

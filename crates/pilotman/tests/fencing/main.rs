@@ -1,5 +1,5 @@
-//! Fenced writes on real resources: the late write of a holder whose process was paused, and the rules that all
-//! resources share.
+//! Tests fenced writes on real resources. Each resource must refuse a late write from a holder whose process was
+//! paused, and must follow the same rules for comparing fences.
 #![cfg(target_os = "linux")]
 
 #[cfg(feature = "postgres")]
@@ -34,7 +34,7 @@ macro_rules! resources {
             }
 
             #[test]
-            fn newest_fence_wins_at_concurrent_first_use() {
+            fn newest_fence_wins_when_writers_race_on_a_new_resource() {
                 if $resource::is_available() {
                     crate::rules::assert_highest_token_wins_initial_race::<$resource>();
                 }

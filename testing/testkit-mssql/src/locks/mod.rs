@@ -1,4 +1,4 @@
-//! Application locks as Microsoft documents them, without sockets, threads or time.
+//! A model of SQL Server's application locks, as Microsoft documents them. It uses no sockets, threads or clocks.
 //!
 //! [`Table`] tracks holders and waiters. Its caller handles timeouts and wakes the sessions that [`Table::take_woken`]
 //! returns.

@@ -23,8 +23,8 @@ impl Installation {
         initdb: &Program,
         server: &Program,
     ) -> io::Result<Self> {
-        // Prefer the real binary. Debian's `psql` in `PATH` is a script that first searches for clusters, which takes
-        // much longer than running a statement.
+        // Prefer the real binary. Debian's `psql` in `PATH` is a script that first searches for clusters. That search
+        // takes much longer than running a statement.
         let psql_binary = DEBIAN_BIN_DIRECTORIES
             .iter()
             .map(|directory| Path::new(directory).join(PSQL.command))
@@ -33,7 +33,7 @@ impl Installation {
         Ok(Self { initdb: find(initdb)?, server: find(server)?, psql })
     }
 
-    /// Initializes the data directory `data`.
+    /// Initializes the data directory `data`. The password file is written to `directory`.
     pub(super) fn initialize(&self, directory: &Path, data: &Path) -> io::Result<()> {
         let password_file = directory.join("password");
         user::write_secret(&password_file, &format!("{PASSWORD}\n"))?;

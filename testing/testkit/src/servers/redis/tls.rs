@@ -13,7 +13,7 @@ use crate::servers::{Scratch, Started};
 
 /// The password of the user `default`, which has all permissions.
 pub const ADMIN_PASSWORD: &str = "admin-secret";
-/// The user that has only the permissions that locking needs, on keys and channels that match `lock:*`.
+/// The name of a user with only the permissions needed for locking. They apply to keys and channels matching `lock:*`.
 pub const LOCKER: &str = "locker";
 /// The password of [`LOCKER`].
 pub const LOCKER_PASSWORD: &str = "locker-secret";
