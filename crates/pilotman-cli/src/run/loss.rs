@@ -97,6 +97,8 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     pub(crate) fn new(on_lost: OnLost, grace: Duration, at_most: Option<Duration>) -> Self {
+        // A child that gets no signal needs no time to react, so it can use the whole hold.
+        let grace = if on_lost == OnLost::Ignore { Duration::ZERO } else { grace };
         Self { on_lost, grace, at_most, stage: Stage::Holding }
     }
 
@@ -279,6 +281,17 @@ mod tests {
         assert_eq!(watchdog.step(&held_for(500)), notify_action(Signal::SIGTERM, LossReason::HoldLimit));
         assert_eq!(watchdog.step(&held_for(574)), None);
         assert_eq!(watchdog.step(&held_for(575)), Some(Action::Kill));
+    }
+
+    #[test]
+    fn job_that_gets_no_signal_has_the_whole_hold() {
+        let mut watchdog = Watchdog::new(OnLost::Ignore, ms(500), Some(ms(3_000)));
+        assert_eq!(watchdog.step(&lease(1_000, 1)), None);
+        assert_eq!(watchdog.step(&lease(2_999, 9_000)), None);
+        assert_eq!(watchdog.next_action_in(&lease(2_999, 9_000)), Some(ms(1)));
+        let at_limit = lease(3_000, 9_000);
+        assert_eq!(watchdog.step(&at_limit), Some(Action::Notify { signal: None, reason: LossReason::HoldLimit }));
+        assert_eq!(watchdog.step(&at_limit), Some(Action::Release));
     }
 
     #[test]

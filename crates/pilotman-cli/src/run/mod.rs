@@ -39,6 +39,7 @@ use acquire::{Acquire, WaitLimit};
 use child::{Child, Status};
 use clock::Moment;
 use environment::{Environment, LockVariables};
+use hold::Hold;
 use interrupt::Completion;
 use lock_request::LockRequest;
 use loss::Watchdog;
@@ -367,8 +368,7 @@ impl Job<'_> {
 
     /// Returns how long before the end of the hold the child gets its signal.
     fn grace(&self, locks: &Locks, at_most: Option<Duration>) -> Result<Duration, Failure> {
-        let requested_lease = self.args.lease.or(locks.as_async().default_options().lease);
-        let lease = locks.capabilities().lease.and_then(|bounds| requested_lease.or(bounds.default));
+        let lease = self.lease(locks);
         let grace = loss::grace(self.args.grace, lease, at_most);
         // The child is signalled when only the grace period is left of the lease. Renewals are due with two thirds of
         // the lease left, and can be late, so the grace period must be well below two thirds of the lease.
@@ -381,6 +381,21 @@ impl Job<'_> {
             )));
         }
         Ok(grace)
+    }
+
+    /// Returns the length of the lease, if the backend has leases.
+    fn lease(&self, locks: &Locks) -> Option<Duration> {
+        let requested_lease = self.args.lease.or(locks.as_async().default_options().lease);
+        locks.capabilities().lease.and_then(|bounds| requested_lease.or(bounds.default))
+    }
+
+    /// Returns how long the server may keep the lock without a release, or `None` if no lease ends the hold.
+    fn lease_left(&self, hold: &Hold, locks: &Locks) -> Option<Duration> {
+        match locks.as_async().default_options().hold_at_most {
+            // This limit caps the time that the guards report, but the server doesn't enforce it.
+            Some(_) => self.lease(locks),
+            None => hold.lease_left(),
+        }
     }
 
     /// Waits for `--hold-at-least`, releases the lock, and returns the exit status.
@@ -419,7 +434,7 @@ impl Job<'_> {
                     reporter.report(&Event::Released { held: acquired.elapsed() });
                 }
             }
-            Some(hold) => match (hold.lease_left(), hold.release(locks)) {
+            Some(hold) => match (self.lease_left(&hold, locks), hold.release(locks)) {
                 // Don't report a release after a `lost` event.
                 (_, Some(_)) if lost_after_exit => {}
                 _ if lost => {}

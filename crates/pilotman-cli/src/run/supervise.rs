@@ -85,6 +85,8 @@ pub(crate) struct Progress {
     overdue: bool,
     /// Whether the child was last seen stopped.
     is_child_stopped: bool,
+    /// `--on-lost` sent a stop signal, and the child has not stopped since.
+    expects_stop: bool,
     /// Set while the wrapper is asked to stop because the child has stopped.
     stop: Option<Stop>,
     /// A `SIGCHLD` arrived, so an orphaned process that the guardian adopted may need reaping.
@@ -299,8 +301,12 @@ impl Supervisor<'_> {
                     self.progress.lost = true;
                     if let Some(signal) = signal {
                         self.child.signal(signal)?;
-                        // A stopped child can't handle the signal.
-                        self.resume()?;
+                        if matches!(signal, Signal::SIGSTOP | Signal::SIGTSTP | Signal::SIGTTIN | Signal::SIGTTOU) {
+                            self.progress.expects_stop = true;
+                        } else {
+                            // A stopped child can't handle the signal.
+                            self.resume()?;
+                        }
                     }
                     if self.on_lost == OnLost::Kill {
                         tree::terminate_all(Some(self.child.pid()));
@@ -328,7 +334,9 @@ impl Supervisor<'_> {
     /// Handles a stop of the child.
     fn handle_stop(&mut self, signal: i32) -> Result<(), Failure> {
         self.progress.is_child_stopped = true;
-        let signal = Signal::try_from(signal).unwrap_or(Signal::SIGSTOP);
+        // Treat a stop by `--on-lost` like `SIGSTOP`, because a job-control stop may be undone at once.
+        let is_expected = std::mem::take(&mut self.progress.expects_stop);
+        let signal = Signal::try_from(signal).ok().filter(|_| !is_expected).unwrap_or(Signal::SIGSTOP);
         let by_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
         if by_terminal && self.terminal.lend(self.child.pid()) {
             return self.resume();

@@ -67,6 +67,24 @@ fn on_lost_signal_is_sent_instead_of_killing_job() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn stop_signal_on_loss_leaves_job_stopped() {
+    for action in ["signal:STOP", "signal:TSTP", "signal:TTIN", "signal:TTOU"] {
+        let scratch = Scratch::new();
+        let arguments = ["run", "--on-lost", action, "x", "--", "sh", "-c", "echo held $$; exec sleep 60"];
+        let job = Running::start(scratch.pilotman(&arguments), "held ");
+        std::fs::remove_file(out(&scratch.run(&["name", "x"])).trim()).unwrap();
+        let stat = format!("/proc/{}/stat", job.child_pid());
+        let is_stopped = || std::fs::read_to_string(&stat).unwrap().contains(") T ");
+        until("the stop", is_stopped);
+        std::thread::sleep(Duration::from_millis(100));
+        assert!(is_stopped(), "{action}");
+        signal(job.wrapper_pid(), nix::sys::signal::Signal::SIGTERM);
+        assert_eq!(job.finish().0.code(), Some(76), "{action}");
+    }
+}
+
+#[test]
 fn ignored_loss_still_releases_lock() {
     let scratch = Scratch::new();
     let arguments =

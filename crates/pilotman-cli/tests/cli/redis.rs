@@ -92,6 +92,23 @@ fn job_runs_under_a_lock_with_a_token() {
 }
 
 #[test]
+fn unanswered_release_promises_the_lease_and_not_the_hold_limit() {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
+    let server = Node::start(&[]).unwrap();
+    let url = with_option(&server.url(), "lease=5m&hold-at-most=1m");
+    let mut command = command_for(&url, &["run", "-v", "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    command.stdin(Stdio::piped()).stderr(Stdio::piped());
+    let mut holder = Running::start(command, "held");
+    server.cli(&["CLIENT", "PAUSE", "30000", "WRITE"]).unwrap();
+    drop(holder.wrapper.stdin.take());
+    let stderr_text = std::io::read_to_string(holder.wrapper.stderr.take().unwrap()).unwrap();
+    server.cli(&["CLIENT", "UNPAUSE"]).unwrap();
+    assert!(stderr_text.contains("the lock is free within 5 min"), "{stderr_text}");
+}
+
+#[test]
 fn refused_release_is_not_reported_as_release() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
