@@ -1,4 +1,4 @@
-//! Benchmarks the PostgreSQL backend against bare statements from the same driver, on a private server.
+//! Benchmarks the PostgreSQL backend against bare statements sent through the same driver. Starts its own server.
 
 #[cfg(unix)]
 #[path = "postgres/bare.rs"]

@@ -13,7 +13,7 @@ use azure_core::time::{OffsetDateTime, to_rfc7231};
 use crate::failure;
 use crate::options::Source;
 
-/// Signs requests with an account key. Each retry is signed again, because a signature contains the time.
+/// Signs requests with an account key. Each retry is signed again, because the signed text contains the time.
 pub(crate) struct SharedKey {
     account: String,
     key: Source<Secret>,
@@ -61,8 +61,8 @@ const SIGNED_HEADERS: [&str; 11] = [
     "range",
 ];
 
-/// Returns the sort key that the service uses for header names: dashes don't count, and an underscore precedes digits
-/// and letters.
+/// Returns the sort key that the service uses for header names: dashes are ignored, and an underscore sorts before
+/// digits and letters.
 fn sort_key(name: &str) -> (String, String) {
     (name.replace('-', "").replace('_', " "), name.to_owned())
 }
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_sorted_as_by_the_service() {
+    fn headers_are_sorted_in_the_order_that_the_service_uses() {
         let mut headers = Headers::new();
         for name in ["x-ms-meta-ab", "x-ms-meta-a1", "x-ms-meta-a_z", "x-ms-lease-id", "x-ms-meta-a"] {
             headers.insert(name, "1");

@@ -37,7 +37,7 @@ statuses! {
 /// The note printed below the exit status table.
 pub(crate) const NOTE: &str = "COMMAND may use the same numbers; use --status-fd to tell them apart.";
 
-/// Returns the exit statuses for `--help`. A test compares the manual pages and the README with it.
+/// Returns the table of exit statuses for `--help`. A test compares this table with the manual pages and the README.
 pub(crate) fn table() -> String {
     let rows =
         STATUSES.iter().fold(String::new(), |rows, (status, meaning)| rows + &format!("  {status:<8}{meaning}\n"));
@@ -74,8 +74,8 @@ impl Failure {
         Self::new(Code::Usage, message)
     }
 
-    /// Describes a failed system call. Reaching a resource limit yields [`Code::Unavailable`], because a later attempt
-    /// may succeed.
+    /// Describes a failed system call. If the call hit a resource limit, the code is [`Code::Unavailable`], because a
+    /// later attempt might succeed.
     #[cfg(unix)]
     pub(crate) fn system(what: &str, error: impl Into<std::io::Error>) -> Self {
         use nix::libc::{EAGAIN, EMFILE, ENFILE, ENOMEM};

@@ -5,12 +5,13 @@ use std::borrow::Cow;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 
-/// The guardian's own process name. A backend reports it if the name of the job's program wasn't stored with the lock.
+/// The guardian's own process name. A backend reports this name if the name of the job's program wasn't stored with the
+/// lock.
 #[cfg(target_os = "linux")]
 const GUARDIAN_COMMAND: &str = "(pilotman-guard)";
 
-/// Returns the owner of a hold. For a local `pilotman run`, it names the wrapper instead of the guardian, because users
-/// know the wrapper's pid.
+/// Returns the text that describes a holder. For a local `pilotman run`, the text names the wrapper instead of the
+/// guardian, because users know the wrapper's pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     #[cfg(target_os = "linux")]
     if let Some(owner) = replace_guardian(&holder.owner) {
@@ -56,9 +57,9 @@ fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
 /// local guardian.
 #[cfg(target_os = "linux")]
 fn replace_guardian(owner: &str) -> Option<String> {
-    let after = owner.strip_prefix("pid ")?;
-    let end = after.find(|c: char| !c.is_ascii_digit()).unwrap_or(after.len());
-    let (pid, rest) = after.split_at(end);
+    let after_prefix = owner.strip_prefix("pid ")?;
+    let end = after_prefix.find(|c: char| !c.is_ascii_digit()).unwrap_or(after_prefix.len());
+    let (pid, rest) = after_prefix.split_at(end);
     let is_unrecorded_file_holder = rest.starts_with(" on ") && rest.ends_with(GUARDIAN_COMMAND);
     if let Some(host) = rest.strip_prefix(" on ") {
         let uname = nix::sys::utsname::uname().ok()?;
@@ -87,8 +88,8 @@ fn job_of(guardian: i32) -> Option<(String, String)> {
 
     let line = std::fs::read(format!("/proc/{guardian}/cmdline")).ok()?;
     let line = line.strip_suffix(&[0])?;
-    let line = crate::args::Cli::read(line.split(|byte| *byte == 0).map(OsStr::from_bytes)).ok()?;
-    let (command, label_options) = match line.command {
+    let cli = crate::args::Cli::read(line.split(|byte| *byte == 0).map(OsStr::from_bytes)).ok()?;
+    let (command, label_options) = match cli.command {
         crate::args::Command::Run(run) => (run.command, run.label_options),
         crate::args::Command::Elect(elect) => (elect.command, elect.label_options),
         _ => return None,

@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let ending = panics::catch(|| match Cli::read(std::env::args_os()) {
         Ok(cli) => dispatch(cli),
         Err(error) => {
-            // There is nowhere else to report a failed write.
+            // If printing fails, there is nowhere to report that.
             let _ = error.print();
             match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ending::Success,
@@ -63,7 +63,7 @@ fn report(failure: Failure) -> Ending {
 
 fn dispatch(cli: Cli) -> Ending {
     let backend = cli.backend;
-    let done = match cli.command {
+    let result = match cli.command {
         #[cfg(unix)]
         Command::Run(args) => return run::run(*args, backend),
         #[cfg(unix)]
@@ -79,5 +79,5 @@ fn dispatch(cli: Cli) -> Ending {
         Command::Completions(args) => pages::completions(&args),
         Command::Man(args) => pages::man(&args),
     };
-    done.unwrap_or_else(report)
+    result.unwrap_or_else(report)
 }

@@ -17,8 +17,9 @@ mod hold;
 pub(crate) use hold::Hold;
 use hold::Inner;
 
-/// How late a timeout may fire on a busy machine. It must be below the engine's 2 s operation timeout, or the cases
-/// would miss a call that wrongly waits that long. Tests with simulated time check the exact bound.
+/// How late a timeout is allowed to fire on a busy machine. This delay must be below the engine's 2 s operation
+/// timeout, or the cases would miss a call that wrongly waits those 2 s. Tests with simulated time check the exact
+/// bound.
 pub(crate) const MAX_DELAY: Duration = Duration::from_millis(1500);
 
 /// The API that a case uses, with the runtime for async calls.
@@ -66,7 +67,7 @@ pub(crate) enum Kind {
     Upgradeable,
     /// One permit of a semaphore. The number is the semaphore's total number of permits.
     Permit(u32),
-    /// Several mutexes: the lock's own name plus these.
+    /// Several mutexes: the one with the lock's own name, plus one for each of these names.
     All(Vec<String>),
 }
 
@@ -272,7 +273,7 @@ macro_rules! without_cancel {
 form!(asynchronous, [pilotman_core], [async], [.await], without_cancel);
 form!(blocking, [pilotman_core::blocking], [], [], with_cancel);
 
-/// An independent [`Locks`] that simulates another process, and the API used to call it.
+/// Simulates a separate process: an independent [`Locks`], and the API through which a case calls it.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     pub(crate) locks: Locks,
@@ -280,7 +281,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Returns a client for the same locks that treats every name as a physical name.
+    /// Returns a copy of this client that treats every name as a physical name.
     pub(crate) fn with_physical_names(&self) -> Self {
         Self { locks: self.locks.with_physical_names(), api: self.api.clone() }
     }
@@ -392,7 +393,7 @@ impl Lock {
         &self.plan.name
     }
 
-    /// Calls one of the four acquire methods.
+    /// Acquires the lock with the method that `wait` selects.
     pub(crate) fn get(&self, wait: Wait) -> Result<Option<Hold>> {
         let Self { client: Client { locks, api }, plan } = self.clone();
         match api {
@@ -476,11 +477,11 @@ impl Lock {
         }
     }
 
-    /// Starts to acquire in the background. The call has started when this returns.
+    /// Starts to acquire in the background. Returns once the background task or thread is running.
     pub(crate) fn start(&self, wait: Wait) -> Pending {
-        let (begin, begun) = mpsc::channel();
-        let pending = self.spawn(wait, move || begin.send(()).expect("the case should still be listening"));
-        begun.recv().expect("the waiter should start");
+        let (started_sender, started) = mpsc::channel();
+        let pending = self.spawn(wait, move || started_sender.send(()).expect("the case should still be listening"));
+        started.recv().expect("the waiter should start");
         pending
     }
 
@@ -555,6 +556,7 @@ enum Cancel {
 
 /// The result of an acquire.
 pub(crate) struct AcquireResult {
+    /// When the acquire returned.
     pub(crate) at: Instant,
     pub(crate) result: Result<Option<Hold>>,
 }
@@ -569,7 +571,7 @@ impl Pending {
         matches!(self.results.try_recv(), Err(mpsc::TryRecvError::Empty))
     }
 
-    /// Returns the hold and the time at which it was acquired. Panics if it doesn't arrive within `limit`.
+    /// Returns the hold and the time at which it was acquired. Panics if no hold arrives within `limit`.
     #[track_caller]
     pub(crate) fn hold_within(&self, limit: Duration) -> (Hold, Instant) {
         let Some(AcquireResult { at, result }) = self.within(limit) else {
@@ -582,8 +584,8 @@ impl Pending {
         }
     }
 
-    /// Ends the wait: drops the future, or cancels the token. Returns the call's result, or `None` if the future was
-    /// dropped before it finished.
+    /// Ends the wait: drops the future, or triggers the [`CancelToken`]. Returns the call's result, or `None` if the
+    /// future was dropped before it finished.
     pub(crate) fn cancel(self) -> Option<AcquireResult> {
         match &self.cancel {
             Cancel::Abort(task) => task.abort(),

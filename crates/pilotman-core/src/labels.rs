@@ -73,7 +73,7 @@ pub(crate) fn describe_pid(pid: u32, labels: &str) -> String {
     join(&format!("pid {pid} on {}", host_name()), labels, usize::MAX)
 }
 
-/// Appends labels to a name, truncating them with `...` to fit into `limit` bytes.
+/// Appends labels to a name, truncating the labels with `...` so that the result fits into `limit` bytes.
 pub(crate) fn join(name: &str, labels: &str, limit: usize) -> String {
     const ELLIPSIS: &str = "...";
     let room = limit.saturating_sub(name.len() + 1);

@@ -22,7 +22,7 @@ const PARENT_MODE: u32 = 0o755;
 /// The maximum number of tries when another process keeps removing or replacing a file.
 pub(crate) const MAX_RACES: usize = 64;
 
-/// Which users may own lock files.
+/// Which users are trusted as owners of lock files.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Trust {
     /// Whether several users share the files.
@@ -52,7 +52,7 @@ pub(crate) fn open_or_create(path: &Path, trust: Trust) -> Result<OwnedFd> {
     Err(Error::unavailable(format!("the lock directory {} keeps being removed", path.display())).no_effect(true))
 }
 
-/// Opens a directory if it is safe. Returns `None` if it doesn't exist.
+/// Opens a directory, and fails if its owner or permissions are unsafe. Returns `None` if it doesn't exist.
 pub(crate) fn open(path: &Path, trust: Trust) -> Result<Option<OwnedFd>> {
     let fail = |errno| failed("can't open the lock directory", path, errno);
     // Refuse a symbolic link owned by another user, who could redirect it while locks are held.
@@ -162,7 +162,8 @@ fn create_one(path: &Path, mode: u32) -> std::io::Result<()> {
     }
 }
 
-/// Creates a directory that appears with its final mode, so that other users are not denied access in the meantime.
+/// Creates a directory that has its final mode from the moment it appears. With `mkdir` followed by `chmod`, other
+/// users could be denied access between the two calls.
 #[cfg(target_os = "linux")]
 fn create_atomically(path: &Path, mode: u32) -> rustix::io::Result<()> {
     use pilotman_core::random::{Random, SystemRandom};

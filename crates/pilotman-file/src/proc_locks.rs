@@ -6,20 +6,21 @@ use std::io::Read;
 
 use crate::file::FileId;
 
-/// How many times to read the list while waiting for a consistent result.
+/// The maximum number of times to read the list in search of a consistent result.
 const MAX_READS: usize = 8;
 
 /// The `flock` locks of each file, as far as the kernel shows them to this process.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Locks {
     by_file: HashMap<FileId, Vec<Lock>>,
-    /// The files that have a byte-range lock. A status check uses such a lock to mark the file of a reader-writer lock.
+    /// The files that have a byte-range lock. A status check takes one to mark a reader-writer lock's file as being
+    /// probed.
     marked: HashSet<FileId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Lock {
-    /// The process that acquired the lock. It may have ended and left the lock to a child.
+    /// The process that acquired the lock. That process may have exited since, while a child still has the lock.
     pub(crate) pid: u32,
     pub(crate) exclusive: bool,
 }

@@ -4,8 +4,8 @@
 //! other caller can overtake that waiter. A session can't wait for several locks at once, so the first waiter waits on
 //! the server for one permit, and regularly tries the others.
 //!
-//! Clients may configure different limits for the same semaphore. A caller gets a permit only while the number of
-//! holders is below its own limit.
+//! Clients can configure different limits (numbers of permits) for the same semaphore. A caller gets a permit only
+//! while the number of holders is below that caller's limit.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::statements::{NO_PERMIT, TOO_MANY_HOLDERS, any_permit};
 
 /// How long a waiter waits for one permit before it tries the others.
 const PERMIT_TIMEOUT: Millis = Millis(50);
-/// How often a waiter counts the holders while their number is at or above its limit.
+/// How often a waiter counts the holders while there are too many of them for the waiter's limit.
 const COUNT_INTERVAL: Duration = Duration::from_millis(50);
 
 fn gate(resource: &Resource) -> &str {
@@ -74,8 +74,8 @@ pub(crate) async fn wait(
         return Ok(None);
     }
     let permit = wait_holding_gate(session, resource, permits, stop).await;
-    let (clock, limit) = session.statement_timeout()?;
-    let gate_released = within(&clock, limit, Box::pin(session.undo_grant(gate))).await;
+    let (clock, timeout) = session.statement_timeout()?;
+    let gate_released = within(&clock, timeout, Box::pin(session.undo_grant(gate))).await;
     session.fail_if_timed_out(gate_released.map(Ok))?;
     permit
 }
@@ -88,14 +88,15 @@ async fn wait_holding_gate(
     stop: &mut Stop,
 ) -> Result<Option<Cookie>> {
     let (sql, mut granted) = (any_permit(true), NO_PERMIT);
-    let (clock, limit) = session.statement_timeout()?;
-    let wait_limit = limit.saturating_add(Duration::from_millis(PERMIT_TIMEOUT.0.unsigned_abs().into()));
+    let (clock, timeout) = session.statement_timeout()?;
+    let wait_timeout = timeout.saturating_add(Duration::from_millis(PERMIT_TIMEOUT.0.unsigned_abs().into()));
     while granted != NO_PERMIT || !stop.is_requested() {
         let attempt = acquire(session, &sql, resource, permits, std::mem::replace(&mut granted, NO_PERMIT));
-        let answer = within(&clock, limit, Box::pin(attempt)).await;
+        let answer = within(&clock, timeout, Box::pin(attempt)).await;
         match session.fail_if_timed_out(answer)? {
             NO_PERMIT => {}
-            // Sleep instead of waiting on the server: it would grant the free permit at once, and this loop would spin.
+            // A permit is free, but taking it would exceed this caller's limit. Sleep instead of waiting on the server,
+            // which would grant that permit at once and make this loop spin.
             TOO_MANY_HOLDERS => {
                 session.connector.environment.sleep(COUNT_INTERVAL)?.await;
                 continue;
@@ -104,12 +105,12 @@ async fn wait_holding_gate(
         }
         let number = (session.connector.environment.random() % u64::from(permits)).cast_signed();
         let permit_resource = resource.permit(number);
-        // With a single permit, wait indefinitely. With several, each wait is too short to need `stop`.
+        // With a single permit, wait indefinitely. With several, each wait is short, so it can ignore `stop`.
         let is_granted = match permits {
             1 => session.wait(&permit_resource, Mode::Exclusive, stop).await?,
             _ => {
                 let request = session.request_lock(&permit_resource, Mode::Exclusive.name(), PERMIT_TIMEOUT);
-                let answer = within(&clock, wait_limit, Box::pin(request)).await;
+                let answer = within(&clock, wait_timeout, Box::pin(request)).await;
                 session.fail_if_timed_out(answer)?
             }
         };

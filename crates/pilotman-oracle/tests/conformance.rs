@@ -1,6 +1,6 @@
-//! Runs the conformance suite on a fake database. The full test tier also runs it with the thin driver over a socket,
-//! on a stand-in that speaks Oracle's protocol. If `PILOTMAN_TEST_ORACLE_URL` is set, the suite runs on that real
-//! database instead.
+//! Runs the conformance suite on a fake database. The full test tier also runs the suite with the thin driver over a
+//! socket, on a stand-in that speaks Oracle's protocol. If `PILOTMAN_TEST_ORACLE_URL` is set, the suite runs on the
+//! real database at that URL instead.
 
 mod fake;
 mod real;
@@ -32,6 +32,7 @@ fn main() -> std::process::ExitCode {
             DATABASES.lock().unwrap().insert(place.clone(), Arc::downgrade(&running));
             (place, Box::new(running) as Box<dyn Any>)
         })
+        // The number of locks that the load test holds at once.
         .names(1000)
         // Starting a thread for each session takes a while on a busy machine.
         .settle(Duration::from_millis(300))
@@ -47,7 +48,7 @@ fn connect(place: &str) -> OracleBackend {
     // Before the database starts, `place` has no port. The suite then only reads the capabilities, so any port will do.
     let port = place.trim_start_matches('p').parse().unwrap_or(1);
     let oracle = Oracle::new("localhost/TESTS").expect("a valid connect string").user("APP").password("app");
-    // Each upgradeable read needs its own session, and one case holds many.
+    // Each upgradeable read needs its own session, and one case holds many such reads at once.
     let mut sessions = SessionOptions::default();
     sessions.max_sessions = 256;
     OracleBackend::with_driver(oracle.sessions(sessions), Arc::new(FakeDriver::new(port))).expect("valid options")

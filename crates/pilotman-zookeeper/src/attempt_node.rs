@@ -13,8 +13,9 @@ use crate::session::Session;
 use crate::zk_lock::ZkLock;
 use crate::{failure, layout, parents, path, reads};
 
-/// A node's owner is checked again before deletion if the node was last seen longer ago than this. For a node seen more
-/// recently, a check gains nothing: its result would be about this old by the time the deletion reaches the server.
+/// If a node was last seen longer ago than this, the client checks that it still owns the node before deleting it. For
+/// a node seen more recently, a check gains nothing: the check's own result would be about as old by the time the
+/// deletion reaches the server.
 const RECHECK_AFTER: Duration = Duration::from_millis(20);
 
 /// The children of a lock's node.
@@ -69,8 +70,8 @@ impl AttemptNode {
         self.state.loss().or_else(|| self.session.has_ended().then_some(LossReason::SessionEnded))
     }
 
-    /// Creates the node in a separate task, so that a cancelled caller can't leak it. Returns `None` if the name is
-    /// taken because the server has run out of sequence numbers.
+    /// Creates the node in a separate task, so that a cancelled caller can't leak it. Returns `None` if the node's name
+    /// is already taken, which happens when the server has run out of sequence numbers.
     pub(crate) async fn create(self: &Arc<Self>) -> Result<Option<NewNode>> {
         let node = self.clone();
         let created = tokio::spawn(async move {
@@ -163,7 +164,7 @@ impl AttemptNode {
     async fn search_once(&self) -> std::result::Result<Option<NewNode>, DriverError> {
         let client = &self.session.client;
         let lock = &*self.state.lock;
-        // The session may have moved to a member that lags behind.
+        // The session may have moved to a server that lags behind.
         let (synced, children) = join(client.sync(&lock.queue_path), client.list_children(&lock.queue_path)).await;
         synced?;
         let mut candidates: Vec<String> = children?;
@@ -185,7 +186,7 @@ impl AttemptNode {
         Ok(None)
     }
 
-    /// Deletes the node, and retries after lost connections. Waits for a pending creation first.
+    /// Deletes the node, and retries after lost connections. If the node is still being created, waits for that first.
     pub(crate) async fn remove(&self) -> Result<Deletion> {
         let removed = match self.state.abandon().await {
             Some(path) => self.delete(&path).await?,
@@ -218,7 +219,7 @@ impl AttemptNode {
     async fn delete_if_own(&self, path: &str, is_retry: bool) -> std::result::Result<(), DriverError> {
         let client = &self.session.client;
         if is_retry {
-            // The session may have moved to a member that hasn't applied the first deletion yet.
+            // The session may have moved to a server that hasn't applied the first deletion yet.
             client.sync(path).await?;
         }
         if is_retry
@@ -231,7 +232,7 @@ impl AttemptNode {
                 Err(DriverError::NoAuth) if self.state.loss() == Some(LossReason::Gone) => {
                     return Err(DriverError::NoNode);
                 }
-                // A client without permission to read its own nodes must still release them.
+                // A client that can't read its own nodes must still be able to delete them, so skip the check.
                 Err(DriverError::NoAuth) => {}
                 Err(error) => return Err(error),
             }
@@ -241,7 +242,7 @@ impl AttemptNode {
         client.delete(path, None).await
     }
 
-    /// Deletes the node, and logs a failure.
+    /// Deletes the node. Logs a warning if that fails.
     pub(crate) async fn remove_or_warn(&self) {
         if let Err(error) = self.remove().await {
             tracing::warn!(%error, "can't delete a node; it ends with the session");
@@ -249,12 +250,12 @@ impl AttemptNode {
     }
 }
 
-/// Returns the prefix of a node's data that identifies its attempt.
+/// Returns the text that identifies an attempt at the start of its node's data.
 pub(crate) fn tag(id: AttemptId) -> String {
     format!("{id} ")
 }
 
-/// Returns the owner that a node's data names, without the [`tag`], and escaped for printing.
+/// Returns the owner stored in a node's data, without the [`tag`], and escaped for printing.
 pub(crate) fn owner(data: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(data).ok()?;
     let is_tag = |word: &str| word.len() == 32 && word.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -1,7 +1,7 @@
 //! Checks that the hand-off on three nodes is safe, and that the search catches each mutant (a deliberate defect).
 //!
-//! A *push* notifies a waiter that a node has handed it the lock. A waiter *yields* by giving a vote up to an earlier
-//! waiter. A *prompt* waiter refreshes its queue entries in every tick.
+//! A *push* notifies a waiter that a node has handed it the lock. A waiter *yields* by passing a node's vote to an
+//! earlier waiter. A *prompt* waiter refreshes its queue entries in every tick.
 
 use pilotman_models::explore::explore;
 use pilotman_models::quorum::{Faults, Mutant, Plan, Quorum, Setup};
@@ -38,7 +38,7 @@ const NO_FAULTS: Setup = Setup {
 const PROMPT: Setup = Setup { refresh_every_tick: true, ..NO_FAULTS };
 const THREE_WAITERS: &[Plan] = &[Plan::Wait; 3];
 
-/// Returns `setup` with up to `max_total_faults` of these faults.
+/// Returns `setup` with the given `faults`, of which at most `max_total_faults` happen in one run.
 const fn with_faults(max_total_faults: u8, faults: Faults, setup: Setup) -> Setup {
     Setup { faults, max_total_faults, ..setup }
 }
@@ -49,8 +49,8 @@ const fn with_faults(max_total_faults: u8, faults: Faults, setup: Setup) -> Setu
 fn assert_safe(name: &str, bound: u8, setup: Setup) {
     let model = Quorum::new(Setup { bound, ..setup });
     let explored = explore(&model, MAX_STATES);
-    let (served, quiet) = model.slowest();
-    println!("{name}: {explored}; all served within {served} ticks, nothing left within {quiet}");
+    let (served_ticks, empty_ticks) = model.slowest();
+    println!("{name}: {explored}; all served within {served_ticks} ticks, nothing left within {empty_ticks}");
     assert!(explored.violation.is_none(), "{explored}");
 }
 
@@ -144,7 +144,7 @@ fn two_waiters_and_a_non_waiting_client() {
     assert_safe("2 wait, 1 tries", 2, Setup { plans: &[Plan::Wait, Plan::Wait, Plan::Try], ..NO_FAULTS });
 }
 
-/// A known limit.
+/// A known limitation.
 #[test]
 fn clock_skew_lets_a_later_waiter_overtake() {
     let three = Setup { plans: THREE_WAITERS, ordered: true, ..PROMPT };
@@ -231,11 +231,11 @@ fn restored_key_does_not_count_toward_the_same_renewal() {
 
 /// A hold that all nodes have renewed survives the deletion of one key.
 #[test]
-fn hold_with_a_deleted_key_is_not_renewed_after_another_holder() {
+fn deleting_one_key_is_safe() {
     assert_safe("2 waiters, a key is deleted", 2, KEY_DELETED);
 }
 
-/// A known limit: a client that has never read a node's clock can't notice that the clock has jumped ahead.
+/// A known limitation: a client that has never read a node's clock can't notice that the clock has jumped ahead.
 #[test]
 fn unnoticed_clock_step_breaks_a_bare_majority() {
     assert_violation(

@@ -8,8 +8,8 @@ use pilotman_bench::{Failure, figure, median, release_blocking};
 use rustix::fs::{FlockOperation, flock};
 
 const ROUNDS: usize = 2001;
-/// A *pair* is an acquire and its release.
-/// A round is much shorter than a time slice, so most rounds run uninterrupted even on a busy machine.
+/// A *pair* is an acquire and its release. With this many pairs, a round is much shorter than the scheduler's time
+/// slice, so most rounds run uninterrupted even on a busy machine.
 const PAIRS_PER_ROUND: u32 = 50;
 
 /// Runs pilotman and the baseline in each round, and prints the medians.

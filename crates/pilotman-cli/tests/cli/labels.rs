@@ -15,7 +15,7 @@ fn run(url: &str, arguments: &[&str]) -> std::process::Output {
     command_for(url, arguments).output().unwrap()
 }
 
-/// Holds `name` with two labels. The second contains `|` and `:`, which are separators in Redis values.
+/// Holds the lock `name` with two labels. The second label contains `|` and `:`, which are separators in Redis values.
 fn hold(url: &str, name: &str, options: &[&str]) -> Running {
     let label = ["run", "--label", "deploy=blue", "--label", "at=a:b|c"];
     let command = ["--", "sh", "-c", "echo held | cat; exec sleep 600"];

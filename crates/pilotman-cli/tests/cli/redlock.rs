@@ -31,7 +31,7 @@ fn job_runs_while_majority_is_up() {
     }
     let mut nodes = nodes();
     let url = url(&nodes);
-    let token = || -> u64 {
+    let run_and_get_token = || -> u64 {
         let script = "echo $PILOTMAN_TOKEN $PILOTMAN_NAME $PILOTMAN_BACKEND_KIND; env | grep -c PILOTMAN_BACKEND=";
         let output = command_for(&url, &["run", "x", "--", "sh", "-c", script]).output().unwrap();
         assert_eq!(code(&output), 0, "{output:?}");
@@ -41,7 +41,7 @@ fn job_runs_while_majority_is_up() {
         token.parse().unwrap()
     };
     // The first use of a new quorum needs all nodes to be up.
-    let mut tokens = vec![token(), token()];
+    let mut tokens = vec![run_and_get_token(), run_and_get_token()];
     let holder =
         Running::start(command_for(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
     assert_eq!(code(&command_for(&url, &["run", "-n", "y", "--", "true"]).output().unwrap()), 75);
@@ -50,7 +50,7 @@ fn job_runs_while_majority_is_up() {
     drop(holder);
 
     nodes[0].kill().unwrap();
-    tokens.extend([token(), token()]);
+    tokens.extend([run_and_get_token(), run_and_get_token()]);
     assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
 
     nodes[2].kill().unwrap();
@@ -125,8 +125,8 @@ fn secrets_of_nodes_are_used_and_never_shown() {
     let ports: Vec<u16> = nodes.iter().map(Node::port).collect();
     let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
     let node = |port: &u16| format!("node=redis%3A%2F%2Fjob%3Ahunter2%40127.0.0.1%3A{port}");
-    let by_node = ports.iter().map(node).collect::<Vec<_>>().join("&");
-    for url in [format!("redlock://job:hunter2@{hosts}"), format!("redlock://?{by_node}")] {
+    let node_options = ports.iter().map(node).collect::<Vec<_>>().join("&");
+    for url in [format!("redlock://job:hunter2@{hosts}"), format!("redlock://?{node_options}")] {
         let show = ["run", "-v", "x", "--", "sh", "-c", "env | sort"];
         let from_environment = command_for(&url, &show).output().unwrap();
         let with_argument = pilotman_command(&[&["--backend", url.as_str()], &show[..]].concat()).output().unwrap();
@@ -138,7 +138,7 @@ fn secrets_of_nodes_are_used_and_never_shown() {
         assert!(!err(&from_environment).contains("warning"), "{url}");
         assert!(err(&with_argument).contains("warning: the URL contains a password"), "{url}: {with_argument:?}");
     }
-    let wrong = by_node.replace("hunter2", "hunter3");
+    let wrong = node_options.replace("hunter2", "hunter3");
     let output = command_for(&format!("redlock://?{wrong}"), &["run", "x", "--", "true"]).output().unwrap();
     assert_eq!(code(&output), 78, "{output:?}");
     assert!(!err(&output).contains("hunter3"), "{output:?}");

@@ -58,8 +58,8 @@ fn one_deadline_for_all(ctx: &Ctx) {
     let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
     let (first, second) = (other.mutex(&a).take(), other.mutex(&b).take());
     std::thread::scope(|scope| {
-        // The first lock is released during the wait, but the second stays held. Tests with simulated time check the
-        // exact limit.
+        // The first lock is released during the wait, but the second stays held. The exact time limit is checked
+        // elsewhere, by tests with simulated time.
         scope.spawn(|| one.all(&[&a, &b]).assert_times_out(Duration::from_millis(400)));
         std::thread::sleep(Duration::from_millis(250));
         first.release();

@@ -29,7 +29,7 @@ impl Engine {
         }
     }
 
-    /// Makes one attempt on the I/O thread.
+    /// Makes one attempt. The caller is a task on the I/O thread.
     pub(super) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),

@@ -10,15 +10,15 @@ use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Fencing, Result};
 
 impl LockQueue {
-    /// Creates the hold for a granted attempt, whose request went out at `sent`. The lock queue must already have
-    /// counted this hold.
+    /// Creates the hold for a granted attempt, whose request went out at `sent`. The caller must already have
+    /// added this hold to the queue's hold count.
     pub(super) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
         let (engine, options) = (&self.engine, &self.spec.options);
         let is_token_omitted = grant.token.is_none() && options.declines_token();
         let needs_token = options.token || (engine.capabilities.fencing == Fencing::Always && !is_token_omitted);
-        let start = grant.valid_from.unwrap_or(sent);
+        let lease_start = grant.valid_from.unwrap_or(sent);
         let lease = self.spec.lease.map(|lease| grant.lease.unwrap_or(lease).min(lease));
-        let deadline = lease.map_or(Time::NEVER, |lease| start.after(lease).before(drift(lease)));
+        let deadline = lease.map_or(Time::NEVER, |lease| lease_start.after(lease).before(drift(lease)));
         let hold = Arc::new(Hold::new(self.clone(), Holding { attempt, state: grant.state }, deadline, needs_token));
         self.hold_began();
         if engine.always_sends_events() {
@@ -39,7 +39,7 @@ impl LockQueue {
             let hold = ownership.hold();
             let weak_hold: Weak<Hold> = Arc::downgrade(hold);
             engine.deadlines.watch(hold.id(), weak_hold, deadline);
-            engine.renewer.schedule(hold, start.after(lease / 3));
+            engine.renewer.schedule(hold, lease_start.after(lease / 3));
         }
         ownership.start_hold_limit();
         Ok(ownership)

@@ -1,4 +1,4 @@
-//! One caller's right to a hold. When it ends, the hold is handed off to the next local waiter or released.
+//! One caller's right to a hold. When that right ends, the hold is released or handed off to the next local waiter.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,6 +20,7 @@ pub(crate) struct Ownership {
     /// Distinguishes this owner from earlier and later owners of the same hold.
     epoch: u32,
     token: Option<u64>,
+    /// Started at the grant, or at the start of the hand-off.
     since: Stopwatch,
     /// The hold came from another holder of this process.
     is_handed_off: bool,
@@ -105,7 +106,7 @@ impl Ownership {
         hold.expire_if_due();
         let mut can_hand_off =
             !hold.at_risk.load(Ordering::Acquire) && !hold.is_hand_off_disabled.load(Ordering::Acquire);
-        // The start of the hand-off. Set once the hold has been verified for a waiter.
+        // When the hand-off started. `Some` also means that the hold has already been verified.
         let mut hand_off_start = None;
         let (mut status, mut queue) = loop {
             let mut status = hold.status();
@@ -130,8 +131,8 @@ impl Ownership {
                 break (status, queue);
             }
             drop((queue, status));
-            // There is a waiter, so verify the hold: a lost one must never be handed off. Without waiters this check is
-            // unnecessary, because the release itself detects a loss.
+            // There is a waiter, so verify the hold: a lost hold must never be handed off. Without waiters this check
+            // is unnecessary, because the release itself detects a loss.
             hand_off_start = Some(Stopwatch::start(&*engine.clock));
             if let Some(reason) = engine.backend.verify(&hold.holding) {
                 hold.lose(reason, None);
@@ -205,8 +206,8 @@ impl Wake for HoldLimitWaker {
     }
 }
 
-/// Passes a hold to the next local waiter, with a fresh token if it needs one. If creating the token fails, the hold is
-/// released and the waiter rejoins the queue for a regular attempt.
+/// Passes a hold to the next local waiter, with a fresh token if one is needed. If creating the token fails, the hold
+/// is released and the waiter rejoins the queue for a regular attempt.
 fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     let hold = ownership.hold().clone();
     if !hold.needs_token {

@@ -73,8 +73,8 @@ impl Lock {
     }
 
     /// Sets how long a hold lasts unless it is renewed. Renewal is automatic while the guard lives. A short lease frees
-    /// a dead process's locks sooner, but also lets a brief outage cause a loss. The default depends on the backend,
-    /// and is usually 30 s. Backends without leases reject an acquire that sets one.
+    /// a dead process's locks sooner, but a brief outage can then cause the lock to be lost. The default depends on the
+    /// backend, and is usually 30 s. On backends without leases, setting a lease makes the acquire fail.
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         self.with_options(|options| options.lease = Some(lease))
@@ -154,7 +154,7 @@ impl Lock {
         name.map_err(|error| error.with_lock(self.name()).with_backend(self.engine.kind))
     }
 
-    /// Returns whether the lock has been seen taken at or after `since`.
+    /// Returns whether the lock was found to be taken at any time from `since` on.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
         self.lock_queue().is_ok_and(|lock_queue| lock_queue.was_contended_since(since))
     }
@@ -190,14 +190,14 @@ impl Lock {
     /// # Cost
     ///
     /// One round trip, which times out after 2 s or a sixth of the lease, whichever is shorter. On backends that create
-    /// fencing tokens on request, a token adds one durable write. Local backends make a few system calls on this
-    /// thread.
+    /// fencing tokens only on request, asking for a token adds one durable write. Local backends make a few system
+    /// calls on this thread.
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         Ok(self.acquire_ownership(Wait::No).await?.map(Guard))
     }
 
-    /// Waits up to `limit` for the lock. Returns `None` if it stays taken. Zero makes one attempt, and
-    /// [`Duration::MAX`] means no limit.
+    /// Waits up to `limit` for the lock. Returns `None` if it stays taken. With a limit of zero, makes one
+    /// attempt. [`Duration::MAX`] means no limit.
     ///
     /// # Errors
     ///
@@ -220,7 +220,7 @@ impl Lock {
     /// # Errors
     ///
     /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless
-    /// [`Self::retry_unreachable`] is set. Once waiting for a holder, the call tolerates outages of up to 5 s.
+    /// [`Self::retry_unreachable`] is set. Once the call is waiting behind a holder, it tolerates outages of up to 5 s.
     ///
     /// # Cost
     ///
@@ -239,7 +239,7 @@ impl Lock {
         self.try_acquire_for(limit).await?.ok_or_else(|| self.timed_out(Some(limit)))
     }
 
-    /// Returns the same lock with guards that always have a fencing token.
+    /// Returns a version of this lock whose guards always have a fencing token.
     ///
     /// # Errors
     ///

@@ -25,13 +25,13 @@ where
             drop(guard);
             Err(error)
         }
-        Either::Second(done) => guard.release_after_work().await.map(|()| done),
+        Either::Second(output) => guard.release_after_work().await.map(|()| output),
     }
 }
 
 impl Guard {
-    /// Releases the lock, and fails only if it was lost. Other errors are only logged, because the engine retries a
-    /// release that fails.
+    /// Releases the lock, and fails only if the lock was lost. Other errors are just logged, because the engine retries
+    /// a release that fails.
     pub(crate) async fn release_after_work(self) -> Result<()> {
         self.ensure_held()?;
         match self.finish().await {
@@ -49,8 +49,8 @@ impl Guard {
 }
 
 impl Held {
-    /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Await it to
-    /// stop cleanly before being cancelled. Never completes after a release.
+    /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Work that
+    /// awaits this future can stop cleanly before it is cancelled. The future never completes after a release.
     ///
     /// If a hold has both a lease and a `hold_at_most` limit, the future also completes shortly before that limit. The
     /// margin is a sixth of the lease or half the limit, whichever is shorter.

@@ -59,7 +59,7 @@ fn resource_exhaustion_is_reported_as_unavailable() {
     let original_limit = getrlimit(Resource::Nofile).current.unwrap();
     match scarce.strip_prefix("descriptors ") {
         Some(spare) => set_soft_limit(Resource::Nofile, limit_with_spare(spare.parse().unwrap())),
-        // Leave too little address space for another thread's stack.
+        // Leave only 1 MiB of address space, which is too little for another thread's stack.
         None => set_soft_limit(Resource::As, address_space() + (1 << 20)),
     }
     let (local, remote) = (Locks::memory(), Locks::new(Scripted::remote().0));
@@ -84,15 +84,15 @@ fn resource_exhaustion_is_reported_as_unavailable() {
 }
 
 #[test]
-fn timeouts_end_without_a_timer_thread() {
+fn timeouts_fire_even_without_a_timer_thread() {
     if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
-        return rerun_in_child("refusal::timeouts_end_without_a_timer_thread", "descriptors");
+        return rerun_in_child("refusal::timeouts_fire_even_without_a_timer_thread", "descriptors");
     }
     set_soft_limit(Resource::Nofile, limit_with_spare(0));
     let (locks, limit) = (Locks::memory(), Duration::from_millis(20));
     let job = locks.mutex("job").job().at_most(limit);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    // A Tokio task has the same waker in every poll.
+    // Run the job as a Tokio task, so that it gets the same waker in every poll.
     let task = runtime.spawn(async move { job.run(|_| std::future::pending::<()>()).await });
     let outcome = runtime.block_on(task).unwrap().unwrap();
     assert!(matches!(outcome, pilotman_core::JobOutcome::Overran(None)), "{outcome}");

@@ -16,15 +16,15 @@ use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
 use super::wait::Wait;
 use crate::sync::lock;
 
-/// The maximum number of blocking processes that a waiter watches for death. If one of the others dies, the
-/// waiter finds out at its next periodic retry.
+/// A waiter watches the processes that block it, to notice when one dies. This is the maximum number that it watches.
+/// If an unwatched process dies, the waiter finds out at its next periodic retry.
 const MAX_BLOCKERS: usize = 100;
 
 /// A waiter that has made no attempt for this long is considered stopped, and blocks nobody until it resumes. A running
 /// waiter retries within 250 ms.
 const STALLED_WAITER_MS: u64 = 2000;
 
-/// A free lock stays reserved for a notified waiter until its last attempt is this old, in milliseconds.
+/// A free lock stays reserved for a notified waiter until this many milliseconds after that waiter's last attempt.
 const RESERVATION_TIMEOUT_MS: u64 = 500;
 
 /// The state of one key, as seen by one attempt.
@@ -32,7 +32,7 @@ struct Survey {
     /// The number of holds of other attempts.
     holds: u32,
     /// A writer holds the lock.
-    writes: bool,
+    writer_holds: bool,
     /// Another attempt waits to write.
     writer_waits: bool,
     /// The entry of this attempt, and whether it is a hold.
@@ -54,16 +54,16 @@ pub(crate) enum AttemptResult {
 }
 
 impl Process {
-    /// Makes one attempt. `waits` means that the caller will try again, so the latch timeout is short. With
-    /// `respects_queue`, leaves a free lock to earlier waiters.
+    /// Makes one attempt. `will_retry` means that the caller will try again, so the latch timeout is short. With
+    /// `respects_queue`, the attempt leaves a free lock to earlier waiters.
     pub(crate) fn attempt(
         &self,
         lock_id: &LockId,
         id: AttemptId,
-        waits: bool,
+        will_retry: bool,
         respects_queue: bool,
     ) -> Result<AttemptResult> {
-        match self.try_attempt(lock_id, id, respects_queue, if waits { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
+        match self.try_attempt(lock_id, id, respects_queue, if will_retry { RETRY_TIMEOUT } else { ATTEMPT_TIMEOUT }) {
             Ok(token) => {
                 self.stalled_owners.clear(lock_id.bucket());
                 Ok(token.map_or(AttemptResult::Contended, AttemptResult::Granted))
@@ -80,6 +80,7 @@ impl Process {
         respects_queue: bool,
         timeout: Duration,
     ) -> Result<Option<u64>> {
+        // If the table is full, sweep it and try once more.
         for _ in 0..2 {
             let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], timeout)?;
             let mut survey = latched.survey(lock_id, id)?;
@@ -135,6 +136,7 @@ impl Process {
 
     /// Adds a waiter to the table.
     pub(crate) fn add_waiter(&self, lock_id: &LockId, id: AttemptId) -> Result<Arc<Wait>> {
+        // If the table is full, sweep it and try once more.
         for _ in 0..2 {
             let queue_position = self.table.header.last_queue_position.0.fetch_add(1, Ordering::SeqCst) + 1;
             let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], RETRY_TIMEOUT)?;
@@ -151,21 +153,22 @@ impl Process {
         Err(self.table_full_error())
     }
 
-    /// Removes an attempt's hold entry if `holds` is true, and otherwise its wait entry. If a hold was removed, returns
-    /// whether others wait for the lock. Returns `None` in all other cases. After an error, the lock thread tries again
-    /// in the background.
+    /// Removes an attempt's hold entry if `is_hold` is true, and otherwise its wait entry. If a hold was removed,
+    /// returns whether others wait for the lock. Returns `None` in all other cases. After an error, the lock thread
+    /// tries again in the background.
     pub(crate) fn release(
         &self,
         lock_id: &LockId,
         id: AttemptId,
-        holds: bool,
+        is_hold: bool,
         timeout: Duration,
     ) -> Result<Option<bool>> {
-        self.try_release(lock_id, id, holds, timeout).map_err(|error| {
+        self.try_release(lock_id, id, is_hold, timeout).map_err(|error| {
             // Queue the release for a retry, because the caller might not try again.
             let mut pending = lock(&self.pending);
-            if !pending.iter().any(|(_, known, held)| (*known, *held) == (id, holds)) {
-                pending.push((lock_id.clone(), id, holds));
+            if !pending.iter().any(|(_, pending_id, pending_is_hold)| (*pending_id, *pending_is_hold) == (id, is_hold))
+            {
+                pending.push((lock_id.clone(), id, is_hold));
             }
             drop(pending);
             self.wake(self.member());
@@ -173,33 +176,33 @@ impl Process {
         })
     }
 
-    /// Retries failed releases. Returns whether no release is still pending.
+    /// Retries failed releases. Returns `true` if none is still pending.
     pub(super) fn retry_releases(&self) -> bool {
         let pending = std::mem::take(&mut *lock(&self.pending));
         let mut failed_buckets = Vec::new();
-        let still_fails = |(lock_id, id, holds): &(LockId, AttemptId, bool)| {
-            // Other releases in this chain would fail in the same way.
+        let still_fails = |(lock_id, id, is_hold): &(LockId, AttemptId, bool)| {
+            // Skip a chain in which a release has just failed, because this one would fail in the same way.
             let bucket = lock_id.bucket();
             if failed_buckets.contains(&bucket) {
                 return true;
             }
-            let still_fails = self.try_release(lock_id, *id, *holds, RETRY_TIMEOUT).is_err();
+            let still_fails = self.try_release(lock_id, *id, *is_hold, RETRY_TIMEOUT).is_err();
             if still_fails {
                 failed_buckets.push(bucket);
             }
             still_fails
         };
-        let mut left: Vec<_> = pending.into_iter().filter(still_fails).collect();
+        let mut still_pending: Vec<_> = pending.into_iter().filter(still_fails).collect();
         let mut pending = lock(&self.pending);
-        pending.append(&mut left);
+        pending.append(&mut still_pending);
         pending.is_empty()
     }
 
-    fn try_release(&self, lock_id: &LockId, id: AttemptId, holds: bool, timeout: Duration) -> Result<Option<bool>> {
+    fn try_release(&self, lock_id: &LockId, id: AttemptId, is_hold: bool, timeout: Duration) -> Result<Option<bool>> {
         let mut latched = self.latch(&self.table.buckets[lock_id.bucket()], timeout)?;
         let Some((index, state)) = latched.find(lock_id.key, id)? else { return Ok(None) };
         let was_hold = state == HELD;
-        if was_hold != holds {
+        if was_hold != is_hold {
             return Ok(None);
         }
         latched.remove(index)?;
@@ -227,8 +230,8 @@ impl Process {
         Ok(Some(token))
     }
 
-    /// Removes the entries of dead processes, and notifies the waiters they blocked. Returns whether nothing is left to
-    /// remove.
+    /// Removes the entries of dead processes, and notifies the waiters they blocked. Returns `true` if nothing is left
+    /// to remove.
     pub(super) fn sweep(&self, timeout: Duration) -> Result<bool> {
         let mut dead = Vec::new();
         let mut is_complete = true;
@@ -313,7 +316,7 @@ pub(super) fn has_key(entry: &Entry, key: [u64; 2]) -> bool {
 }
 
 pub(super) fn attempt_of(entry: &Entry) -> AttemptId {
-    let word = |at: usize| u128::from(entry.attempt[at].load(Ordering::Relaxed));
+    let word = |index: usize| u128::from(entry.attempt[index].load(Ordering::Relaxed));
     AttemptId(word(0) << 64 | word(1))
 }
 
@@ -322,10 +325,10 @@ pub(super) fn key_of(entry: &Entry) -> [u64; 2] {
 }
 
 impl Survey {
-    /// Returns whether the lock can be granted. `reserved` is the number of earlier waiters that it is reserved for.
+    /// Returns whether the lock can be granted. `reserved` is the number of earlier waiters with a reservation.
     fn admits(&self, lock_id: &LockId, reserved: u32) -> bool {
         match lock_id.kind {
-            READ => !self.writes && !self.writer_waits,
+            READ => !self.writer_holds && !self.writer_waits,
             PERMIT => self.holds + reserved < lock_id.limit,
             _ => self.holds + reserved == 0,
         }
@@ -336,7 +339,7 @@ impl Latched<'_> {
     fn survey(&self, lock_id: &LockId, id: AttemptId) -> Result<Survey> {
         let mut survey = Survey {
             holds: 0,
-            writes: false,
+            writer_holds: false,
             writer_waits: false,
             own_entry: None,
             notified: Vec::new(),
@@ -347,17 +350,17 @@ impl Latched<'_> {
                 return true;
             }
             let owner = entry.owner.load(Ordering::Relaxed);
-            let holds = entry.state.load(Ordering::Relaxed) == HELD;
-            let writes = entry.kind.load(Ordering::Relaxed) == WRITE;
+            let is_hold = entry.state.load(Ordering::Relaxed) == HELD;
+            let is_writer = entry.kind.load(Ordering::Relaxed) == WRITE;
             if owner == self.process.owner && attempt_of(entry) == id {
-                survey.own_entry = Some((index, holds));
+                survey.own_entry = Some((index, is_hold));
             } else if owner != self.process.owner && self.process.liveness(owner) == Liveness::Dead {
                 survey.dead.push(index);
-            } else if holds {
+            } else if is_hold {
                 survey.holds += 1;
-                survey.writes |= writes;
+                survey.writer_holds |= is_writer;
             } else {
-                survey.writer_waits |= writes && !is_stalled(entry);
+                survey.writer_waits |= is_writer && !is_stalled(entry);
                 if entry.state.load(Ordering::Relaxed) == NOTIFIED
                     && entry.kind.load(Ordering::Relaxed) == lock_id.kind
                     && now().abs_diff(entry.since.load(Ordering::Relaxed)) <= RESERVATION_TIMEOUT_MS
@@ -384,7 +387,7 @@ impl Latched<'_> {
         entry.attempt[0].store((id.0 >> 64) as u64, Ordering::Relaxed);
         entry.attempt[1].store(id.0 as u64, Ordering::Relaxed);
         let name = lock_id.name.as_bytes();
-        // Omit a name that doesn't fit: half of it would mislead.
+        // Omit a name that doesn't fit, because a truncated name would mislead.
         let kept = if name.len() <= NAME_BYTES { name } else { &[] };
         entry.length.store(kept.len() as u32, Ordering::Relaxed);
         for (word, bytes) in entry.name.iter().zip(kept.chunks(8)) {
@@ -413,12 +416,12 @@ impl Latched<'_> {
     }
 
     fn has_waiters(&self, key: [u64; 2]) -> Result<bool> {
-        let mut waits = false;
+        let mut has_waiter = false;
         self.each(|_, entry| {
-            waits = has_key(entry, key) && entry.state.load(Ordering::Relaxed) != HELD;
-            !waits
+            has_waiter = has_key(entry, key) && entry.state.load(Ordering::Relaxed) != HELD;
+            !has_waiter
         })?;
-        Ok(waits)
+        Ok(has_waiter)
     }
 
     /// Notifies the waiter that has waited longest among those not notified yet. Writers come first, since a waiting

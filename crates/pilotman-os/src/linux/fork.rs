@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
-/// Returns the number of forks between the process that first called [`start_counting`] and this one. A bare `clone` is
-/// not counted.
+/// Returns the number of forks between the process that first called [`start_counting`] and this one. A direct `clone`
+/// system call is not counted.
 pub(crate) fn generation() -> u32 {
     GENERATION.load(Ordering::Relaxed)
 }
@@ -18,8 +18,8 @@ pub(crate) fn start_counting() {
     }
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        // SAFETY: the handler only touches an atomic, so it is safe in the child of a threaded process, and it lives
-        // as long as the program.
+        // SAFETY: the handler only touches an atomic, so it is safe in the child of a threaded process. The handler
+        // lives as long as the program.
         #[allow(unsafe_code)]
         let errno = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         if errno != 0 {

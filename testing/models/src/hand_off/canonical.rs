@@ -9,33 +9,33 @@ use crate::explore::FastHasher;
 use crate::list::List;
 
 impl State {
-    fn visit_tokens_and_tickets(&mut self, mut token: impl FnMut(&mut u8), mut ticket: impl FnMut(&mut u8)) {
-        token(&mut self.counter);
-        token(&mut self.highest);
+    fn visit_tokens_and_tickets(&mut self, mut on_token: impl FnMut(&mut u8), mut on_ticket: impl FnMut(&mut u8)) {
+        on_token(&mut self.counter);
+        on_token(&mut self.highest);
         if let Some(lock) = &mut self.lock {
-            token(&mut lock.token);
+            on_token(&mut lock.token);
         }
         for entry in self.queue.iter_mut() {
-            ticket(&mut entry.ticket);
+            on_ticket(&mut entry.ticket);
         }
         for client in self.clients.iter_mut() {
             match &mut client.phase {
                 Phase::Asking { pushes, .. } => {
                     for (ticket_value, token_value) in pushes.granted.iter_mut() {
-                        ticket(ticket_value);
-                        token(token_value);
+                        on_ticket(ticket_value);
+                        on_token(token_value);
                     }
                 }
-                Phase::Listening { ticket: ticket_value, .. } => ticket(ticket_value),
+                Phase::Listening { ticket: ticket_value, .. } => on_ticket(ticket_value),
                 Phase::Idle | Phase::Setting { .. } | Phase::Undoing { .. } | Phase::Holding { .. } | Phase::Dead => {}
             }
             for message in client.inbox.iter_mut() {
                 match message {
-                    Message::Acquired { token: token_value } => token(token_value),
-                    Message::Enqueued { ticket: ticket_value } => ticket(ticket_value),
+                    Message::Acquired { token: token_value } => on_token(token_value),
+                    Message::Enqueued { ticket: ticket_value } => on_ticket(ticket_value),
                     Message::Granted { ticket: ticket_value, token: token_value, .. } => {
-                        ticket(ticket_value);
-                        token(token_value);
+                        on_ticket(ticket_value);
+                        on_token(token_value);
                     }
                     Message::Set { .. }
                     | Message::Queue { .. }
@@ -69,8 +69,8 @@ impl State {
             let mut state_hash = FastHasher::default();
             client.hash(&mut state_hash);
             state_hash.write_u8(self.lock.is_some_and(|lock| is_this_client(lock.owner)).into());
-            for (at, entry) in self.queue.iter().enumerate().filter(|(_, entry)| is_this_client(entry.id)) {
-                (at, entry.id.attempt).hash(&mut state_hash);
+            for (position, entry) in self.queue.iter().enumerate().filter(|(_, entry)| is_this_client(entry.id)) {
+                (position, entry.id.attempt).hash(&mut state_hash);
             }
             hashes.push((state_hash.finish(), number as u8));
         }
@@ -102,7 +102,7 @@ impl State {
         // Bit sets of the values in use.
         let (mut tokens, mut tickets) = (0_u64, 0_u64);
         self.visit_tokens_and_tickets(|token| tokens |= 1 << *token, |ticket| tickets |= 1 << *ticket);
-        // A gap of any size becomes a gap of one.
+        // Consecutive tickets get consecutive ranks. Where tickets are missing, exactly one rank is skipped.
         let mut ranks = [0_u8; 64];
         let (mut rank, mut previous) = (0, None);
         for ticket in (0..64).filter(|ticket| tickets >> ticket & 1 == 1) {

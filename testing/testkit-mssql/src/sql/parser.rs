@@ -30,7 +30,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Statement>, SqlError> {
     Ok(statements)
 }
 
-/// Parses the parameters that `sp_executesql` declares: their names, types, and which are OUT.
+/// Parses the parameters that `sp_executesql` declares: the name and type of each, and whether it is an OUT
+/// parameter.
 pub(crate) fn declarations(text: &str) -> Result<Vec<(String, Type, bool)>, SqlError> {
     let mut parser = Parser::new(text)?;
     let mut declared = Vec::new();
@@ -38,8 +39,8 @@ pub(crate) fn declarations(text: &str) -> Result<Vec<(String, Type, bool)>, SqlE
         let name = parser.variable()?;
         parser.eat_word("AS");
         let kind = parser.data_type()?;
-        let out = parser.eat_word("OUTPUT") || parser.eat_word("OUT");
-        declared.push((name, kind, out));
+        let is_output = parser.eat_word("OUTPUT") || parser.eat_word("OUT");
+        declared.push((name, kind, is_output));
         if !parser.eat_symbol(",") {
             break;
         }
@@ -168,6 +169,7 @@ impl Parser {
             "smallint" => Type::SmallInt,
             "int" | "integer" => Type::Int,
             "bigint" | "sql_variant" => Type::BigInt,
+            // Without a length, use 30, which is SQL Server's default in `CAST` and `CONVERT`.
             "char" | "varchar" | "nchar" | "nvarchar" => Type::Text(if sized { length } else { Some(30) }),
             "binary" | "varbinary" => Type::Binary,
             "date" | "datetime" | "datetime2" => Type::DateTime,

@@ -74,9 +74,10 @@ pub(crate) fn utf16(bytes: &[u8]) -> io::Result<String> {
     String::from_utf16(&units).map_err(|_| malformed("a string isn't UTF-16"))
 }
 
-/// A noncharacter that replaces a lone high surrogate, which a Rust string can't contain.
+/// A Unicode noncharacter that stands for a lone high surrogate, because a Rust string can't contain a surrogate.
 pub(crate) const LONE_SURROGATE: char = '\u{FDD0}';
 
+/// Encodes `text` as UTF-16LE. [`LONE_SURROGATE`] always becomes the same high surrogate, 0xD83D.
 pub(crate) fn to_utf16(text: &str) -> Vec<u8> {
     let restore_surrogate = |unit: u16| if u32::from(unit) == u32::from(LONE_SURROGATE) { 0xD83D } else { unit };
     text.encode_utf16().map(restore_surrogate).flat_map(u16::to_le_bytes).collect()

@@ -1,7 +1,7 @@
 //! Tests cancellation, through the driver and at every byte of a reply.
 //!
-//! An *attention* is the TDS cancel request. In `Token::Done`, kind 0xfd ends a statement, and 0xfe a procedure. Status
-//! 0x02 means an error, 0x10 a row count, and 0x20 acknowledges an attention.
+//! An *attention* is the TDS cancel request. In `Token::Done`, kind 0xfd ends a statement, and kind 0xfe ends a
+//! procedure. Status 0x02 means an error, 0x10 means that a row count is present, and 0x20 acknowledges an attention.
 
 use std::time::Duration;
 
@@ -106,6 +106,7 @@ fn long_reply_cancelled_at_any_byte_ends_on_a_token_boundary() {
         (reply_length, packets) = (reply_length + header.len() + body.len(), packets + 1);
         assert!(header.len() + body.len() <= 512);
         assert_eq!(usize::from(header[6]), packets);
+        // This status bit marks the last packet of a message.
         if header[1] & 1 != 0 {
             break;
         }
@@ -136,6 +137,7 @@ fn session_ends_if_the_acknowledgement_is_cut_at_any_byte() {
     let mut holder = RawClient::login(&server, 4096);
     holder.lock("x", 0);
     holder.reply();
+    // The acknowledgement has 21 bytes: 8 for the packet header and 13 for the DONE token.
     for count in 0..21 {
         let mut raw = RawClient::login(&server, 4096).with_nocount();
         raw.lock("x", -1);
@@ -164,7 +166,7 @@ async fn no_lock_is_left_after_a_cancel_races_with_a_grant() {
             tokio::time::sleep(Duration::from_micros(round * 20)).await;
             (release(&mut one, "x").await.unwrap(), one)
         });
-        // Either the cancel is acknowledged, or the reply arrived first and the driver may be out of sync.
+        // Ignore the result: if the reply arrives before the cancel is acknowledged, the driver can be out of sync.
         let cancelled = tokio::time::timeout(TIMEOUT, two.cancel_query()).await.expect("the cancel should finish");
         let (status, holder) = releasing.await.unwrap();
         assert_eq!(status, 0);

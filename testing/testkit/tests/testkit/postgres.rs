@@ -65,15 +65,17 @@ impl Drop for Session {
     }
 }
 
-/// Returns the one-letter kernel states of a server and its child processes. The server forks one for each connection.
+/// Returns the one-letter kernel states of a server and its child processes. The server forks a child for each
+/// connection.
 fn process_states(server: &mut Postgres) -> Vec<char> {
     let pid = server.process().id().to_string();
     let entries = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path().join("stat"));
     let states = entries.filter_map(|stat: PathBuf| {
         let text = fs::read_to_string(stat).ok()?;
-        let own = text.starts_with(&format!("{pid} "));
+        let is_server = text.starts_with(&format!("{pid} "));
+        // After the program's name come the state and the parent's pid.
         let rest: Vec<String> = text.rsplit_once(')')?.1.split_whitespace().map(str::to_owned).collect();
-        (own || rest[1] == pid).then(|| rest[0].chars().next())?
+        (is_server || rest[1] == pid).then(|| rest[0].chars().next())?
     });
     states.collect()
 }
@@ -137,7 +139,7 @@ fn session_pooling_preserves_exclusion() {
 }
 
 #[test]
-fn a_killed_server_keeps_its_port_settings_and_data() {
+fn a_killed_server_keeps_its_port_and_settings_and_data() {
     let mut server = Postgres::start(&["deadlock_timeout=123ms"]).unwrap();
     let port = server.port();
     server.sql("CREATE TABLE kept AS SELECT 7 AS value").unwrap();
@@ -275,9 +277,11 @@ fn frozen_connections_are_killed_with_the_test_process() {
     if let Some(file) = std::env::var_os(CHILD) {
         let mut server = Postgres::start(&[]).unwrap();
         let mut session = Session::open(&server.url());
-        let backend = session.query("SELECT pg_backend_pid()");
+        let connection_pid = session.query("SELECT pg_backend_pid()");
         server.freeze().unwrap();
-        fs::write(file, format!("{} {backend} {} .", server.process().id(), server.directory().display())).unwrap();
+        // The final dot tells the parent that the file is complete.
+        fs::write(file, format!("{} {connection_pid} {} .", server.process().id(), server.directory().display()))
+            .unwrap();
         std::thread::sleep(TIMEOUT);
         panic!("not killed in time");
     }
