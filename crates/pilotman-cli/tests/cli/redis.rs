@@ -338,6 +338,9 @@ fn doctor_reports_problems_with_advice() {
 
 #[test]
 fn failure_to_acquire_all_locks_releases_the_acquired_ones_before_exit() {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
     let server = Node::start(&[]).unwrap();
     server.cli(&["RPUSH", "c", "not a lock"]).unwrap();
     for _ in 0..10 {
