@@ -1,4 +1,4 @@
-//! Benchmarks the MySQL backend against bare statements from the same driver, on a private MariaDB server.
+//! Benchmarks the MySQL backend against bare statements sent through the same driver, on a private MariaDB server.
 
 #[cfg(unix)]
 #[path = "mysql/bare.rs"]

@@ -41,8 +41,8 @@ pub(crate) struct Store {
     /// The Entra ID token cache, if Entra ID is used.
     bearer: Option<Arc<Bearer>>,
     /// Whether the initial setup is done.
-    is_ready: AtomicBool,
-    /// Whether a token counter decreased while this client used it.
+    is_prepared: AtomicBool,
+    /// Whether a fencing token counter decreased while this client used it.
     pub(crate) has_lost_tokens: AtomicBool,
     /// When to try deletions again, after one was denied.
     no_deletes_until: Mutex<Option<Time>>,
@@ -91,7 +91,7 @@ impl Store {
             clients,
             environment: OnceLock::new(),
             bearer,
-            is_ready: AtomicBool::new(!options.needs_preparation()),
+            is_prepared: AtomicBool::new(!options.needs_preparation()),
             has_lost_tokens: AtomicBool::new(false),
             no_deletes_until: Mutex::default(),
             cached_properties: Mutex::default(),
@@ -100,7 +100,7 @@ impl Store {
     }
 
     pub(crate) fn start(&self, environment: Environment) {
-        // A backend belongs to one engine. Ignore a second one.
+        // A backend belongs to one engine, so ignore a second call.
         let _ = self.environment.set(environment);
     }
 
@@ -139,7 +139,7 @@ impl Store {
         }
     }
 
-    /// Returns the blob with this name in the container. `None` if the client is for one blob.
+    /// Returns the blob with this name in the container, or `None` if this is a single-blob client.
     pub(crate) fn blob_by_raw_name(&self, name: String) -> Option<Blob> {
         match &self.clients {
             Clients::Container { container, .. } => Some(Blob::new(Arc::new(container.blob_client(&name)), name)),
@@ -148,7 +148,7 @@ impl Store {
     }
 
     /// Returns the name of a blob that is queried to check the container. The blob need not exist. Its name starts with
-    /// the configured prefix, because the credential may cover only such blobs.
+    /// the configured prefix, because the credential might be valid only for blobs with that prefix.
     pub(crate) fn probe_blob_name(&self) -> String {
         format!("{}pilotman-check", self.naming.prefix())
     }
@@ -180,7 +180,7 @@ impl Store {
         }
     }
 
-    /// Returns whether the caller supplied the client. Such a client may repeat any request without reporting it.
+    /// Returns whether the caller supplied the client. Such a client might silently retry any request.
     pub(crate) fn has_supplied_client(&self) -> bool {
         self.service().is_none()
     }
@@ -198,8 +198,8 @@ impl Store {
         }
     }
 
-    /// Records that a deletion was denied, though the lease could be released: only the permission to delete is
-    /// missing.
+    /// Suspends deletions, and logs why. Call it if a deletion was denied but the release of the lease succeeded, which
+    /// shows that only the permission to delete is missing.
     pub(crate) fn note_delete_denied(&self, error: &SdkError) {
         let Some(environment) = self.environment() else { return };
         let until = environment.clock.now().after(DELETE_RETRY_PAUSE);
@@ -219,7 +219,7 @@ impl Store {
             bearer.reject_token();
         }
         if self.will_create_container(error) {
-            self.is_ready.store(false, Ordering::Release);
+            self.is_prepared.store(false, Ordering::Release);
             return Error::unavailable(format!("{action}: the container was deleted")).no_effect(true);
         }
         let failed = failure::error(action, error);
@@ -261,10 +261,10 @@ impl Store {
         self.cached_properties.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether attempts can start. They need a cached Entra ID token, if one is used, because fetching it can
-    /// exceed the operation timeout.
+    /// Returns whether attempts can start. With Entra ID, a token must already be cached, because fetching one can take
+    /// longer than the operation timeout.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_ready.load(Ordering::Acquire) && !self.lacks_token()
+        self.is_prepared.load(Ordering::Acquire) && !self.lacks_token()
     }
 
     /// Returns whether Entra ID is used, but no valid token is cached.
@@ -284,14 +284,15 @@ impl Store {
             };
             Err(error.no_effect(true))
         })?;
-        self.is_ready.store(true, Ordering::Release);
+        self.is_prepared.store(true, Ordering::Release);
         Ok(())
     }
 
     async fn prepare_without_timeout(&self) -> Result<()> {
         let Some(container) = self.container() else { return Ok(()) };
-        if !self.options.create_container || self.is_ready.load(Ordering::Acquire) {
-            // This request fetches the Entra ID token. Any response from the service will do, even an error.
+        if !self.options.create_container || self.is_prepared.load(Ordering::Acquire) {
+            // Sending a request makes the SDK fetch the Entra ID token.
+            // Any response from the service will do, even an error.
             return match retry(self, || container.get_properties(None).map(require_service)).await.answer {
                 Err(error) if failure::service_error(&error).is_none() => {
                     Err(failure::error("can't reach the container", &error))
@@ -302,7 +303,7 @@ impl Store {
         match retry(self, || container.create(None).map(require_service)).await.answer {
             Ok(_) => Ok(()),
             Err(error) if failure::has_code(&error, &["ContainerAlreadyExists"]) => Ok(()),
-            // Without the permission to create a container, an existing one may still be usable.
+            // This client isn't allowed to create the container, but the container might already exist.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
                 // A SAS for the container can't read the container's properties, so query a blob.
                 match require_service(container.blob_client(&self.probe_blob_name()).get_properties(None).await) {

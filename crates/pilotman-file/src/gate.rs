@@ -1,5 +1,5 @@
 //! The *gate*, a second lock file that gives writers preference. A waiting writer *closes* it with an exclusive lock. A
-//! reader must *pass* it, by holding a shared lock on it during its attempt.
+//! reader *passes* the gate by holding a shared lock on it while trying to acquire the read lock.
 //!
 //! The gate is itself a lock, so it opens when the writer's process dies.
 
@@ -75,7 +75,8 @@ impl Gate {
         if let Some(file) = &state.file
             && matches!(GateRecord::of(file), GateRecord::LastAttempt(_))
         {
-            // Clear the timestamp. Older versions write none, so a stale one would make their writers look stopped.
+            // Clear the timestamp. Older versions of pilotman write no timestamp, so a leftover one would make their
+            // writers look stopped.
             let _ = rustix::fs::ftruncate(file.fd(), 0);
         }
         self.unlock(&mut state);
@@ -97,7 +98,7 @@ impl Gate {
     fn try_lock(&self, state: &mut State, shared: &Shared, mode: LockMode) -> Result<bool> {
         let fail = |errno| failed("can't lock", &self.lock_path.path, errno);
         for _ in 0..MAX_RACES {
-            // Take the file out of `state`, so that an error closes and so unlocks it.
+            // Take the file out of `state`. An early return then drops the file, which unlocks it.
             let file = match state.file.take() {
                 Some(file) => file,
                 None => open::open_or_create(&self.lock_path, shared.trust, Access::Lock, None)?,

@@ -17,8 +17,8 @@ use crate::token::lock_briefly;
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
 const HEADER_BYTES: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;
-/// A record dated further in the future than this counts as infinitely old, because the clock was set back. Otherwise a
-/// job might not run for years.
+/// If a record is dated further in the future than this, the clock must have been set back. Such a record counts as
+/// infinitely old, so that its job isn't skipped for years.
 const MAX_CLOCK_ERROR_MICROS: u64 = 60_000_000;
 
 /// The content of a record's file.
@@ -30,7 +30,8 @@ struct Content {
 }
 
 impl Content {
-    /// Serializes the record. The header gives the length, so one write replaces a record without truncating the file.
+    /// Serializes the record. The header gives the text's length, so one write can replace a longer record without
+    /// truncating the file.
     fn bytes(&self) -> Vec<u8> {
         let Self { version: RecordVersion { token, revision }, since, value } = self;
         format!("{token:020} {revision:010} {since:020} {:04}\n{value}", value.len()).into_bytes()
@@ -66,11 +67,12 @@ pub(crate) fn mutex_of(key: &RecordKey) -> Target {
 }
 
 impl FileBackend {
-    /// Returns the paths of a record. `mutex` is the record's lock, under the name it has in this directory.
+    /// Returns the paths of a record. `mutex` is the record's lock. With a fallback directory, its name can differ from
+    /// the name in `key`.
     ///
-    /// A record with a physical name has two files. The first lies next to the lock file, where clients that use the
-    /// lock's ordinary name find it too. The second is for older versions, which map a physical name to a file as if it
-    /// were an ordinary name.
+    /// If the lock is given by its physical name, the record has two files. The first lies next to the lock file, where
+    /// clients that use the lock's ordinary name find it too. The second is for older versions of pilotman, which map a
+    /// physical name to a file as if it were an ordinary name.
     fn record_paths(&self, key: &RecordKey, mutex: &Target) -> Result<Vec<LockPath>> {
         let FileOptions { directory, names: rule, .. } = &self.shared.options;
         let suffix = match key.kind {

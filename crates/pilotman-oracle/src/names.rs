@@ -54,8 +54,8 @@ impl LockName {
     }
 }
 
-/// Maps a name as the .NET library does. Names of more than 128 bytes but at most 128 UTF-16 units are hashed: .NET
-/// sends them unchanged, but the server rejects them, so no such lock exists.
+/// Maps a name as the .NET library does. If the result exceeds 128 bytes, uses [`strict`] instead: the server rejects
+/// such a name when .NET sends it, so there is no .NET lock to stay compatible with.
 fn dotnet(name: &str) -> String {
     let mapped = match name.encode_utf16().count() <= MAX_LENGTH {
         true => name.to_owned(),
@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn names_match_the_dotnet_library() {
-        // The rule: unchanged up to 128 UTF-16 units; otherwise 40 of them, and SHA-512 in base 64.
+        // A name of up to 128 UTF-16 units is unchanged. A longer one becomes its first 40 units, followed by its
+        // SHA-512 in base64.
         for name in ["abc", "ABC", "\\", "a b", &"a".repeat(128), &"\\".repeat(128)] {
             assert_eq!(mutex(name, NameRule::DotNet), name);
         }

@@ -44,8 +44,8 @@ async fn queue(session: &Session, layout: Layout, path: &str, kind: Kind, names:
     };
     let mut nodes = read(LEASES, kind).await?.nodes;
     let waiters = read(GATE, Kind::Mutex).await?.nodes;
-    // The first waiter also has a node among the permits, which must not count as a holder. That node is the newest one
-    // of the waiter's session, and was created after its node in the gate.
+    // The first waiter also has a node in `LEASES`, which must not count as a holder. That node is the newest one of
+    // the waiter's session there, and was created after the waiter's node in the gate.
     if let Some((_, Some((_, gate)))) = waiters.first() {
         let is_waiting = |stat: &Stat| stat.ephemeral_owner == gate.ephemeral_owner && stat.czxid > gate.czxid;
         if let Some(index) =
@@ -76,7 +76,7 @@ async fn read_queue(
     let read = reads::read(session, &paths).await.map_err(|error| request_error(error, directory))?;
     let mut nodes: Vec<(Sibling, Content)> = Vec::with_capacity(siblings.len());
     for ((sibling, node), path) in siblings.into_iter().zip(read).zip(&paths) {
-        // Before 3.8.4 and 3.9.2, reading the metadata of a node needs no permission.
+        // Before ZooKeeper 3.8.4 and 3.9.2, reading the metadata of a node needs no permission.
         let node = match node {
             Err(DriverError::NoAuth) => session
                 .client
@@ -86,7 +86,7 @@ async fn read_queue(
             node => node,
         };
         match node {
-            // A persistent node is data, which must not be shown or deleted.
+            // A persistent node is not a lock but somebody's data, which must not be shown or deleted.
             Ok((_, stat)) if !layout::is_ephemeral(&stat) => {}
             Ok(content) => nodes.push((sibling, Some(content))),
             Err(DriverError::NoNode) => {}
@@ -100,10 +100,10 @@ async fn read_queue(
     let holders = match kind {
         Kind::Permit if layout.has_gate(kind) => nodes.len(),
         Kind::Permit => {
-            let has_permit = |read: &Content| read.as_ref().is_some_and(|(data, _)| data == ACQUIRED);
-            // A newer node may be marked `ACQUIRED` before an older one, so move the holders to the front.
-            nodes.sort_by_key(|(_, read)| !has_permit(read));
-            nodes.iter().filter(|(_, read)| has_permit(read)).count()
+            let has_permit = |content: &Content| content.as_ref().is_some_and(|(data, _)| data == ACQUIRED);
+            // A newer node can be marked `ACQUIRED` while an older one is not yet, so move the holders to the front.
+            nodes.sort_by_key(|(_, content)| !has_permit(content));
+            nodes.iter().filter(|(_, content)| has_permit(content)).count()
         }
         _ => {
             let siblings: Vec<Sibling> = nodes.iter().map(|(sibling, _)| sibling.clone()).collect();
@@ -113,7 +113,8 @@ async fn read_queue(
     Ok(Queue { nodes, holders })
 }
 
-/// Waits until the member has caught up with its leader. A lagging member answers reads from its old state.
+/// Waits until the session's server has caught up with the ensemble's leader. A lagging server answers reads from its
+/// old state.
 async fn sync(session: &Session, path: &str) -> Result<()> {
     session.client.sync(path).await.map_err(|error| request_error(error, path))
 }
@@ -151,7 +152,9 @@ async fn inspect_path(session: &Session, layout: Layout, path: &str) -> Result<O
         let queue = queue(session, layout, path, kind, &names).await?;
         is_lock |= !queue.nodes.is_empty();
         waiters += queue.nodes.len() - queue.holders;
-        inspection.holders.extend(queue.nodes.iter().take(queue.holders).map(|(sibling, read)| holder(sibling, read)));
+        inspection
+            .holders
+            .extend(queue.nodes.iter().take(queue.holders).map(|(sibling, content)| holder(sibling, content)));
     }
     inspection.waiters = Some(waiters);
     Ok(is_lock.then_some(inspection))
@@ -197,7 +200,7 @@ pub(crate) async fn list(
     Ok(found)
 }
 
-/// Deletes the nodes of the holders in `selected`, or of all holders.
+/// Deletes the nodes of the holders in `selected`, or of all holders if `selected` is `None`.
 pub(crate) async fn force_release(
     session: &Session,
     lock: &ZkLock,

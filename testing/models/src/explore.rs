@@ -54,7 +54,7 @@ pub struct Exploration {
 /// A violation and the shortest trace that leads to it.
 #[derive(Debug)]
 pub struct Violation {
-    /// What was violated.
+    /// The violated invariant.
     pub what: String,
     /// Each step with the state after it.
     pub trace: Vec<String>,
@@ -134,7 +134,8 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
     // For each state, the index of its predecessor and the action that led from there.
     let mut origins: Vec<(u32, Option<M::Action>)> = vec![(0, None)];
     let mut explored = Exploration { states: 1, steps: 0, depth: 0, took: Duration::ZERO, violation: None };
-    // The violated invariant, the index of the last state reached, and the step from that state if the step failed.
+    // Holds the violated invariant and the index of the last state reached. If a step from that state caused the
+    // violation, it also holds that step's action.
     let mut first_violation = model.check(&start).err().map(|what| (what, 0, None));
     let mut frontier = VecDeque::from([(start, 0_u32, 0_u32)]);
     let mut actions = Vec::new();
@@ -168,8 +169,8 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
             frontier.push_back((next, next_index, depth + 1));
         }
     }
-    explored.violation = first_violation.map(|(what, state_index, last)| {
-        let mut path: Vec<_> = last.into_iter().collect();
+    explored.violation = first_violation.map(|(what, state_index, failed_action)| {
+        let mut path: Vec<_> = failed_action.into_iter().collect();
         let mut index = state_index;
         while let (before, Some(action)) = origins[index as usize] {
             path.push(action);
@@ -186,9 +187,9 @@ pub fn explore<M: Model>(model: &M, limit: usize) -> Exploration {
 fn retrace<M: Model>(model: &M, path: &[M::Action]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut state = model.start();
-    for (at, &action) in path.iter().enumerate() {
+    for (index, &action) in path.iter().enumerate() {
         let next = model.step(&state, action).ok();
-        lines.push(format!("{:>3} {}", at + 1, model.show(&state, action, next.as_ref())));
+        lines.push(format!("{:>3} {}", index + 1, model.show(&state, action, next.as_ref())));
         let Some(next) = next else { break };
         state = next;
     }

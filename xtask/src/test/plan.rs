@@ -1,4 +1,4 @@
-//! Finds the missing test prerequisites, and decides which of them may be skipped.
+//! Finds the missing test prerequisites, and decides which of them the test run can do without.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use super::skips::Skips;
 pub(super) struct Missing {
     /// Required programs that are missing, each with the reason it is needed.
     pub(super) required: Vec<(Program, String)>,
-    /// Servers that are not installed and may be skipped.
+    /// Servers that are not installed and that skips.toml allows to be skipped.
     pub(super) skipped: Vec<String>,
     /// The programs of the skipped servers. `--install` tries to install these too.
     optional: Vec<Program>,
 }
 
 /// Returns the programs and servers that these backends need but that are not installed. If `full` is set, includes
-/// those that only the full tier needs.
+/// those that only `cargo xtask test --full` needs.
 pub(super) fn missing(
     backends: &[&BackendNeeds],
     full: bool,

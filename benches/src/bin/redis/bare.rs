@@ -1,4 +1,4 @@
-//! The baseline: bare commands from the same Redis client.
+//! The baseline: bare commands, sent through the Redis client library that pilotman uses.
 
 use std::future::Future;
 
@@ -78,7 +78,7 @@ impl BareLock {
     }
 }
 
-/// A lock built from a one-element list. Waiters block in `BLPOP`.
+/// A lock built from a list, which has one element while the lock is free. Waiters block in `BLPOP`.
 pub(crate) struct ListLock {
     connection: MultiplexedConnection,
     key: String,

@@ -93,10 +93,10 @@ impl Server {
         let text = self.command(&["INFO", "commandstats"])?.to_string();
         let mut calls = BTreeMap::new();
         for line in text.lines().filter_map(|line| line.strip_prefix("cmdstat_")) {
-            let number =
+            let command_and_count =
                 line.split_once(":calls=").and_then(|(command, rest)| Some((command, rest.split_once(',')?.0)));
-            let (command, number) = number.ok_or("unexpected INFO commandstats reply")?;
-            calls.insert(command.to_owned(), number.parse()?);
+            let (command, count) = command_and_count.ok_or("unexpected INFO commandstats reply")?;
+            calls.insert(command.to_owned(), count.parse()?);
         }
         Ok(calls)
     }

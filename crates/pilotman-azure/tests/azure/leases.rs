@@ -48,7 +48,7 @@ async fn kept_blobs_are_reused_and_listed() {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         assert_eq!(lease_state(&blob).await, Some(LeaseState::Available));
     }
-    // Clients that delete their own blobs don't delete this one.
+    // A client without `keep_blobs` doesn't delete this blob either.
     locks_with(key_options(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
     assert!(blob.exists().await.unwrap());
     let listed = locks.list().await.unwrap();
@@ -137,6 +137,7 @@ impl Policy for RequestCounter {
 }
 
 impl RequestCounter {
+    /// Returns the number of all requests, and resets it.
     fn take_count(&self) -> usize {
         self.all.swap(0, Ordering::SeqCst)
     }
@@ -161,6 +162,7 @@ async fn denied_deletion_is_retried_after_a_pause() {
     let sas = account_sas("rw", Duration::from_secs(3600));
     let azure = counter.client(container.url().clone(), Some(&sas));
     let locks = Locks::builder(AzureBackend::new(azure).unwrap()).clock(clock.clone()).build();
+    // The SAS doesn't allow deletions. After a denial, the client tries none for 300 s. `deletions` is a running total.
     for (pause, deletions) in [(0, 1), (0, 1), (299, 1), (2, 2), (0, 2)] {
         clock.advance(Duration::from_secs(pause));
         let guard = with_timeout("the lock is free", locks.mutex("a").acquire()).await.unwrap();
@@ -181,6 +183,8 @@ async fn number_of_requests_matches_the_documentation() {
     container.blob_client("there").upload(RequestContent::from(b"x".to_vec()), None).await.unwrap();
     kept.mutex("kept").acquire().await.unwrap().release().await.unwrap();
     counter.take_count();
+    // The blobs `made` and `fenced` don't exist yet; `there` and `kept` were created above.
+    // `requests` is the cost of one acquire and its release.
     for (locks, name, fenced, requests) in [
         (&locks, "made", false, 3),
         (&locks, "made", false, 3),
@@ -224,6 +228,7 @@ async fn force_release_spares_holder_that_was_not_shown() {
 async fn force_release_spares_later_holder_of_a_permanent_blob() {
     let endpoint = azurite();
     let (_container, name) = new_container(&endpoint, "stays").await;
+    // A blob outlives its holder if `keep_blobs` is set, if it stores a token counter, or after a force release.
     for lock in ["kept", "counter", "abandoned"] {
         let [one, other, admin] =
             [(); 3].map(|()| locks_with(key_options(&endpoint, &name).keep_blobs(lock == "kept")));

@@ -60,7 +60,7 @@ fn flock_uses_the_same_mutex() {
 #[ignore = "long: it runs redis-py"]
 fn redis_py_uses_the_same_mutex() {
     let (server, name) = (shared("redis").unwrap(), unique());
-    // Only the system's Python sees the system's packages.
+    // Use the system's Python, because another one on the `PATH` wouldn't find the system's redis-py package.
     let theirs = || Client::start(Command::new("/usr/bin/python3").args(["redis_py.py", &name, server.url()]));
     assert_same_lock(|| pilotman(server.url(), &[&name]), theirs);
 }

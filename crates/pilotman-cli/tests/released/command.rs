@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Longer than any step takes on a busy machine.
+/// The limit for each wait. It is longer than any step takes on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -68,7 +68,8 @@ impl Version {
         self.start(url, arguments).wait()
     }
 
-    /// Starts a job that holds a lock until its input is closed. Returns once the lock is held.
+    /// Starts a job that holds a lock until the job's stdin is closed. Returns once the lock is held. `lock` is the
+    /// command-line arguments that select the lock.
     #[track_caller]
     pub(crate) fn hold(&self, url: &str, lock: &[&str]) -> Running {
         let mut running = self.start(url, &[&["run"], lock, &["--", "sh", "-c", "echo held; exec cat"]].concat());
@@ -159,7 +160,7 @@ pub(crate) fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// Reads the whole file without moving the offset, which the writer shares.
+/// Reads the whole file without moving the file offset, which is shared with the command that writes to the file.
 fn read(file: &File) -> String {
     let mut content = vec![0; file.metadata().unwrap().len() as usize];
     file.read_exact_at(&mut content, 0).unwrap();

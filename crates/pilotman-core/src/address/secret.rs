@@ -17,7 +17,7 @@ crate::url_options! {
     pub PASSWORD = "password" | "password-env" | "password-file";
 }
 
-/// The source of a secret. Its content can change while the program runs.
+/// The source of a secret. A variable or file can change while the program runs.
 #[derive(Clone)]
 pub enum Secret {
     /// The secret itself.
@@ -59,12 +59,12 @@ impl Secret {
     }
 }
 
-/// Takes a secret's option from the query, and reads the secret once. See [`find`] for the arguments.
+/// Removes a secret's option from the query, and reads the secret once. See [`find`] for the arguments.
 pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Result<Option<String>> {
     find(query, option, in_url)?.map(|secret| secret.read()).transpose()
 }
 
-/// Takes a secret's option from the query and returns the secret's source, which the backend can read again for each
+/// Removes a secret's option from the query and returns the secret's source, which the backend can read again for each
 /// connection.
 ///
 /// An option name ending in `-env` refers to an environment variable, and one ending in `-file` to a file. `in_url` is
@@ -72,7 +72,8 @@ pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
 ///
 /// # Errors
 ///
-/// `Misconfigured` if there are several sources. No error quotes a value, because it may be a misplaced secret.
+/// `Misconfigured` if there are several sources. Errors never quote an option's value, because the value might be a
+/// misplaced secret.
 pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Result<Option<Secret>> {
     let options = query.take_all(option).into_iter().map(|(name, value)| match name.rsplit_once('-') {
         Some((_, "env")) => Secret::Variable(Reloadable::variable(name, value)),

@@ -47,7 +47,7 @@ pub(crate) enum OtherWaiters {
 pub(crate) struct Waiters(Option<Table>);
 
 impl Waiters {
-    /// Opens the table of a directory. If it can't be used, every release has to wake possible waiters.
+    /// Opens the table of a directory. If the table can't be used, every release has to assume that there are waiters.
     pub(crate) fn open(directory: &Path, trust: Trust) -> Self {
         Self::open_with_method(directory, trust, choose_method)
     }
@@ -79,8 +79,8 @@ impl Waiters {
         }
     }
 
-    /// Returns whether somebody waits for `key`, and removes the entry. A waiter records itself again before its next
-    /// attempt. Call it after the unlock.
+    /// Returns whether somebody waits for `key`, and removes the entry. Call this after unlocking the lock file. A
+    /// waiter records itself again before its next attempt.
     pub(crate) fn take(&self, key: u64) -> OtherWaiters {
         let found = match self.0.as_ref().map(|table| &table.entries) {
             Some(Entries::Mapped(entries)) => entries.take(key),
@@ -130,7 +130,7 @@ enum Entries {
 enum Method {
     Map,
     Syscall,
-    /// Don't use a table. The file system may be a network one, whose clients might see different entries.
+    /// Don't use a table. This might be a network file system, where each machine could see different entries.
     None,
 }
 
@@ -145,9 +145,9 @@ impl Table {
         let fd = rustix::fs::open(&lock_path.path, flags, Mode::from_raw_mode(MODE))?;
         let stat = rustix::fs::fstat(&fd)?;
         // A user who can truncate a mapped file can crash the processes that access it.
-        let private =
+        let is_private =
             file_type(&stat).is_file() && stat.st_uid == trust.user && mode(&stat) & 0o077 == 0 && stat.st_nlink == 1;
-        if !private {
+        if !is_private {
             return Ok(None);
         }
         if mode(&stat) & MODE != MODE {
@@ -166,7 +166,8 @@ impl Table {
 
 /// Chooses the access method by file system. A process is killed if its write to a mapped page needs a new block and
 /// the disk is full. Allocating the table's blocks in advance prevents that, unless the file system copies blocks on
-/// write. xfs does so for cloned files, and overlayfs may sit on any file system, so both get system calls instead.
+/// write. xfs copies on write in cloned files, and overlayfs can sit on any file system, so the table is accessed by
+/// system calls on both.
 fn choose_method(fd: &OwnedFd) -> Result<Method, Errno> {
     const EXT: u64 = 0xef53;
     const XFS: u64 = 0x5846_5342;
@@ -215,7 +216,7 @@ mod tests {
             (1..=8).for_each(|key| waiters.mark(key));
             assert_eq!(waiters.take(99), OtherWaiters::Nobody);
             (1..=8).for_each(|key| assert_eq!(waiters.take(key), OtherWaiters::Somebody));
-            // The ninth entry replaces one other.
+            // A bucket has eight entries, so the ninth key replaces an earlier one.
             (1..=9).for_each(|key| waiters.mark(key));
             assert_eq!((1..=9).filter(|key| waiters.take(*key) == OtherWaiters::Somebody).count(), 8);
         }

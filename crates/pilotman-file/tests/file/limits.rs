@@ -60,6 +60,7 @@ fn file_size_limit_causes_an_error_not_a_signal() {
     }
     let directory = child_directory();
     let before = getrlimit(Resource::Fsize);
+    // A token counter needs 21 bytes, so only the last limit leaves room for it.
     for limit in [0, 10, 60 << 10] {
         setrlimit(Resource::Fsize, Rlimit { current: Some(limit), ..before }).unwrap();
         assert!(lock(&directory, "a", MUTEX).is_free(), "a lock without a token needs no space");
@@ -105,7 +106,7 @@ fn process_without_free_descriptors_gets_errors() {
     assert!(lock(&directory, "a", MUTEX).is_free());
 }
 
-/// Runs a test of this program as another user.
+/// Starts a test from this test binary as the user `nobody`.
 fn as_nobody(test: &str, role: &str, directory: &Path) -> std::process::Child {
     let command = child(test, role, directory);
     // The other user must be able to read the test program.
@@ -196,7 +197,7 @@ fn inaccessible_file_is_reported_or_skipped() {
 }
 
 #[test]
-fn program_can_be_its_own_lock() {
+fn executable_can_be_its_own_lock_file() {
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("job");
     std::fs::copy("/bin/sleep", &program).unwrap();
@@ -224,7 +225,7 @@ fn parents_of_a_private_directory_are_private() {
 }
 
 #[test]
-fn unusable_permit_beyond_own_count_is_skipped() {
+fn unusable_permit_file_beyond_the_permit_count_is_skipped() {
     let directory = tempfile::tempdir().unwrap();
     let lock = lock(directory.path(), "a", permits(1));
     assert!(lock.is_free());
@@ -233,8 +234,8 @@ fn unusable_permit_beyond_own_count_is_skipped() {
 }
 
 #[test]
-fn lack_of_descriptors_hides_neither_holders_nor_the_fallback() {
-    const TEST: &str = "limits::lack_of_descriptors_hides_neither_holders_nor_the_fallback";
+fn holders_in_fallback_directory_are_not_missed_when_descriptors_run_out() {
+    const TEST: &str = "limits::holders_in_fallback_directory_are_not_missed_when_descriptors_run_out";
     if role().is_none() {
         let directory = tempfile::tempdir().unwrap();
         return assert_succeeds(child(TEST, "limited", directory.path()).spawn().unwrap());

@@ -1,5 +1,5 @@
-//! The layout of the table. It contains only atomics, so a faulty process can corrupt locks but can't cause undefined
-//! behaviour in other processes.
+//! The layout of the shared lock table. The table contains only atomics, so a faulty process can corrupt locks but
+//! can't cause undefined behaviour in other processes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -86,11 +86,13 @@ pub(crate) struct Member {
     pub(crate) pid: AtomicU32,
     /// The process's start time in clock ticks, used to detect pid reuse.
     pub(crate) start: AtomicU64,
+    /// The process's effective user id.
     pub(crate) user: AtomicU32,
-    /// The id of the thread that claimed this member. It is set before the other fields, and cleared after them.
+    /// The id of the thread that claimed this slot. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
     /// The value of `generation` when the labels were written. If the two differ, the labels belong to an earlier
-    /// process. They can be left over because the first pilotman release neither writes nor clears labels.
+    /// process. That happens if the current process runs pilotman's first version, which neither writes nor clears
+    /// labels.
     pub(crate) labels_generation: AtomicU32,
     /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABEL_BYTES / 4],
@@ -131,9 +133,11 @@ pub(crate) struct Bucket {
 pub(crate) struct Entry {
     /// The owning member's generation (high 32 bits) and index plus one (low 32 bits), or zero if the entry is free.
     pub(crate) owner: AtomicU64,
+    /// The index of the chain's next entry plus one, or zero at the end of the chain.
     pub(crate) next: AtomicU32,
     /// The index of its bucket plus one, or zero if the entry is in no chain.
     pub(crate) bucket: AtomicU32,
+    /// A hash that identifies the lock.
     pub(crate) key: [AtomicU64; 2],
     pub(crate) kind: AtomicU32,
     pub(crate) state: AtomicU32,
@@ -142,11 +146,12 @@ pub(crate) struct Entry {
     /// Milliseconds since 1970 at which the hold or wait began. For a wait with [`SINCE_IS_LAST_ATTEMPT`] as `limit`,
     /// the time of its last attempt.
     pub(crate) since: AtomicU64,
+    /// The attempt's id, high 64 bits first.
     pub(crate) attempt: [AtomicU64; 2],
     /// The length of `name`, in bytes.
     pub(crate) length: AtomicU32,
     /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`] if `since` is the time of its last
-    /// attempt. The first pilotman release doesn't set that marker.
+    /// attempt. pilotman's first version doesn't set that marker.
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

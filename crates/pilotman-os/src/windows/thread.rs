@@ -19,7 +19,7 @@ use crate::sync::lock;
 /// How many permits of a semaphore are waited for at once. The others are scanned once per [`RESCAN_INTERVAL`].
 const MAX_WAITED_PERMITS: u32 = 32;
 const RESCAN_INTERVAL: Duration = Duration::from_millis(100);
-/// How many permits one attempt tries.
+/// The maximum number of permits that one attempt tries to take.
 pub(super) const MAX_TRIED_PERMITS: u32 = 4096;
 /// How long a thread pauses after a panic.
 const PANIC_PAUSE: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ pub(super) fn wait_object_count(physical: &Physical) -> u32 {
 pub(super) struct LockLoop {
     lock_thread: Arc<LockThread>,
     holds: HashMap<AttemptId, Hold>,
-    /// The pending waits, in order of arrival. `refresh` moves the ones that it handles to the end.
+    /// The pending waits, in order of arrival, except that `refresh` moves a wait to the end after checking it.
     waits: Vec<Waiting>,
     /// The names of the mutexes that this thread owns. Windows mutexes are recursive, so attempts must skip these.
     owned: HashSet<String>,
@@ -54,6 +54,7 @@ struct Waiting {
     id: AttemptId,
     physical: Arc<Physical>,
     cell: Arc<Cell>,
+    /// The objects to wait for, each with the index of its permit.
     objects: Vec<(u32, Arc<Object>)>,
     /// When to scan the permits that are not in `objects`, or to reopen the objects.
     next_check: Option<Instant>,
@@ -95,20 +96,20 @@ impl LockLoop {
         // that commands can't starve the waits. A later command sets `wake_event`, so it is not missed.
         let queued = lock(&self.lock_thread.commands).len();
         for _ in 0..queued {
-            let Some(command) = self.next() else { break };
+            let Some(command) = self.next_command() else { break };
             self.execute(command);
         }
         self.refresh();
         self.sleep();
     }
 
-    fn next(&self) -> Option<Command> {
+    fn next_command(&self) -> Option<Command> {
         lock(&self.lock_thread.commands).pop_front()
     }
 
     fn execute(&mut self, command: Command) {
         match command {
-            // A reply that can't be sent is ignored: any hold is still released later by its attempt id.
+            // Ignore a failure to send a reply. If the attempt got the lock, a later `Release` with its id frees it.
             Command::Try(id, physical, reply) => drop(reply.send(self.attempt(id, &physical))),
             Command::Wait(id, physical, cell) => self.start_wait(id, physical, cell),
             Command::Release(id, reply) => drop(reply.send(self.release(id))),
@@ -136,11 +137,11 @@ impl LockLoop {
         self.search(id, physical, first, 1)
     }
 
-    /// Takes any free permit, scanning from index `first + steps` and wrapping around. Tries up to 64 in each system
-    /// call.
-    fn search(&mut self, id: AttemptId, physical: &Physical, first: u32, steps: u32) -> Result<bool> {
+    /// Takes any free permit, scanning from index `first + skip` and wrapping around. Each system call tries up to
+    /// [`MAX_WAIT_OBJECTS`] permits.
+    fn search(&mut self, id: AttemptId, physical: &Physical, first: u32, skip: u32) -> Result<bool> {
         let count = physical.count();
-        let mut steps = steps..count.min(MAX_TRIED_PERMITS);
+        let mut steps = skip..count.min(MAX_TRIED_PERMITS);
         loop {
             let mut batch = Vec::new();
             for step in steps.by_ref() {
@@ -206,8 +207,8 @@ impl LockLoop {
     }
 
     fn release(&mut self, id: AttemptId) -> Result<bool> {
-        if let Some(at) = self.waits.iter().position(|waiting| waiting.id == id) {
-            self.waits.remove(at).end(Err(Error::unavailable("the wait was abandoned").no_effect(true)));
+        if let Some(index) = self.waits.iter().position(|waiting| waiting.id == id) {
+            self.waits.remove(index).end(Err(Error::unavailable("the wait was abandoned").no_effect(true)));
             return Ok(false);
         }
         let Some(hold) = self.holds.remove(&id) else { return Ok(false) };
@@ -250,14 +251,15 @@ impl LockLoop {
         }
     }
 
+    /// Blocks until a wait gets an object, a command arrives, or a wait's `next_check` is due.
     fn sleep(&mut self) {
         let lock_thread = self.lock_thread.clone();
         let mut objects: Vec<&Object> = vec![&lock_thread.wake_event];
         // For each object: the index of its wait, and its index within that wait.
         let mut origins = vec![(0, 0)];
         let mut names = HashSet::new();
-        for (number, waiting) in self.waits.iter().enumerate() {
-            for (place, (index, object)) in waiting.objects.iter().enumerate() {
+        for (wait_index, waiting) in self.waits.iter().enumerate() {
+            for (object_index, (index, object)) in waiting.objects.iter().enumerate() {
                 if object.class() == Class::Mutex {
                     // Skip mutexes that this thread owns, since they would be taken again at once. Add each mutex only
                     // once, even if several waits want it, so that it is not taken twice.
@@ -268,7 +270,7 @@ impl LockLoop {
                 }
                 if objects.len() < MAX_WAIT_OBJECTS {
                     objects.push(object);
-                    origins.push((number, place));
+                    origins.push((wait_index, object_index));
                 }
             }
         }
@@ -278,9 +280,9 @@ impl LockLoop {
         match object::wait(&objects, limit) {
             Ok(Waited::TimedOut | Waited::Taken(0)) => {}
             Ok(Waited::Taken(index)) => {
-                let (number, place) = origins[index];
-                let mut waiting = self.waits.remove(number);
-                let (index, object) = waiting.objects.swap_remove(place);
+                let (wait_index, object_index) = origins[index];
+                let mut waiting = self.waits.remove(wait_index);
+                let (index, object) = waiting.objects.swap_remove(object_index);
                 let name = waiting.physical.object_name(index);
                 self.hold(waiting.id, object, name);
                 waiting.end(Ok(()));
@@ -294,7 +296,7 @@ impl LockLoop {
         }
     }
 
-    /// Returns a weak random number, to choose where a search starts.
+    /// Returns a weak random number below `limit`, to choose where a search starts.
     fn random(&mut self, limit: u32) -> u32 {
         self.random_state ^= self.random_state << 13;
         self.random_state ^= self.random_state >> 7;
@@ -312,13 +314,13 @@ fn nth(first: u32, step: u32, count: u32) -> u32 {
 fn probe(physical: &Physical) -> Result<u32> {
     let fail = |code| failed("can't probe", &physical.name, code);
     let object = physical.open(0)?;
-    let free = object.try_take().map_err(fail)?;
+    let was_free = object.try_take().map_err(fail)?;
     match object.class() {
         Class::Semaphore(permits) => {
-            let left = if free { object.release_permit().map_err(fail)? + 1 } else { 0 };
-            Ok(u32::try_from(permits - left).unwrap_or(0))
+            let free_permits = if was_free { object.release_permit().map_err(fail)? + 1 } else { 0 };
+            Ok(u32::try_from(permits - free_permits).unwrap_or(0))
         }
-        _ if free => object.release().map(|()| 0).map_err(fail),
+        _ if was_free => object.release().map(|()| 0).map_err(fail),
         _ => Ok(1),
     }
 }

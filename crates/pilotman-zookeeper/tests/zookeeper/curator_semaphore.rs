@@ -18,14 +18,15 @@ fn curator(port: u16) -> Locks {
     locks_with(options(port).layout(Layout::Curator))
 }
 
-/// Waits until the semaphore has `gate` nodes in `locks/` and `permits` nodes in `leases/`.
+/// Waits until the semaphore has `gate` nodes in `locks/` and `permits` nodes in `leases/`. The first waiter has a node
+/// in both.
 async fn wait_for_nodes(client: &Client, name: &str, gate: usize, permits: usize) {
     wait_for_queue(client, &format!("/{name}/locks"), gate).await;
     wait_for_queue(client, &format!("/{name}/leases"), permits).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiters_keep_their_order_and_are_not_taken_for_holders() {
+async fn waiters_keep_their_order_and_are_not_shown_as_holders() {
     let (client, name) = (client(zookeeper()).await, unique("order"));
     let [one, two, three] = [zookeeper(); 3].map(curator);
     let guard = one.semaphore(&name, 1).acquire().await.unwrap();
@@ -80,7 +81,7 @@ async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a session expires"]
-async fn wait_survives_its_session_and_the_deletion_of_its_node() {
+async fn wait_survives_session_expiry_and_the_deletion_of_its_node() {
     let (client, name, holder) = (client(zookeeper()).await, unique("survive"), curator(zookeeper()));
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let leases = format!("/{name}/leases");

@@ -27,7 +27,7 @@ async fn a_single_open_server_is_fine_with_notes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timeout_below_server_limit_is_a_warning() {
+async fn timeout_below_server_minimum_is_a_warning() {
     let server = Server::start(&["minSessionTimeout=9000", "tickTime=4000"]).unwrap();
     let findings = locks_with(options(server.port()).session_timeout(ms(3000))).diagnose().await.unwrap();
     let finding = find(&findings, "session time-out");
@@ -82,13 +82,13 @@ async fn documented_permissions_suffice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_permission_is_checked() {
     let (port, client) = (zookeeper(), client(zookeeper()).await);
-    for (directory, node_rights, severity, text) in [
+    for (directory_rights, node_rights, severity, text) in [
         (Permission::ALL, "cdw", Severity::Problem, "no permission to read"),
         (Permission::ALL, "cdr", Severity::Warning, "can't write"),
         (Permission::ALL, "crw", Severity::Problem, "no permission to delete"),
         (Permission::CREATE, "cdrw", Severity::Warning, "empty node"),
     ] {
-        let (path, acl) = (format!("/{}", unique("each")), [Acl::new(directory, AuthId::anyone())]);
+        let (path, acl) = (format!("/{}", unique("each")), [Acl::new(directory_rights, AuthId::anyone())]);
         client.create(&path, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
         let acl = AccessControl::parse_list(&format!("world:anyone:{node_rights}")).unwrap();
         let findings = locks_with(options(port).directory(path).unwrap().acl(acl).unwrap()).diagnose().await.unwrap();
@@ -171,8 +171,8 @@ async fn read_only_member_is_a_warning() {
     assert!(finding.severity == Severity::Warning && finding.what.contains("read-only"), "{finding}");
 }
 
-/// Each finding, the setup that triggers it, and the setup that clears it. Some are tested in `ensemble` and
-/// `bad_input`.
+/// Each finding, the setups that trigger it, and the setup that clears it. Some findings are tested in the modules
+/// `ensemble` and `bad_input`.
 const TESTED_FINDINGS: [(&str, &str, &str); 8] = [
     ("access", "a list that lets everybody do everything; assume-path-exists", "auth::cdrwa"),
     ("bounds", "a member with a shorter maxSessionTimeout; TLS", "a member with the same limits"),
@@ -189,7 +189,8 @@ fn each_finding_has_a_test() {
     assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &TESTED_FINDINGS);
 }
 
-/// The parent's access control list decides who may delete a node, and the option `acl` doesn't change existing parents.
+/// The permission to delete a node comes from its parent's access control list. The option `acl` doesn't change the
+/// list of an existing parent.
 #[tokio::test(flavor = "multi_thread")]
 async fn existing_parents_are_not_reported_as_protected() {
     let (client, name) = (client(zookeeper()).await, unique("open"));

@@ -47,7 +47,8 @@ async fn curator_mutex_shares_the_queue() {
     second.close().await;
 }
 
-/// Curator's downgrade creates a reader with the writer's sequence number, ahead of existing waiters.
+/// To downgrade a write lock, Curator creates a reader node with the writer's sequence number. That puts the reader
+/// ahead of existing waiters.
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_waits_for_downgraded_writer() {
     let port = zookeeper();
@@ -113,7 +114,7 @@ async fn force_release_spares_a_later_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_data_outlives_a_lock_of_its_name() {
+async fn node_with_data_outlives_a_lock_with_the_same_name() {
     let (client, locks, name) = (client(zookeeper()).await, locks(zookeeper()), unique("config"));
     let path = format!("/{name}");
     client.create(&path, b"settings", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
@@ -149,8 +150,8 @@ async fn unreadable_data_is_not_shown_as_a_lock() {
     }
 }
 
-/// Since 3.8.4 and 3.9.2, `exists` needs the read permission. Debian's 3.8.0 allows the call without that permission,
-/// but sends no watch event.
+/// Since ZooKeeper 3.8.4 and 3.9.2, `exists` needs the read permission. Debian's 3.8.0 allows the call without that
+/// permission, but then sends no watch event.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_gets_lock_after_unreadable_holder() {
     let (port, name) = (zookeeper(), unique("private"));
@@ -188,8 +189,8 @@ async fn records_are_not_containers() {
     const CREATE_CONTAINER: u32 = 19;
     let (proxy, name) = (Proxy::in_front_of(zookeeper()).unwrap(), unique("job"));
     let path = format!("/pilotman-records/job%2F{name}");
-    // Only the create request shows the type of a node. Detect a `createContainer` request by having the proxy drop,
-    // and count, its reply.
+    // Only the create request shows the type of a node. To detect a `createContainer` request, tell the proxy to drop
+    // the reply to it, and check later that no reply was dropped.
     let length = u32::try_from(path.len()).unwrap();
     proxy.lose_reply([&CREATE_CONTAINER.to_be_bytes(), &length.to_be_bytes(), path.as_bytes()].concat(), 0);
     let locks = locks_with(options(proxy.port()).layout(Layout::Curator));
@@ -201,7 +202,7 @@ async fn records_are_not_containers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_named_like_a_waiter_for_a_permit_is_an_error() {
+async fn data_named_like_a_semaphore_waiter_is_an_error() {
     let client = client(zookeeper()).await;
     for (layout, queue, marker) in [(Layout::DotNet, "", "semaphore"), (Layout::Curator, "/leases", "lease")] {
         let (locks, name) = (locks_with(options(zookeeper()).layout(layout)), unique("waiter"));
@@ -214,7 +215,8 @@ async fn data_named_like_a_waiter_for_a_permit_is_an_error() {
     }
 }
 
-/// The shared clock node gets the access control list of the first user.
+/// Jobs read the server's time by writing to a shared node. That node gets the first user's access control list, so the
+/// second user can't write to it.
 #[tokio::test(flavor = "multi_thread")]
 async fn users_with_private_nodes_can_all_run_jobs() {
     let (client, chroot) = (client(zookeeper()).await, format!("/{}", unique("users")));

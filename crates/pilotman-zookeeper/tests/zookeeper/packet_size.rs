@@ -12,12 +12,14 @@ fn longest_name() -> String {
     format!("{name}{}", "x".repeat(Name::MAX_BYTES - name.len()))
 }
 
-/// Tested through `inspect`. Renewals and the search for a node after a lost reply use the same code to read nodes.
+/// This test calls `inspect`. The same code reads nodes during a renewal, and when looking for a node after a lost
+/// reply.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_of_long_paths_are_split() {
     let (client, name) = (client(zookeeper()).await, longest_name());
     create_node(&client, &format!("/{name}")).await;
     let mode = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
+    // 17 paths of 64 KiB each exceed the 1 MiB limit of a request.
     for _ in 0..17 {
         client.create(&format!("/{name}/read-"), b"", &mode).await.unwrap();
     }
@@ -31,10 +33,11 @@ async fn reads_of_long_paths_are_split() {
     assert_eq!(inspection.map(|inspection| inspection.holders.len()).map_err(|error| error.kind()), Ok(17));
 }
 
-/// The transaction that ends a session lists all its nodes.
+/// The transaction that ends a session lists all of that session's nodes. If it is too large, the server can't read it
+/// back from its log, and fails to restart.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for a session to expire, and restarts a server"]
-async fn server_restarts_after_a_full_session_expires() {
+async fn server_can_restart_after_a_session_with_the_most_locks_expires() {
     let mut server = Server::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(server.port()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(30_000)));
@@ -54,7 +57,8 @@ async fn server_restarts_after_a_full_session_expires() {
     proxy.cut(Cut::Reset);
     wait_for_queue(&client(server.port()).await, &format!("/{name}"), 0).await;
     server.restart().unwrap();
-    // Thirty nodes fit into a session. A slow acquire can briefly use two of them.
+    // A session has room for 30 such nodes, so 5 of the 35 acquires fail. Up to 2 more can fail, because a slow acquire
+    // can briefly use two nodes.
     assert!((5..=7).contains(&errors.len()), "{errors:?}");
     assert!(errors.iter().all(|error| *error == (ErrorKind::Unavailable, true)), "{errors:?}");
 }

@@ -5,7 +5,7 @@ use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 
 use crate::common::{children, client, eventually, locks, locks_with, ms, options, unique, wait_for_queue, zookeeper};
 
-/// Recreates the empty node of a lock, and returns a holder with the first sequence number.
+/// Waits until a lock's node has no children, deletes it, and acquires the lock. The new holder gets sequence number 0.
 async fn successor(others: &Locks, name: &str) -> Guard {
     let (client, path) = (client(zookeeper()).await, format!("/{name}"));
     wait_for_queue(&client, &path, 0).await;
@@ -54,8 +54,8 @@ async fn repeated_release_spares_successor_with_same_path() {
     let first = ours.mutex(&name).acquire().await.unwrap();
     proxy.replies(Flow::Hold);
     let release = tokio::spawn(first.release());
-    // On a busy machine, the release reads the node first and blocks on the reply that the proxy withholds. Make sure
-    // that the node is deleted in that case, too.
+    // On a busy machine, the release reads the node before deleting it, and blocks because the proxy withholds the
+    // reply. The force release ensures that the node is deleted in that case, too.
     others.force_release(&name, Primitive::Mutex).await.unwrap();
     let second = successor(&others, &name).await;
     proxy.cut(Cut::Reset);
