@@ -29,7 +29,7 @@ const HAS_LEGAL_HOLD: HeaderName = HeaderName::from_static("x-ms-has-legal-hold"
 const HAS_VERSION_POLICIES: HeaderName = HeaderName::from_static("x-ms-immutable-storage-with-versioning-enabled");
 /// When the service responded, by its own clock.
 const DATE: HeaderName = HeaderName::from_static("date");
-/// The time limit for the first request. If that fails, no others are sent.
+/// The time limit for the first request. If that request fails, no others are sent.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Azure rejects signatures that are older than this, in seconds.
 const MAX_SIGNATURE_AGE: i64 = 15 * 60;
@@ -174,11 +174,11 @@ fn check_immutability(headers: &Headers) -> Finding {
 fn check_clock(headers: &Headers, uses_shared_key: bool) -> Finding {
     let service_time = headers.get_optional_str(&DATE).and_then(|date| parse_rfc7231(date).ok());
     let Some(service_time) = service_time else { return Finding::note("clock", "the service doesn't report its time") };
-    let ahead = (service_time - OffsetDateTime::from(SystemTime::now())).whole_seconds();
+    let service_ahead_by = (service_time - OffsetDateTime::from(SystemTime::now())).whole_seconds();
     // Allow one second of error, because the service reports whole seconds.
-    let skew = ahead.abs() - 1;
-    let side = if ahead > 0 { "behind" } else { "ahead of" };
-    let what = format!("this machine's clock is {} s {side} the service's clock", ahead.abs());
+    let skew = service_ahead_by.abs() - 1;
+    let side = if service_ahead_by > 0 { "behind" } else { "ahead of" };
+    let what = format!("this machine's clock is {} s {side} the service's clock", service_ahead_by.abs());
     match skew {
         ..=2 => Finding::fine("clock", "this machine's clock agrees with the service's clock"),
         _ if skew >= MAX_SIGNATURE_AGE && uses_shared_key => {
@@ -271,7 +271,8 @@ async fn check_listing(store: &Store) -> Option<Finding> {
     }
 }
 
-/// Checks the backend's default lease. A lock or the URL's `lease` can override it, so the finding gives no duration.
+/// Checks that the backend's default lease is finite. The finding gives no duration, because a lock or the URL option
+/// `lease` can override the default.
 fn check_lease_expiry(store: &Store) -> Finding {
     match store.options.lease {
         Some(_) => Finding::fine("lease", "a dead holder's lock is freed when its lease ends"),

@@ -31,7 +31,8 @@ pub enum ErrorKind {
     InvalidName,
     /// The server found a deadlock and chose this acquire as its victim.
     Deadlock,
-    /// A resource rejected a write because a newer holder has already written to it. Stop the protected work.
+    /// A resource rejected a write because a newer holder has already written to that resource. Stop the protected
+    /// work.
     Stale,
     /// The [`Locks`](crate::Locks) instance was closed, or is being used in a forked child of the process that created
     /// it.

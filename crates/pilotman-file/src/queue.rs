@@ -31,10 +31,10 @@ const WAITER_TIMEOUT_MS: u64 = 500;
 #[derive(Debug)]
 pub(crate) struct Queue {
     lock_path: LockPath,
-    /// Whether the queue may have tickets. If `false`, a new acquire doesn't read the queue.
+    /// Whether the queue might have tickets. If `false`, a new acquire doesn't read the queue.
     is_contended: AtomicBool,
-    /// The queue file, as opened by a caller without a ticket. It stays open until `join` moves it into a ticket or the
-    /// queue is empty, because closing it wakes the waiters.
+    /// The queue file, as opened by a caller without a ticket. Closing it would wake the waiters, so it stays open
+    /// until `join` moves it into a ticket or the queue is empty.
     file: Mutex<Option<LockFile>>,
     tickets: Mutex<Vec<(AttemptId, Weak<Ticket>)>>,
 }
@@ -50,7 +50,7 @@ pub(crate) struct Ticket {
 
 impl Queue {
     /// Returns the queue of `lock_file`. Each permit count has its own queue: a semaphore that is full for one caller
-    /// may admit callers with a higher count.
+    /// can still admit a caller that specifies more permits.
     pub(crate) fn new(lock_file: &LockPath, permits: u32) -> Result<Self> {
         let lock_path =
             LockPath::new(&lock_file.directory, format!(".pilotman-queue-{:016x}-{permits}", lock_file.key()).into())?;
@@ -85,6 +85,8 @@ impl Queue {
     /// Returns whether a caller that is willing to wait must let an earlier waiter go first.
     #[inline]
     pub(crate) fn has_earlier_waiter(&self, shared: &Shared, attempt: &Attempt) -> bool {
+        // In the first attempt of a wait, `attempt.waits` can still be `false`. The caller has no ticket then, so every
+        // waiter is an earlier one.
         let found = match attempt.waits {
             true => self.has_ticket_before(attempt.id),
             false if self.is_contended.load(Ordering::Relaxed) => self.has_tickets(shared),
@@ -135,15 +137,15 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // Unlock explicitly. On a close, the kernel sends the event that wakes the waiters before it removes the
-        // ticket's lock.
+        // Unlock explicitly. Closing the file isn't enough: the kernel would wake the waiters first, and only then
+        // remove the ticket's lock.
         if let Err(errno) = byte_locks::unlock_from(&self.file, 0) {
             tracing::debug!(%errno, "can't remove a ticket; closing its file instead");
         }
     }
 }
 
-/// Returns the byte range of any ticket with one of these numbers.
+/// Returns the byte range of one ticket whose number is in `numbers`, not necessarily the first.
 fn find(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<Option<Range<u64>>> {
     if numbers.is_empty() {
         return Ok(None);

@@ -44,7 +44,7 @@ impl Driver for MsSqlDriver {
 }
 
 impl MsSqlSession {
-    /// Records a grant, and fetches its fencing token if the request needs one. If that fails, releases the lock.
+    /// Records a grant, and fetches its fencing token if the request needs one. Releases the lock if the fetch fails.
     async fn complete_grant(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         let resource = request.held_resource(cookie);
         let token = match request.needs_token {
@@ -146,7 +146,7 @@ impl Session for MsSqlSession {
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        // The server ends the session when its connection closes. Ending it with `KILL` could hit a new session that
+        // Do nothing: the server ends the session when its connection closes. A `KILL` could hit a new session that
         // reuses the id.
         Box::pin(async {})
     }

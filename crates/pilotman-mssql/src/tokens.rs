@@ -7,7 +7,7 @@ use crate::failure;
 use crate::session::MsSqlSession;
 use crate::statements::{self, SEQUENCE, TIME};
 
-/// How many times a dropped or reset sequence is repaired for one token.
+/// The maximum number of repairs of a dropped or reset sequence while fetching one token.
 const MAX_REPAIRS: usize = 3;
 /// The lock that a session holds while it advances a sequence.
 const RAISE_LOCK: &str = "pilotman:raise-token-sequence";
@@ -49,10 +49,12 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
 /// Creates the sequence if it is missing, checks it, and sets the lowest token that the session accepts. Returns the
 /// increment.
 async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i64> {
+    // `TIME` returns milliseconds, and tokens count microseconds.
     let now = session.query_number(TIME, &[]).await?.saturating_mul(1000);
     let least = session.tokens().floor(0).least();
     let mut settings = settings(session, sequence).await?;
     if settings.is_none() {
+        // `least` exceeds 1 only if this client has already had a token, so the sequence once existed.
         if least > 1 {
             session.tokens().record_gap();
             tracing::warn!(lock.backend = "mssql", sequence, "the fencing token sequence was dropped; recreating it");

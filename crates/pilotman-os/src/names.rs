@@ -14,8 +14,8 @@ pub(crate) fn dotnet(name: &str) -> String {
     format!("{GLOBAL}{}", sanitize(name.strip_prefix(GLOBAL).unwrap_or(name), MAX_UNITS - GLOBAL.len()))
 }
 
-/// Returns `name` if it has no backslash and at most `max` UTF-16 units. Otherwise returns a changed name that ends
-/// with the Base64 of its SHA-512.
+/// Returns `name` if it has no backslash and 1 to `max` UTF-16 units. Otherwise returns a changed name that ends
+/// with the Base64-encoded SHA-512 of `name`.
 pub(crate) fn sanitize(name: &str, max: usize) -> String {
     let converted = if name.is_empty() { "EMPTY".to_owned() } else { name.replace('\\', "_") };
     if converted == name && utf16_len(name) <= max {
@@ -33,7 +33,7 @@ pub(crate) fn utf16_len(text: &str) -> usize {
 }
 
 /// Returns the first `units` UTF-16 units. If the limit splits a surrogate pair, .NET keeps half of the pair and this
-/// function drops it, so the two names differ.
+/// function drops the whole pair, so the name differs from .NET's.
 fn cut(text: &str, units: usize) -> &str {
     let mut used = 0;
     let end = text.char_indices().find(|(_, c)| {

@@ -9,7 +9,7 @@ use zookeeper_client::Error as DriverError;
 use crate::attempt_node::AttemptNode;
 use crate::layout::{Kind, Layout};
 
-/// The data of a held permit in the .NET layout. The next waiter watches for it.
+/// The data that marks a permit's node as held, in the .NET layout. The next waiter watches for this mark.
 pub(crate) const ACQUIRED: &[u8] = b"ACQUIRED";
 
 /// Which listing of the lock's children showed that the node holds the lock. In both variants, `changed` is the id of
@@ -57,10 +57,11 @@ pub(crate) async fn next_token(node: &AttemptNode) -> Result<u64> {
         .map_err(|_| Error::unavailable("the server returned no transaction number").may_have_taken_effect())
 }
 
-/// Rewrites the node of an exclusive hold, so that `status` shows when it was granted, not when the wait began.
+/// Rewrites the node of an exclusive hold, so that `status` shows when the lock was granted, not when the wait began.
 pub(crate) fn record_grant_time(node: &AttemptNode) {
     if let (Kind::Mutex | Kind::Write, Some(path)) = (node.state.lock.kind, node.state.path()) {
-        // The driver sends the request at once. It is only for display, so the grant doesn't depend on the reply.
+        // The driver sends the request even though its future is dropped. The time is only for display, so the grant
+        // doesn't wait for the reply.
         drop(node.session.client.set_data(&path, &data(node), None));
     }
 }

@@ -1,5 +1,5 @@
-//! Creates missing parent nodes, and deletes empty ones. In Curator's layout they are containers, which the servers
-//! delete.
+//! Creates missing parent nodes, and deletes empty ones. In Curator's layout the parents are container nodes, which the
+//! servers delete themselves.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -17,7 +17,7 @@ use crate::{failure, path};
 const LINGER: Duration = Duration::from_secs(1);
 /// The number of concurrent deletions.
 const BATCH_SIZE: usize = 512;
-/// The data of a lock's node that this crate created. The cleanup deletes only nodes with this data.
+/// The data that marks a lock's node as created by this crate. The cleanup deletes only nodes with this data.
 pub(crate) const LOCK_MARKER: &[u8] = b"pilotman";
 
 /// Creates a node that contains `data`. Missing ancestors are created empty. Adds each new path to `created`.
@@ -65,8 +65,8 @@ pub(crate) async fn undo(client: &Client, created: &[String]) {
     }
 }
 
-/// Deletes a childless node if it contains [`LOCK_MARKER`]. Without the marker, even an empty node may be another
-/// program's flag or chroot.
+/// Deletes a childless node if it contains [`LOCK_MARKER`]. A node without the marker might be another program's flag
+/// or chroot, even if it is empty.
 async fn delete_if_empty(client: &Client, path: &str) -> std::result::Result<(), DriverError> {
     match client.get_data(path).await? {
         (data, stat) if data == LOCK_MARKER && (stat.version, stat.num_children) == (0, 0) => {

@@ -11,8 +11,8 @@ pub(crate) struct Sibling {
     pub(crate) number: i32,
 }
 
-/// Returns the nodes of one queue, oldest first. If their sequence numbers don't determine the order, returns the nodes
-/// in `Err`.
+/// Returns the nodes of one queue, oldest first. If their sequence numbers don't determine the order, returns `Err`
+/// with the nodes, for the caller to sort.
 pub(crate) fn sorted(layout: Layout, kind: Kind, children: &[String]) -> Result<Vec<Sibling>, Vec<Sibling>> {
     let sibling = |name: &String| {
         let (other, number) = layout.parse(name)?;

@@ -89,8 +89,8 @@ impl<'a> Reader<'a> {
 pub(crate) struct Writer(Vec<u8>);
 
 impl Writer {
-    pub(crate) fn new(message: u8) -> Self {
-        Self(vec![message])
+    pub(crate) fn new(message_type: u8) -> Self {
+        Self(vec![message_type])
     }
 
     pub(crate) fn into_bytes(self) -> Vec<u8> {
@@ -106,6 +106,7 @@ impl Writer {
         self.raw(&[value])
     }
 
+    /// Writes an unsigned integer: a length byte, then that many bytes in big-endian order.
     pub(crate) fn ub(&mut self, value: u64) -> &mut Self {
         let bytes = value.to_be_bytes();
         let count = 8 - value.leading_zeros() / 8;
@@ -136,7 +137,8 @@ impl Writer {
     }
 }
 
-/// Encodes a NUMBER: a base-100 exponent, then base-100 digits.
+/// Encodes a NUMBER: a base-100 exponent plus 0xC0, then the base-100 digits, each plus 1. A negative number has its
+/// exponent byte inverted, and each digit subtracted from 101.
 pub(crate) fn encode_number(value: i64) -> Vec<u8> {
     if value == 0 {
         return vec![0x80];

@@ -44,7 +44,8 @@ async fn measure_single_task(endpoint: String, rounds: usize) -> Result<(), Fail
     container.create(None).await?;
     let blob = container.blob_client("bare");
     blob.upload(RequestContent::from(Vec::new()), None).await?;
-    // `kept` leaves a lock's blob in place. `made` creates it on each acquire, and deletes it on release.
+    // The locks of `kept` leave their blobs in place. Those of `made` create their blob on each acquire, and delete it
+    // on release.
     let kept = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?).keep_blobs(true))?);
     let made = Locks::new(AzureBackend::new(AzureBlob::container_client(client(&endpoint)?))?);
     let (kept_mutex, made_mutex, fenced_mutex) =

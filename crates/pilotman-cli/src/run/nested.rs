@@ -22,7 +22,8 @@ use crate::connection::is_local;
 /// account.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
-/// The wait limit for a read nested in a job that holds a read on the same lock. It allows for a slow server.
+/// How long a nested call waits for a read lock that an outer job also holds for reading. The wait isn't zero, because
+/// the server may be slow.
 const NESTED_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backends on which a mutex is the write side of the reader-writer lock with the same physical name.
@@ -48,7 +49,8 @@ struct OuterHold {
     guardian: i32,
     kind: char,
     lock: u64,
-    /// Older versions neither read nor write this part. Their holds match any namespace.
+    /// Older versions of `pilotman` neither read nor write this field. Their holds have `None`, which matches any
+    /// namespace.
     namespace: Option<u64>,
     /// Whether the job has ended, so that only inherited descriptors keep the lock.
     has_ended: bool,
@@ -72,7 +74,7 @@ impl OuterHolds {
         Self(all)
     }
 
-    /// Returns a cap on the wait if an outer job may block the request.
+    /// Returns a cap on the wait if an outer job could block the request.
     pub(crate) fn wait_limit(
         &self,
         request: &LockRequest,
@@ -103,15 +105,15 @@ impl OuterHolds {
 
     fn limit_for(&self, lock: u64, namespace: u64, primitive: Primitive) -> Option<Duration> {
         let is_same = |held: &OuterHold| held.lock == lock && held.namespace.is_none_or(|outer| outer == namespace);
-        let holds = |kinds: &str| self.0.iter().filter(|held| is_same(held) && kinds.contains(held.kind)).count();
+        let count_holds = |kinds: &str| self.0.iter().filter(|held| is_same(held) && kinds.contains(held.kind)).count();
         let is_excluded = match primitive {
-            Primitive::Mutex => holds("m") > 0,
+            Primitive::Mutex => count_holds("m") > 0,
             // Only a queued writer can block this read. That writer waits for the outer job, which waits for this
             // process, so a long wait means a deadlock.
-            Primitive::Read | Primitive::UpgradeableRead if holds("r") > 0 => return Some(NESTED_READ_TIMEOUT),
-            Primitive::Read | Primitive::UpgradeableRead => holds("w") > 0,
-            Primitive::Write => holds("rw") > 0,
-            Primitive::Permit(permits) => holds("p") >= permits.get() as usize,
+            Primitive::Read | Primitive::UpgradeableRead if count_holds("r") > 0 => return Some(NESTED_READ_TIMEOUT),
+            Primitive::Read | Primitive::UpgradeableRead => count_holds("w") > 0,
+            Primitive::Write => count_holds("rw") > 0,
+            Primitive::Permit(permits) => count_holds("p") >= permits.get() as usize,
         };
         is_excluded.then_some(Duration::ZERO)
     }
@@ -173,13 +175,14 @@ fn lock_hashes(locks: &Locks, backend: &Backend, name: &str, primitive: Primitiv
         backend.server_spellings().iter().map(|server| hash((kind, server, &physical))).collect()
     };
     if backend.origin == Origin::Default {
-        // The default backend has two directories, and either call may see only one, so also hash the file name alone.
+        // The default backend has two directories, and the outer and the nested call might not see the same one. So
+        // also hash the file name without its directory.
         all.push(hash(Path::new(&physical).file_name()));
     }
     Ok(all)
 }
 
-/// Returns the [`lock_hashes`] of the files that this process's descriptors lock. Needs Linux's `/proc`.
+/// Returns the [`lock_hashes`] of the files that are locked through this process's descriptors. Needs Linux's `/proc`.
 fn inherited_lock_hashes() -> Vec<u64> {
     let locked_file = |entry: fs::DirEntry| {
         let info = fs::read_to_string(entry.path()).ok()?;

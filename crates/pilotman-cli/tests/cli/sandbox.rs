@@ -91,8 +91,8 @@ fn doctor_says_that_systemd_also_cleans_directories_in_dev_shm() {
     assert!(text.contains("note     logout"), "{text}");
 }
 
-/// A lock table or directory that `doctor` created would belong to whoever ran `doctor`. That could lock out the user
-/// who runs the jobs.
+/// If `doctor` created a lock table or directory, it would belong to whoever ran `doctor`. The user who runs the jobs
+/// might then be denied access.
 #[cfg(feature = "os")]
 #[test]
 fn doctor_creates_neither_lock_table_nor_directory() {
@@ -106,7 +106,7 @@ fn doctor_creates_neither_lock_table_nor_directory() {
     assert_eq!(text, "small 69\nread-only/locks 78\nread-only\nsmall\n");
 }
 
-/// This is what a service sees with systemd's `InaccessiblePaths=/proc/sys`.
+/// A service can't read the boot id if it runs with systemd's `InaccessiblePaths=/proc/sys`.
 #[cfg(feature = "os")]
 #[test]
 fn lock_table_works_if_boot_id_is_unreadable() {

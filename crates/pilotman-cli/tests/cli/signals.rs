@@ -150,7 +150,7 @@ fn job_of_killed_wrapper_dies_before_next_holder() {
 }
 
 #[test]
-fn signal_interrupts_hold_at_least() {
+fn signal_after_job_interrupts_hold_at_least() {
     let scratch = Scratch::new();
     let command = scratch.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over"]);
     let holder = Running::start(command, "over");
@@ -175,7 +175,7 @@ fn sigterm_ends_a_stopped_command() {
     assert_eq!(holder.finish().0.code(), Some(143));
 }
 
-/// Timers and resource limits send these signals.
+/// Timers send `SIGALRM`, and the CPU time limit sends `SIGXCPU`.
 #[test]
 fn alarm_and_cpu_limit_end_job() {
     let scratch = Scratch::new();
@@ -194,7 +194,7 @@ fn limit_on_file_size_is_an_error_and_not_a_signal() {
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).stdin(Stdio::null()).output().unwrap()
     };
-    // The acquire may fail, but no signal may end the wrapper.
+    // The acquire is allowed to fail, but the wrapper must not die of a signal.
     assert!(limited("run x -- true").status.code().is_some());
 }
 

@@ -62,7 +62,7 @@ fn has_one_leader(ctx: &Ctx) {
     });
 }
 
-/// Another candidate becomes the leader after a force release.
+/// Another candidate becomes the leader after a force release (the "break" in the name).
 fn takes_over_after_break(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let (locks, other) = (locks(ctx), locks(ctx));
@@ -119,6 +119,7 @@ fn run_leads_until_break(ctx: &Ctx) {
     });
 }
 
+/// A leader's value can be any text of 1 to 2048 bytes without a NUL.
 fn value_may_be_any_text(ctx: &Ctx) {
     let name = ctx.mutex_name();
     let election = locks(ctx).election(&name);

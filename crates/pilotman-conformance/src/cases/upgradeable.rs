@@ -25,6 +25,7 @@ pub(super) const CASES: &[Case] = &[
     test_case("upgradeable", "loss_after_an_upgrade", &["upgradeable", "loss", "lose"], loss_after_an_upgrade),
 ];
 
+/// An upgradeable read coexists with readers, but excludes writers and other upgradeable reads.
 fn readers_beside_one_upgradeable(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
     let reader = one.reader(&name).take();
@@ -120,7 +121,7 @@ fn drop_releases_the_write(ctx: &Ctx) {
     waiter.hold_within(STEP_TIMEOUT).0.release();
 }
 
-/// An upgrade succeeds after the holder has begun to watch for a loss, and is not reported as one.
+/// An upgrade succeeds after the holder has begun to watch for a loss, and is not reported as a loss.
 fn upgrade_while_watched(ctx: &Ctx) {
     let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
     let mut upgradeable = client.upgradeable(&name).take();

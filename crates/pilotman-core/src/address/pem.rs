@@ -31,7 +31,7 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
             (_, content) => Err(missing_message(content)),
         };
     }
-    // The comments in a bundle may have any encoding, so tolerate bytes that can't be decoded.
+    // The comments in a bundle can have any encoding, so tolerate bytes that can't be decoded.
     let text = text::decode(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
     // Concatenated files keep their byte-order marks.
     let mut text = text.replace('\u{feff}', "");
@@ -45,6 +45,7 @@ pub(super) fn read(bytes: &[u8], content: Content) -> Result<Vec<u8>, &'static s
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let has_label = |part: &str| lines.iter().any(|line| line.starts_with("-----BEGIN ") && line.contains(part));
     match content {
+        // BEGIN and END are on the same line.
         _ if has_label("-----END ") => return Err(NO_LINE_BREAKS),
         Content::Certificates if has_label(" CERTIFICATE-") => {}
         Content::Certificates if has_label(" CERTIFICATE REQUEST-") => return Err(CERTIFICATE_REQUEST),
@@ -78,7 +79,7 @@ enum Der {
 }
 
 impl Der {
-    /// Returns `None` if the bytes are not DER.
+    /// Identifies the document. Returns `None` if the bytes are not DER, or the document is of an unknown type.
     fn read(bytes: &[u8]) -> Option<Self> {
         const INTEGER: u8 = 0x02;
         const OCTETS: u8 = 0x04;

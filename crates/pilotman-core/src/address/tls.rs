@@ -7,7 +7,7 @@ use crate::{Error, Result};
 /// The size limit of a certificate bundle, in bytes.
 pub const MAX_PEM_SIZE: u64 = 16 << 20;
 
-/// A file with certificates or a key. It may change while the program runs.
+/// A file with certificates or a key. The file can change while the program runs.
 #[derive(Debug, Clone)]
 pub struct Pem {
     file: Reloadable,
@@ -47,7 +47,8 @@ pub fn authorities(query: &mut Query, option: UrlOption) -> Result<Option<Pem>> 
     query.take_named(option).map(|given| Pem::new(given, Content::Certificates)).transpose()
 }
 
-/// Consumes the options for the client's certificate and key, and checks their files. A URL needs both or neither.
+/// Consumes the options for the client's certificate and key, and checks their files. A URL must set both options or
+/// neither.
 pub fn identity(query: &mut Query, certificate: UrlOption, key: UrlOption) -> Result<Option<Identity>> {
     match (query.take_named(certificate), query.take_named(key)) {
         (None, None) => Ok(None),

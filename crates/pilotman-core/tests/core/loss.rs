@@ -18,7 +18,7 @@ async fn loss_is_reported_after_the_guard_is_dropped() {
     let (held, mut lost) = (guard.held(), Box::pin(guard.lost()));
     assert!(poll_once(lost.as_mut()).is_pending());
     locks.force_release("a", Primitive::Mutex).await.unwrap();
-    // The guard's owner may drop it before other tasks have seen the loss.
+    // The guard might be dropped before other tasks have seen the loss.
     drop(guard);
     assert_eq!(held.state(), HoldState::Lost);
     assert_eq!(poll_once(lost.as_mut()), Poll::Ready(LossReason::Gone));
@@ -166,7 +166,7 @@ impl Wake for PanickingWaker {
 
 #[test]
 fn panicking_waker_does_not_suppress_other_losses() {
-    // This runtime is never driven, so all leases expire at the same moment.
+    // This runtime is never driven, so no lease is renewed, and all of them expire at the same moment.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let clock = ManualClock::new();
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
@@ -241,7 +241,7 @@ fn replaced_waker_can_read_the_hold_state_on_drop() {
 
 #[test]
 fn removed_waker_can_read_the_hold_state_on_drop() {
-    for guard_first in [false, true] {
+    for drops_guard_first in [false, true] {
         run_with_timeout(move || {
             let locks = Locks::memory();
             let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
@@ -250,7 +250,7 @@ fn removed_waker_can_read_the_hold_state_on_drop() {
             assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             // Leave the last reference with the hold, so that the engine runs the destructor.
             drop(waker);
-            if guard_first {
+            if drops_guard_first {
                 drop(guard);
                 drop(lost);
             } else {

@@ -38,7 +38,7 @@ pub enum Bind {
 pub struct Call {
     /// The statement text.
     pub text: Cow<'static, str>,
-    /// The binds, with their names but without the colon.
+    /// The binds and their names. A name doesn't include the leading colon.
     pub binds: Vec<(Cow<'static, str>, Bind)>,
 }
 
@@ -97,6 +97,7 @@ impl SessionState {
     pub const TimedOut: Self = Self::Late;
 }
 
+/// Another name for [`SessionState`].
 pub use SessionState as After;
 
 /// Why a call failed.
@@ -187,7 +188,7 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     /// Returns the name of the driver, as shown to users.
     fn name(&self) -> &'static str;
 
-    /// Opens a connection and logs in. It runs on its own thread, and may block for longer than `limit`.
+    /// Opens a connection and logs in. The call runs on its own thread, so it is allowed to block beyond `limit`.
     ///
     /// # Errors
     ///

@@ -7,6 +7,7 @@ pub(crate) struct Rights {
     pub(crate) dbms_lock: bool,
     /// Whether the user can read the system views of locks, sessions and containers.
     pub(crate) views: bool,
+    // Whether the user has the privilege of the same name.
     pub(crate) alter_system: bool,
     pub(crate) create_sequence: bool,
     pub(crate) alter_sequence: bool,
@@ -22,7 +23,8 @@ pub(crate) struct Rights {
     pub(crate) sequence: &'static str,
     /// Whether the token sequence's name is already taken by a table.
     pub(crate) is_sequence_name_taken: bool,
-    /// The limits on connect time, idle time, sessions, and the work of a session: CPU, reads and the composite limit.
+    /// The user's resource limits, in this order: `CONNECT_TIME`, `IDLE_TIME`, `SESSIONS_PER_USER`, `CPU_PER_SESSION`,
+    /// `LOGICAL_READS_PER_SESSION` and `COMPOSITE_LIMIT`.
     pub(crate) limits: [&'static str; 6],
 }
 

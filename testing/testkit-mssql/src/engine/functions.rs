@@ -12,6 +12,7 @@ use crate::wire::tokens::SqlError;
 use crate::wire::types::Value;
 
 impl Run<'_> {
+    /// Evaluates the variable `@@name`.
     pub(super) fn global(&mut self, name: &str) -> Result<Value, Stop> {
         let number = |number: i64| Ok(Value::Int(number));
         match name {

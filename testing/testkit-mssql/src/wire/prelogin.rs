@@ -61,6 +61,7 @@ impl Encryption {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PreLogin {
     pub(crate) encryption: Encryption,
+    /// Whether the client asks for federated authentication: a login with an access token.
     pub(crate) federated: bool,
 }
 
@@ -96,6 +97,7 @@ pub(crate) fn answer(encryption: Encryption, federated: bool) -> Vec<u8> {
     }
     let mut table = Vec::new();
     let mut data = Vec::new();
+    // The data follows the table, which has 5 bytes per option (id, offset and length) and then `END`.
     let start = options.len() * 5 + 1;
     for (option, value) in options {
         table.push(option);

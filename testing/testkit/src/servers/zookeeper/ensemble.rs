@@ -104,7 +104,7 @@ pub(super) fn launch(
     extra_lines: &[&str],
     quorum_port: &mut impl FnMut(usize, usize, u16) -> u16,
 ) -> io::Result<Vec<ZooKeeper>> {
-    // Each member needs a client port, a quorum port and an election port.
+    // Each member needs a client port (`ports[0..3]`), a quorum port (`[3..6]`) and an election port (`[6..9]`).
     let ports = net::free_ports(9)?;
     let mut members = Vec::new();
     for own in 0..3 {
