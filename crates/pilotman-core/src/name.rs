@@ -40,14 +40,14 @@ impl Name {
             ))
             .with_lock(&name));
         }
-        if let Some(at) = name.find('\0') {
-            return Err(Error::invalid_name(format!("the name contains a NUL at byte {at}")).with_lock(&name));
+        if let Some(offset) = name.find('\0') {
+            return Err(Error::invalid_name(format!("the name contains a NUL at byte {offset}")).with_lock(&name));
         }
         Ok(Self { text: name, is_physical: false })
     }
 
     /// Creates a physical name, as returned by [`Backend::physical_name`](crate::backend::Backend::physical_name). Only
-    /// for backends with [`Capabilities::physical_names`](crate::Capabilities::physical_names).
+    /// backends with [`Capabilities::physical_names`](crate::Capabilities::physical_names) accept such a name.
     pub fn physical(name: impl Into<Arc<str>>) -> Result<Self> {
         Ok(Self { is_physical: true, ..Self::new(name)? })
     }
@@ -62,6 +62,7 @@ impl Name {
         &self.text
     }
 
+    /// Returns the text of the name without copying it.
     pub(crate) fn shared(&self) -> Arc<str> {
         self.text.clone()
     }

@@ -9,7 +9,7 @@ use pilotman_core::{Error, Result};
 use crate::options::{Host, MsSql, TlsMode};
 
 impl MsSql {
-    /// Returns the options of an [ADO.NET connection string](crate#connection-strings), such as
+    /// Creates options from an [ADO.NET connection string](crate#connection-strings), such as
     /// `Server=tcp:db.example,1433;Database=shop;User ID=app;Password=…`.
     ///
     /// # Errors
@@ -20,7 +20,7 @@ impl MsSql {
     }
 }
 
-/// The supported keywords in all their spellings, without spaces and in lower case.
+/// The known keywords in all their spellings, without spaces and in lower case.
 const KEYWORDS: &[(&str, Key)] = &[
     ("server", Key::Server),
     ("datasource", Key::Server),
@@ -200,7 +200,8 @@ fn parse_keyword(word: &str, after_password: bool) -> Result<Key> {
     if let Some((_, key)) = KEYWORDS.iter().find(|(known, _)| *known == normalized) {
         return Ok(*key);
     }
-    // An unknown keyword may be the rest of a password that contains a semicolon, which the error must not show.
+    // If a password contains an unquoted semicolon, the rest of it looks like an unknown keyword. The error must not
+    // show that text.
     let is_safe_to_show =
         !after_password && normalized.len() <= 40 && normalized.bytes().all(|byte| byte.is_ascii_lowercase());
     let shown =
@@ -231,7 +232,7 @@ fn parse_server(text: &str) -> Result<Host> {
         "." | "(local)" => "localhost",
         name => name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name),
     };
-    // An IPv6 address has at least two colons.
+    // A single colon means `host:port`, because an IPv6 address has at least two.
     if name.matches(':').count() == 1 {
         return Err(invalid("Server", "written with a comma before the port, as in db.example,1433"));
     }
@@ -239,7 +240,7 @@ fn parse_server(text: &str) -> Result<Host> {
 }
 
 /// Returns the keywords and their values. In the input, a value with semicolons or with leading or trailing spaces must
-/// be quoted, and any quotes inside it doubled.
+/// be quoted. Inside a quoted value, the quote character is written twice.
 fn parse_pairs(text: &str) -> Result<Vec<(String, String)>> {
     let bad = |why: &str| Error::misconfigured(format!("invalid connection string: {why}"));
     let mut found = Vec::new();
@@ -378,8 +379,8 @@ mod tests {
         }
 
         #[test]
-        fn quoted_values_round_trip(value in "\\PC{0,40}", single in proptest::bool::ANY) {
-            let quote = if single { "'" } else { "\"" };
+        fn quoted_values_round_trip(value in "\\PC{0,40}", uses_single_quotes in proptest::bool::ANY) {
+            let quote = if uses_single_quotes { "'" } else { "\"" };
             let text = format!("p={quote}{}{quote};x=1", value.replace(quote, &quote.repeat(2)));
             prop_assert_eq!(&parse_pairs(&text).unwrap()[0].1, &value);
         }

@@ -8,8 +8,8 @@ use crate::statements::{self, number, text};
 use crate::{failure, inspect, tokens};
 
 /// The largest increment that keeps the token sequence behind the clock: tokens start at the time in microseconds, and
-/// issuing one takes about 100 µs, so the clock advances by about 100 per token. A larger increment may be left over
-/// from `statements::raise`, which sets one temporarily and can be interrupted.
+/// issuing one takes about 100 µs, so the clock advances by about 100 per token. `statements::raise` sets a larger
+/// increment temporarily, and can leave it behind if interrupted.
 const MAX_INCREMENT: i128 = 100;
 
 /// Checks the database's configuration and returns the findings.
@@ -22,7 +22,8 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     findings.push(check_character_set(session).await);
     let privileges = session.query(statements::privileges()).await.unwrap_or_default();
     let has_privilege = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
-    let can_create = has_privilege("CREATE ANY SEQUENCE") || has_privilege("CREATE SEQUENCE") && owns_sequence(session);
+    let can_create =
+        has_privilege("CREATE ANY SEQUENCE") || has_privilege("CREATE SEQUENCE") && user_owns_sequence(session);
     let sequence = check_sequence(session, can_create).await;
     findings.push(session.tokens().finding(sequence));
     findings.push(check_rights(session, has_privilege("ALTER SYSTEM")).await);
@@ -30,7 +31,7 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
         "verified",
         "this backend was never run on a real Oracle Database, only on stand-ins that behave as documented",
     ));
-    // The checks above treat a failed query as a missing permission, so rule out a broken session.
+    // The checks above treat a failed query as a missing permission. Make sure that the cause wasn't a broken session.
     session.ensure_usable()?;
     Ok(findings)
 }
@@ -132,8 +133,10 @@ async fn check_limits(session: &mut OracleSession, max_sessions: usize) -> Vec<F
             format!("the profile allows the {max_sessions} sessions that this process may open"),
         ),
     };
-    let work = [("CPU_PER_SESSION", "CPU time"), ("LOGICAL_READS_PER_SESSION", "reads"), ("COMPOSITE_LIMIT", "work")];
-    let limited = work.iter().filter(|(name, _)| limit(name).is_some()).map(|(name, what)| format!("{what} ({name})"));
+    let work_limits =
+        [("CPU_PER_SESSION", "CPU time"), ("LOGICAL_READS_PER_SESSION", "reads"), ("COMPOSITE_LIMIT", "work")];
+    let limited =
+        work_limits.iter().filter(|(name, _)| limit(name).is_some()).map(|(name, what)| format!("{what} ({name})"));
     let limited: Vec<_> = limited.collect();
     let work = match limited.is_empty() {
         true => Finding::fine("work", "the profile doesn't limit the work of sessions"),
@@ -162,7 +165,7 @@ async fn check_character_set(session: &mut OracleSession) -> Finding {
 }
 
 /// Returns whether the token sequence is in the user's own schema.
-fn owns_sequence(session: &OracleSession) -> bool {
+fn user_owns_sequence(session: &OracleSession) -> bool {
     let owner = session.oracle().token_sequence.split_once('.').map(|(owner, _)| owner);
     // `owner` is in quotes. Oracle converts a user name to upper case, unless that name is quoted too.
     owner.is_none_or(|owner| owner == session.user() || owner.trim_matches('"') == session.user().to_uppercase())

@@ -9,8 +9,8 @@ use pilotman_session::{ObjectNames, SessionOptions, Source, option_setters};
 /// The advice attached to errors about an invalid connect string.
 pub(crate) const CONNECT_STRING_ADVICE: &str = "write it like db.example:1521/SERVICE, \
     tcps://db.example:2484/SERVICE or (DESCRIPTION=…), or use an alias of a tnsnames.ora";
-/// The minimum heartbeat. A waiting session responds only when its one-second lock request returns, and network latency
-/// adds to that.
+/// The minimum heartbeat interval. A waiting session responds only when its one-second lock request returns, and
+/// network latency adds to that delay.
 pub(crate) const MIN_HEARTBEAT: Duration = Duration::from_secs(2);
 const OBJECT_NAMES: ObjectNames = ObjectNames {
     max_length: 30,
@@ -65,8 +65,8 @@ impl Oracle {
     ///
     /// Returns `Misconfigured` if the connect string is empty, contains control characters or what looks like a
     /// password, or requests transparent failover (`FAILOVER_MODE`) or a pooled server (`SERVER=POOLED`, `:pooled`).
-    /// Transparent failover would continue with another session, without its locks. The error doesn't quote the connect
-    /// string.
+    /// Transparent failover would switch to a new session, which doesn't have the old session's locks. The error
+    /// doesn't quote the connect string.
     pub fn new(connect_string: impl Into<String>) -> Result<Self> {
         // Descriptors that are copied from a tnsnames.ora span several lines, and may start with a byte-order mark.
         let connect_string =
@@ -126,14 +126,14 @@ impl Oracle {
         connect_timeout,
         /// Sets how lock names become `DBMS_LOCK` names. Default: [`NameRule::DotNet`].
         names,
-        /// Sets a prefix for all names. It is added before they are mapped. Lock names are shared by all users of a
-        /// database. Default: none.
+        /// Sets a prefix that is added to each lock name before the name is mapped. All users of a database share one
+        /// namespace for locks. Default: none.
         prefix,
         /// Gives reader-writer locks the same names as the .NET library does, so that pilotman and .NET clients exclude
         /// each other. In .NET, a mutex and a reader-writer lock with the same name are one lock. Default: `false`.
         dotnet_rw,
-        /// Sets the session options. The heartbeat must be at least 2 s. Regardless of the heartbeat, a session with
-        /// holds is checked four times a second. Each session has a thread.
+        /// Sets the session options. The heartbeat interval must be at least 2 s. Regardless of that interval, a
+        /// session that holds locks is checked four times a second. Each session has its own thread.
         sessions,
     }
 
@@ -143,16 +143,16 @@ impl Oracle {
         self
     }
 
-    /// Sets a function that returns the current password. It is called for each new session, on a thread where it may
-    /// block.
+    /// Sets a function that returns the current password. It is called for each new session, on a thread where
+    /// blocking is safe.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(source));
         self
     }
 
-    /// Sets the directory of a wallet (`ewallet.pem`) for TLS. It contains certificate authorities, and optionally a
-    /// client certificate. Default: none, which means the public certificate authorities. The client library uses its
-    /// own configuration instead.
+    /// Sets the directory of a wallet (`ewallet.pem`) for TLS. The wallet contains certificate authorities, and
+    /// optionally a client certificate. Default: none, in which case the public certificate authorities are trusted.
+    /// With Oracle's client library, this option is an error: set the wallet in that library's own configuration.
     pub fn wallet(mut self, directory: impl Into<String>) -> Self {
         self.wallet = Some(directory.into());
         self

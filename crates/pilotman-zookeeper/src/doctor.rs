@@ -160,7 +160,7 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
         }
     }
     let dry_run = match dry_run_lock(zookeeper, client, &missing).await {
-        // In Curator's layout, the servers delete the empty nodes.
+        // In Curator's layout, the servers delete the empty nodes, so the client doesn't need this permission.
         Err(("clean up", DriverError::NoAuth)) if zookeeper.layout == Layout::Curator => Ok(()),
         dry_run => dry_run,
     };
@@ -179,7 +179,8 @@ async fn check_permissions(zookeeper: &ZooKeeper, client: &Client, findings: &mu
             Finding::problem("rights", format!("this client has no permission to {operation} nodes at {location}"))
                 .advice("check the access control list of that node and the option acl, or use another user")
         }
-        // The session still works, so it has not expired. Some servers return this error for a local session.
+        // The session still works, so it has not expired. Some servers return `SessionExpired` for a local session
+        // (one that only a single member knows).
         Err((_, DriverError::SessionExpired)) if client.check_stat("/").await.is_ok() => {
             Finding::problem("rights", failure::local_session().to_string())
         }
@@ -224,7 +225,7 @@ async fn dry_run_lock(
     }
 }
 
-/// Checks whether any client may delete the nodes of locks.
+/// Checks whether the access control list lets every client delete the nodes of locks.
 fn check_access(zookeeper: &ZooKeeper) -> Finding {
     if zookeeper.assume_path_exists {
         return Finding::note("access", "not checked, because the option acl doesn't apply to existing nodes")

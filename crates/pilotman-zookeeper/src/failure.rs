@@ -29,7 +29,7 @@ pub(crate) fn is_uncertain(error: &DriverError) -> bool {
     }
 }
 
-/// Returns the caller's error for a session that ended during a request.
+/// Returns the error that the caller sees if the session ended during a request.
 pub(crate) fn session_ended() -> Error {
     Error::unavailable("the session has ended").may_have_taken_effect()
 }

@@ -1,5 +1,5 @@
-//! The background task of a session. It sends heartbeats, deletes expired holds and empty nodes, and closes an idle
-//! session.
+//! The background task of a session. It sends heartbeats, deletes empty lock nodes and the nodes of expired holds, and
+//! closes the session when it is idle.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<ParentCleanup>, sessi
             () = Sleep::until(session.clock().clone(), next_heartbeat) => {
                 next_heartbeat = session.now().after(SessionDeadline::heartbeat_interval(session.timeout()));
                 session.send_heartbeat();
-                if !tick(&zookeeper, &parents, &session) {
+                if !do_periodic_work(&zookeeper, &parents, &session) {
                     break;
                 }
             }
@@ -61,8 +61,8 @@ fn spawn_limits_check(zookeeper: &ZooKeeper, session: &Arc<Session>) {
     tokio::spawn(async move { session_limits::apply(&zookeeper, &session, &clock).await });
 }
 
-/// Does the periodic work. Returns `false` if the session is idle and must end.
-fn tick(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session: &Arc<Session>) -> bool {
+/// Runs once per heartbeat interval. Returns `false` if the session is idle and must end.
+fn do_periodic_work(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session: &Arc<Session>) -> bool {
     session.report_early_expiry();
     for state in session.begin_sweeps() {
         let node = AttemptNode { state, session: session.clone() };
@@ -75,8 +75,8 @@ fn tick(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session: &Arc<Sessi
         });
         return true;
     }
-    // The first tick comes before any caller can use the new session, and must not close it. So the idle timeout is at
-    // least one heartbeat interval.
+    // This function first runs before any caller can use the new session. To keep that run from closing the session,
+    // the idle timeout is at least one heartbeat interval.
     if session.retire_if_idle(zookeeper.idle_timeout.max(SessionDeadline::heartbeat_interval(session.timeout()))) {
         tracing::debug!("closing the idle session");
         return false;

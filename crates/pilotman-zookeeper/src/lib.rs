@@ -6,7 +6,7 @@
 // - `names`, `path`, `zk_lock`: from names to paths
 // - `layout`, `sequence`, `queue`, `node_state`: names, order and state of nodes; no I/O
 // - `session_manager`, `connect`, `tcp`, `tls`, `tunnel`, `tasks`: opening the session
-// - `session`, `session_deadline`, `session_limits`, `keepalive`, `watch_budget`: keeping it alive
+// - `session`, `session_deadline`, `session_limits`, `keepalive`, `watch_budget`: keeping the session alive
 // - `attempt_node`, `parents`, `reads`: creating, deleting and reading nodes
 // - `waiting`, `queue_entry`, `grant`: acquiring
 // - `renewal`, `observe`: detecting a loss

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha512};
 
 use crate::path;
 
-/// The longest name that the strict rule doesn't hash.
+/// The length in bytes above which the strict rule hashes every name.
 const MAX_UNHASHED_LEN: usize = 200;
 /// The prefix of names that the strict rule has hashed.
 const HASH_PREFIX: &str = "h~";
@@ -34,7 +34,7 @@ pub(crate) fn physical(path: &str) -> Result<String> {
     }
 }
 
-/// Maps a name as the .NET library does. Valid names are unchanged; others get replacement characters and a hash.
+/// Maps a name as the .NET library does. Valid names are unchanged; others are sanitized, and a hash is appended.
 fn dotnet(name: &str, is_in_root: bool) -> String {
     let converted = sanitize(name, is_in_root);
     if converted == name {
@@ -49,16 +49,16 @@ fn sanitize(name: &str, is_in_root: bool) -> String {
         "." | ".." => format!("{name}_"),
         "zookeeper" if is_in_root => format!("{name}_"),
         _ => {
-            let safe =
+            let replace_invalid =
                 |unit: u16| if unit == u16::from(b'/') || path::is_refused(unit) { u16::from(b'_') } else { unit };
-            // All surrogates are replaced, so the conversion loses nothing.
-            String::from_utf16_lossy(&name.encode_utf16().map(safe).collect::<Vec<_>>())
+            // `replace_invalid` replaces all surrogates, so `from_utf16_lossy` loses nothing.
+            String::from_utf16_lossy(&name.encode_utf16().map(replace_invalid).collect::<Vec<_>>())
         }
     }
 }
 
-/// Maps a name without collisions. Short names of safe characters are unchanged unless they are reserved or look like a
-/// hash; others are hashed.
+/// Maps a name without collisions. A short name that contains only safe characters is unchanged, unless it is reserved
+/// or starts with [`HASH_PREFIX`]. All other names are hashed.
 fn strict(name: &str) -> String {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_.:@+=".contains(c);
     let is_reserved = matches!(name, "" | "." | ".." | "zookeeper") || name.starts_with(HASH_PREFIX);
@@ -71,7 +71,8 @@ fn strict(name: &str) -> String {
 
 /// Returns the name of a lock that maps to this node name, or `None` if `rule` would change or reject the node name.
 pub(crate) fn lock_name(node: &str, directory: &str, rule: NameRule) -> Option<String> {
-    // A name that the strict rule has hashed yields `None`, because that rule hashes any name that starts like a hash.
+    // A node name that the strict rule produced by hashing yields `None`: it starts with `HASH_PREFIX`, so the rule
+    // would hash it again.
     node_name(node, directory, rule).ok().filter(|mapped| mapped == node)
 }
 
@@ -140,8 +141,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_name_maps_to_a_valid_path(name in any::<String>(), root in any::<bool>()) {
-            let directory = if root { "/" } else { "/a" };
+        fn every_name_maps_to_a_valid_path(name in any::<String>(), is_in_root in any::<bool>()) {
+            let directory = if is_in_root { "/" } else { "/a" };
             for rule in [NameRule::DotNet, NameRule::Strict] {
                 let path = path::child(directory, &node_name(&name, directory, rule).unwrap());
                 prop_assert!(path::check(&path).is_ok(), "{path:?}");

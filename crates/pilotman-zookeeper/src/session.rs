@@ -24,8 +24,8 @@ use crate::watch_budget::WatchBudget;
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The maximum total size of the paths of a session's nodes. The transaction that ends a session lists them all.
-/// Servers write it to their transaction log whatever its size, but by default can't read more than 2 MiB back, and
-/// then fail to restart (ZOOKEEPER-4306).
+/// Servers log that transaction whatever its size. By default, though, they can't read a log entry larger than 2 MiB,
+/// so such an entry keeps them from restarting (ZOOKEEPER-4306).
 const MAX_PATH_BYTES: usize = 2_000_000;
 
 /// A ZooKeeper session, shared by all holds and waits of one backend.
@@ -37,8 +37,8 @@ pub(crate) struct Session {
     pub(crate) lacks_multi_read: bool,
     pub(crate) watches: WatchBudget,
     /// The requested session timeout.
-    requested: Duration,
-    /// The member with the lowest `maxSessionTimeout`, if that is below the requested timeout.
+    requested_timeout: Duration,
+    /// The ensemble member with the lowest `maxSessionTimeout`, if that limit is below the requested timeout.
     limiting_member: Mutex<Option<Host>>,
     environment: Environment,
     deadline: Mutex<SessionDeadline>,
@@ -81,7 +81,7 @@ impl Session {
             _tunnel: tunnel,
             lacks_multi_read,
             watches,
-            requested: timeout,
+            requested_timeout: timeout,
             limiting_member: Mutex::default(),
             environment,
             deadline: Mutex::new(SessionDeadline::new(timeout, opened)),
@@ -96,15 +96,16 @@ impl Session {
 
     /// Returns the requested session timeout.
     pub(crate) fn requested_timeout(&self) -> Duration {
-        self.requested
+        self.requested_timeout
     }
 
-    /// Returns the session timeout, capped at the lowest known member limit.
+    /// Returns the session timeout, capped at the lowest known `maxSessionTimeout` of any member.
     pub(crate) fn timeout(&self) -> Duration {
         lock(&self.deadline).timeout()
     }
 
-    /// Caps the timeout at the limit of a member. Returns whether the timeout changed.
+    /// Caps the timeout at `max`, the `maxSessionTimeout` of `member`. `tick` is that member's `tickTime`. Returns
+    /// whether the timeout changed.
     pub(crate) fn shorten(&self, member: &Host, max: Duration, tick: Option<Duration>) -> bool {
         let is_lower = max < self.timeout();
         if is_lower {
@@ -116,11 +117,11 @@ impl Session {
     }
 
     /// Reports all holds as lost if the session's timeout was shortened and the session may have expired. The engine
-    /// could notice that too late, because its deadlines may still be based on the longer timeout.
+    /// could notice the expiry too late, because its deadlines may still be based on the longer timeout.
     pub(crate) fn report_early_expiry(&self) {
         let may_have_ended = {
             let deadline = lock(&self.deadline);
-            deadline.timeout() < self.requested && self.now() >= deadline.earliest_expiry()
+            deadline.timeout() < self.requested_timeout && self.now() >= deadline.earliest_expiry()
         };
         if may_have_ended {
             let nodes: Vec<_> = lock(&self.nodes).by_id.values().filter(|node| node.is_held()).cloned().collect();
@@ -130,7 +131,7 @@ impl Session {
         }
     }
 
-    /// Fails if the session timeout is shorter than this lease.
+    /// Fails if a member's limit has made the session timeout shorter than `lease`.
     pub(crate) fn check_lease(&self, lease: Duration) -> Result<()> {
         let timeout = self.timeout();
         let limiting_member = lock(&self.limiting_member).clone();
@@ -177,7 +178,8 @@ impl Session {
         self.is_at_risk.load(Ordering::Acquire)
     }
 
-    /// Returns the start of a lease that is granted or renewed now.
+    /// Returns the start of a lease that is granted or renewed now. The start is backdated if the lease would otherwise
+    /// outlast the session.
     pub(crate) fn valid_from(&self, lease: Duration) -> Time {
         lock(&self.deadline).valid_from(lease, self.now())
     }
@@ -195,7 +197,7 @@ impl Session {
             if from.after(lease).since(self.now()) >= lease / 2 {
                 return Ok(from);
             }
-            // The timeout catches driver state changes that trigger no notification.
+            // Limit the wait, because the driver's state can change without a notification.
             within(self.clock(), SessionDeadline::heartbeat_interval(self.timeout()), deadline_changed).await;
         }
     }
@@ -205,7 +207,8 @@ impl Session {
         within(self.clock(), limit, self.deadline_changed.notified()).await;
     }
 
-    /// Registers a node. Returns `false` if the session is closing, and fails if it is full.
+    /// Registers a node. Returns `false` if the session is closing. Fails if the session's paths would exceed
+    /// [`MAX_PATH_BYTES`].
     pub(crate) fn register(&self, node: &Arc<NodeState>) -> Result<bool> {
         let mut nodes = lock(&self.nodes);
         if nodes.is_retired || self.has_ended() {
@@ -250,10 +253,10 @@ impl Session {
         lock(&self.nodes).by_id.values().any(|node| node.lock.path == path)
     }
 
-    /// Stops accepting nodes if the session has had none for the duration `idle`. Returns `true` in that case.
-    pub(crate) fn retire_if_idle(&self, idle: Duration) -> bool {
+    /// Stops accepting nodes if the session has had none for `idle_timeout`. Returns `true` in that case.
+    pub(crate) fn retire_if_idle(&self, idle_timeout: Duration) -> bool {
         let mut nodes = lock(&self.nodes);
-        let is_idle = nodes.by_id.is_empty() && self.now().since(nodes.empty_since) >= idle;
+        let is_idle = nodes.by_id.is_empty() && self.now().since(nodes.empty_since) >= idle_timeout;
         nodes.is_retired |= is_idle;
         is_idle
     }
@@ -262,7 +265,8 @@ impl Session {
         lock(&self.nodes).by_id.values().cloned().collect()
     }
 
-    /// Returns the expired and abandoned nodes, which the caller must delete.
+    /// Starts the periodic cleanup (the *sweep*). Returns the nodes that the caller must delete, because they have
+    /// expired or were abandoned.
     pub(crate) fn begin_sweeps(&self) -> Vec<Arc<NodeState>> {
         let now = self.now();
         self.all_nodes().into_iter().filter(|node| node.begin_sweep(now)).collect()
@@ -289,7 +293,7 @@ impl Session {
         }
     }
 
-    /// Reports that others hold the lock of this attempt.
+    /// Reports that this attempt found its lock held by others.
     pub(crate) fn report_contended(&self, id: AttemptId) {
         self.environment.events.contended(id);
     }
@@ -302,13 +306,14 @@ impl Session {
         }
     }
 
-    /// Sends a heartbeat. If one is still pending and overdue, reports the holds as at risk instead.
+    /// Sends a heartbeat. Sends none if the previous one is still unanswered; if that one is also overdue, reports the
+    /// holds as at risk.
     pub(crate) fn send_heartbeat(self: &Arc<Self>) {
         let sent = self.now();
         let begun =
             self.heartbeat_sent.compare_exchange(0, sent.as_nanos().max(1), Ordering::AcqRel, Ordering::Acquire);
-        if let Err(earlier) = begun {
-            if sent.since(Time::from_nanos(earlier)) >= SessionDeadline::heartbeat_interval(self.timeout()) {
+        if let Err(previous_sent) = begun {
+            if sent.since(Time::from_nanos(previous_sent)) >= SessionDeadline::heartbeat_interval(self.timeout()) {
                 self.set_at_risk();
             }
             return;
@@ -336,7 +341,7 @@ impl Session {
             Err(MultiWriteError::OperationFailed { source: source @ DriverError::SessionExpired, .. }) => Err(source),
             // The leader checks the session first, so any other error shows that the session is alive.
             Err(MultiWriteError::OperationFailed { .. }) => Ok(()),
-            // A member may reject the request without consulting the leader.
+            // This error proves nothing, because a member can reject the request without consulting the leader.
             Err(MultiWriteError::RequestFailed { source }) => Err(source),
         }
     }

@@ -34,8 +34,9 @@ impl fmt::Display for Package {
 /// A program that tests run, or a library that they load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Program {
-    /// The file name of the executable. For conda-forge, a path that starts with the package's directory:
-    /// `redis-server-8/bin/redis-server`. For a library, one of its files: `.jar`, `.json`, `.py` or `.so`.
+    /// The file name of the executable. For a conda-forge package, this is a path that starts with the package's
+    /// directory: `redis-server-8/bin/redis-server`. For a library, it names one of the library's files, and must end
+    /// in `.jar`, `.json`, `.py` or `.so`.
     pub command: &'static str,
     /// The package that contains it.
     pub package: Package,
@@ -44,7 +45,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// Describes the program at this path in a conda-forge package.
+    /// Creates the entry for a program from a conda-forge package. `command` is the program's path.
     pub(crate) const fn of_conda(package: &'static str, command: &'static str) -> Self {
         Self { command, package: Package::Conda(package), also_in: &[] }
     }
@@ -68,12 +69,12 @@ pub struct BackendNeeds {
 }
 
 impl BackendNeeds {
-    /// Returns the programs that the quick tier needs, or with `full` those that the full tier needs.
+    /// Returns the programs that the quick tier needs. If `full` is true, adds those of the full tier.
     pub fn programs_of(&self, full: bool) -> impl Iterator<Item = &'static Program> {
         self.programs.iter().chain(if full { self.full_tier_programs } else { &[] })
     }
 
-    /// Returns the servers that the quick tier needs, or with `full` those that the full tier needs.
+    /// Returns the servers that the quick tier needs. If `full` is true, adds those of the full tier.
     pub fn servers_of(&self, full: bool) -> impl Iterator<Item = &'static str> {
         let extra = if full { self.full_tier_servers } else { &[] };
         self.servers.iter().chain(extra).copied()
@@ -237,7 +238,7 @@ pub fn of(backend: &str) -> Option<&'static BackendNeeds> {
 
 /// Finds a program in `extra`, then in `PATH`, then in the directories of [`Program::also_in`].
 ///
-/// `extra` contains the programs that `cargo xtask test --install` has installed in the build directory.
+/// `extra` lists the subdirectories of the build directory in which `cargo xtask test --install` has put programs.
 pub fn find(program: &Program, extra: &[PathBuf]) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     find_in(program, extra.iter().cloned().chain(env::split_paths(&path)))

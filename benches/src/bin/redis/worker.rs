@@ -11,7 +11,7 @@ use crate::ours;
 
 /// The name of the contended lock.
 pub(crate) const NAME: &str = "contended";
-/// The key of the baseline list, which must differ from the lock's.
+/// The key of the baseline list, which must differ from the key of pilotman's lock.
 pub(crate) const LIST: &str = "list";
 
 /// The implementation to measure.

@@ -5,8 +5,9 @@ use pilotman_core::Primitive;
 
 use crate::common::{azurite, key_options, locks_with, new_container};
 
-/// The names that the .NET library gives to 511 locks: `[name, blob, blob in the emulator]`. A value is omitted if it
-/// equals the one before it.
+/// `dotnet-names.jsonl` lists the blob names that the .NET library gives to 511 locks. Each line is
+/// `[lock name, blob name in Azure, blob name in the emulator]`. A trailing value is omitted if it equals the one
+/// before it.
 #[test]
 fn names_match_the_dotnet_library() {
     for (column, endpoint) in

@@ -1,7 +1,7 @@
 //! Writes lines to a descriptor without blocking the caller.
 //!
-//! A pipe can be full, and a terminal can be stopped. `O_NONBLOCK` would affect every process that shares the
-//! descriptor. So the caller only queues lines, and a dedicated thread writes them.
+//! A write blocks if a pipe is full or a terminal is stopped. `O_NONBLOCK` would prevent that, but would affect every
+//! process that shares the descriptor. So the caller only queues lines, and a dedicated thread writes them.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -40,8 +40,9 @@ struct State {
     lines: VecDeque<String>,
     /// The size of the queued lines, including the one being written.
     bytes: usize,
+    /// The number of lines dropped since the last notice.
     dropped: u64,
-    /// The reader is gone, or there is no thread to write.
+    /// The reader is gone, or the writer thread couldn't start.
     closed: bool,
 }
 
@@ -88,11 +89,11 @@ impl Sink {
         let deadline = Instant::now() + limit;
         let mut state = self.queue.lock();
         while state.bytes > 0 && !state.closed {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left.is_zero() {
                 return false;
             }
-            state = self.queue.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.queue.changed.wait_timeout(state, time_left).unwrap_or_else(PoisonError::into_inner).0;
         }
         true
     }
@@ -127,7 +128,7 @@ impl Queue {
         }
     }
 
-    /// Waits for the next line. Reports dropped lines once the queue is empty.
+    /// Waits for the next line. If lines were dropped, returns a notice about them once the queue is empty.
     fn next(&self) -> String {
         let mut state = self.lock();
         loop {
@@ -144,7 +145,7 @@ impl Queue {
     }
 }
 
-/// Writes a line as far as possible without blocking.
+/// Writes as much of a line as can be written without blocking.
 fn write_if_ready(target: &mut File, line: &str) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -195,12 +196,12 @@ mod tests {
             sink.send(line.clone());
         }
         assert!(!sink.flush(Duration::from_millis(10)));
-        let (mut written, mut read) = (0, String::new());
-        while reader.read_line(&mut read).unwrap() > 0 && read == line {
+        let (mut written, mut received) = (0, String::new());
+        while reader.read_line(&mut received).unwrap() > 0 && received == line {
             written += 1;
-            read.clear();
+            received.clear();
         }
-        assert_eq!(read, format!("{} of x\n", 1_000 - written));
+        assert_eq!(received, format!("{} of x\n", 1_000 - written));
         assert!(sink.flush(Duration::from_secs(30)));
     }
 

@@ -34,7 +34,7 @@ fn job_that_ignores_sigterm_is_killed_in_time() {
 #[test]
 fn hold_limit_in_url_starts_when_first_lock_is_granted() {
     let scratch = Scratch::new();
-    let second = scratch.hold("b", &[]);
+    let holder_of_b = scratch.hold("b", &[]);
     let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", SURVIVES_TERM]);
     command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=8s"));
     let job = std::thread::spawn(move || Running::start(command, "held "));
@@ -42,7 +42,7 @@ fn hold_limit_in_url_starts_when_first_lock_is_granted() {
     until("the first grant", is_first_held);
     // The wait for the second lock must be longer than the grace period.
     std::thread::sleep(Duration::from_millis(3_300));
-    drop(second);
+    drop(holder_of_b);
     let mut job = job.join().unwrap();
     assert_eq!(job.next_line().as_deref(), Some("term"));
     assert!(is_first_held(), "the first lock must still be held when the job gets TERM");
@@ -58,7 +58,7 @@ fn loss_exits_with_76_even_if_job_succeeds() {
 }
 
 #[test]
-fn on_lost_signal_is_sent_instead_of_killing_job() {
+fn on_lost_option_sends_signal_instead_of_killing_job() {
     let scratch = Scratch::new();
     let script = "trap 'echo told; sleep 1; echo still here; exit 0' USR1; while :; do sleep 0.02; done";
     let output =
@@ -152,7 +152,7 @@ fn loss_just_before_job_ends_exits_with_76() {
 }
 
 #[test]
-fn stopped_child_is_ended_too() {
+fn hold_limit_also_ends_a_stopped_job() {
     let scratch = Scratch::new();
     let output = scratch.run(&["run", "--hold-at-most", "600ms", "x", "--", "sh", "-c", "kill -STOP $$"]);
     assert_eq!(code(&output), 76);
@@ -164,11 +164,11 @@ fn descendants_end_with_job() {
     let script = "(trap '' TERM; echo $$ >started; while :; do echo x >>beat; sleep 0.01; done) & exec sleep 600";
     let output = scratch.run(&["run", "--hold-at-most", "900ms", "x", "--", "sh", "-c", script]);
     assert_eq!(code(&output), 76);
-    let size = || scratch.read("beat").len();
-    let before = size();
+    let beat_file_size = || scratch.read("beat").len();
+    let before = beat_file_size();
     assert!(before > 0);
     std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(size(), before, "a grandchild kept running without the lock");
+    assert_eq!(beat_file_size(), before, "a grandchild kept running without the lock");
 }
 
 #[test]
@@ -196,12 +196,12 @@ fn lose_first_of_two(limit: &str, should_release_second: bool) -> Option<i32> {
 }
 
 #[test]
-fn wait_for_all_starts_over_after_loss() {
+fn waiting_for_several_locks_starts_over_after_loss() {
     assert_eq!(lose_first_of_two("30s", true), Some(0));
 }
 
 #[test]
 #[ignore = "long: waits for the limit"]
-fn wait_for_all_times_out_after_loss() {
+fn waiting_for_several_locks_times_out_after_loss() {
     assert_eq!(lose_first_of_two("4s", false), Some(75));
 }

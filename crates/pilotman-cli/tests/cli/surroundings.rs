@@ -45,7 +45,7 @@ fn url_is_inherited_only_from_environment() {
     let scratch = Scratch::new();
     let kept = scratch.run(&["run", "x", "--", "sh", "-c", PRINT_ENV]);
     assert!(out(&kept).contains("PILOTMAN_BACKEND=file://"), "a nested call has to find the same locks");
-    // The variable names a different backend from the argument, so the job must not inherit it.
+    // `PILOTMAN_BACKEND` and `--backend` name different backends, so the job must not inherit the variable.
     let url = scratch.url();
     let mut command = pilotman_command(&["run", "--backend", &url, "x", "--", "sh", "-c", PRINT_ENV]);
     let replaced = command.env("PILOTMAN_BACKEND", "memory://").output().unwrap();
@@ -102,28 +102,28 @@ fn background_process_keeps_inherited_lock() {
     let start_background_process = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
     let output = scratch.run(&["run", "x", "--", "sh", "-c", start_background_process]);
     assert_eq!(code(&output), 0);
-    let still_held = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
+    let try_status = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
-    assert_eq!(still_held, 75, "the background process must keep the lock, as with flock(1)");
+    assert_eq!(try_status, 75, "the background process must keep the lock, as with flock(1)");
     assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "free once the process exits");
 }
 
 #[test]
-fn with_close_the_lock_ends_with_the_child() {
+fn close_option_frees_the_lock_when_the_job_exits() {
     let scratch = Scratch::new();
     let fifo = scratch.path("end");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let start_background_process = "(cat end >/dev/null) >/dev/null 2>&1 </dev/null & echo left $!";
     let output = scratch.run(&["run", "--close", "x", "--", "sh", "-c", start_background_process]);
     assert_eq!(code(&output), 0);
-    let free = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
+    let try_status = code(&scratch.run(&["run", "-n", "x", "--", "true"]));
     std::fs::write(&fifo, "").unwrap();
-    assert_eq!(free, 0);
+    assert_eq!(try_status, 0);
 }
 
 #[test]
 fn default_backend_does_not_depend_on_the_environment() {
-    // Don't lock anything: this is the user's real directory.
+    // Don't lock anything, because the default backend uses the user's real lock directory.
     let show = |home: &str| {
         let output = pilotman_command(&["name", "some name of a test"])
             .env("HOME", home)
@@ -225,7 +225,7 @@ fn process_limit_never_ends_running_job() {
             .unwrap();
         let ran = out(&output) == "ran\n";
         assert_eq!(code(&output) == 0, ran, "{limit}: {output:?}");
-        // Status 2 means that the job couldn't start `sleep`.
+        // Status 2 means that the job couldn't start `sleep`, and 69 that pilotman couldn't start a thread or process.
         assert!([0, 2, 69].contains(&code(&output)), "{limit}: {output:?}");
         assert!(ran || !err(&output).is_empty(), "{limit}: the command failed without a message");
         codes.push(code(&output));

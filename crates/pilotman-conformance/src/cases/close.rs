@@ -61,6 +61,7 @@ fn drains_what_was_dropped(ctx: &Ctx) {
     }
 }
 
+/// Closing a client that was never used returns promptly, and doesn't affect other clients.
 fn of_an_unused_backend(ctx: &Ctx) {
     let (client, start) = (ctx.client(), Instant::now());
     client.close();

@@ -107,7 +107,8 @@ impl MultiGuard {
         block_on(self.0.finish())
     }
 
-    /// Waits up to `limit` for one of the locks to be lost. Returns its name and the reason.
+    /// Waits up to `limit` for one of the locks to be lost. Returns that lock's name and the reason for the loss, or
+    /// `None` on timeout.
     pub fn lost_within(&self, limit: Duration) -> Option<(String, LossReason)> {
         let clock = self.0.guards().first()?.held().clock();
         block_on(within(&clock, limit, self.0.lost()))

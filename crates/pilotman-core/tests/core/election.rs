@@ -145,9 +145,11 @@ fn work_is_dropped_when_a_sixth_of_the_lease_remains() {
     let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).runtime(runtime.handle().clone()).build();
     let election = locks.election("a").lease(SECOND * 60);
     let mut run = pin!(election.run("me", async |_| {
+        // This second reference exists until the work is dropped.
         let _working = working.clone();
         pending::<ControlFlow<()>>().await
     }));
+    // The work is still running after 49 s, and has been dropped after 50 s.
     for (seconds, is_working) in [(0, true), (49, true), (1, false)] {
         clock.advance(SECOND * seconds);
         assert!(poll_once(run.as_mut()).is_pending());

@@ -21,10 +21,10 @@ fn path_of(lock: &Lock) -> std::path::PathBuf {
     lock.backend.physical_name(&lock.spec.target).unwrap().into()
 }
 
-fn assert_refused(lock: &Lock, word: &str) {
+fn assert_refused(lock: &Lock, expected_text: &str) {
     let error = lock.refusal();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
-    assert!(error.to_string().contains(word), "{error}");
+    assert!(error.to_string().contains(expected_text), "{error}");
     assert!(error.has_no_effect() && error.advice().is_some(), "{error}");
 }
 
@@ -78,7 +78,7 @@ fn directory_that_others_can_write_is_refused() {
     assert!(lock_of(&shared_backend, "a", MUTEX).is_free());
     assert!(lock_of(&shared_backend, "a", Primitive::Write).is_free());
     assert!(lock_of(&shared_backend, "a", permits(2)).is_free());
-    // Directories in a shared directory are shared too.
+    // The subdirectories that the backend creates in a shared directory are world-writable too.
     let permit_directory = Path::new(&shared_backend.physical_name(&target("a", permits(2))).unwrap()).to_owned();
     assert_eq!(std::fs::metadata(permit_directory).unwrap().permissions().mode() & 0o7777, 0o1777);
 }
@@ -89,7 +89,7 @@ fn directory_fifo_and_socket_are_refused_as_lock_files() {
     let lock = |name| lock(directory.path(), name, MUTEX);
     std::fs::create_dir(path_of(&lock("directory"))).unwrap();
     assert_refused(&lock("directory"), "directory");
-    // Apple's systems don't support this call.
+    // Apple's systems don't support `mknodat`.
     #[cfg(not(target_vendor = "apple"))]
     {
         let fifo = path_of(&lock("fifo"));
@@ -135,7 +135,7 @@ fn symbolic_links_are_refused() {
 #[test]
 fn file_of_another_user_is_refused() {
     if !is_root() {
-        // Only root can create this file. The unit tests in `directory.rs` cover the check itself.
+        // Only root can give a file to another user. The unit tests in `directory.rs` cover the ownership check.
         return;
     }
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Tests reader-writer lock ordering, given that waits are split into one-second requests (*slices*).
+//! Tests the order in which readers and writers get a lock. A wait is split into one-second requests (*slices*).
 
 use std::time::Duration;
 
@@ -69,6 +69,7 @@ async fn readers_and_upgradeable_reads_have_their_own_sessions() {
     assert_eq!(sessions.len(), 3);
     // A mutex can share the session of a reader, but not that of an upgradeable read.
     let entries = database.lock_entries(&physical);
+    // Mode 5 is `SSX`, the mode of an upgradeable read.
     let upgradeable_session = entries.iter().find(|entry| entry.held_mode == Some(5)).unwrap().session;
     assert!(!database.holders("m").contains(&upgradeable_session));
     drop((readers, upgradeable, mutex));
@@ -76,7 +77,7 @@ async fn readers_and_upgradeable_reads_have_their_own_sessions() {
 }
 
 #[tokio::test]
-async fn dropped_upgrade_keeps_the_read() {
+async fn dropped_upgrade_keeps_the_read_lock() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let physical = one.physical_name("x", pilotman_core::Primitive::Write).unwrap();
@@ -93,6 +94,7 @@ async fn dropped_upgrade_keeps_the_read() {
     third.release().await.unwrap();
     reader.release().await.unwrap();
     with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
+    // Mode 6 is `X`, the exclusive mode.
     assert!(database.lock_entries(&physical).iter().any(|entry| entry.held_mode == Some(6)));
     drop(upgradeable);
     until("the lock is released", || database.locks.entries().is_empty()).await;

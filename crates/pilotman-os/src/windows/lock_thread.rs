@@ -1,7 +1,8 @@
 //! Threads that own mutexes and wait for them on behalf of the process.
 //!
 //! A mutex belongs to the thread that took it, but a guard may be dropped on any thread. So lock threads take and
-//! release the mutexes. Each one can wait for 63 objects at a time, and more are started if necessary.
+//! release the mutexes. Each thread can wait for 63 lock objects at a time: Windows allows 64, and the thread's wake
+//! event takes one slot. More threads are started if necessary.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -133,13 +134,13 @@ pub(super) mod tests {
     use std::task::{Context, Waker};
     use std::time::{Duration, Instant};
 
-    pub(in crate::windows) fn physical(what: &str) -> Arc<Physical> {
-        let name = Name::new(format!("pilotman-test-keeper-{what}-{}", std::process::id())).unwrap();
+    pub(in crate::windows) fn physical(label: &str) -> Arc<Physical> {
+        let name = Name::new(format!("pilotman-test-keeper-{label}-{}", std::process::id())).unwrap();
         let target = Target { name, primitive: Primitive::Mutex };
         Arc::new(Physical::new(&OsOptions::new(), Arc::new(Security::PRIVATE), &target).unwrap())
     }
 
-    fn begin(lock_thread: &LockThread, number: u128, physical: &Arc<Physical>) -> Arc<Cell> {
+    fn begin_wait(lock_thread: &LockThread, number: u128, physical: &Arc<Physical>) -> Arc<Cell> {
         let cell = Arc::<Cell>::default();
         lock_thread.load.fetch_add(1, Ordering::SeqCst);
         lock_thread.send(Command::Wait(AttemptId(number), physical.clone(), cell.clone())).unwrap();
@@ -147,11 +148,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn panic_ends_no_hold_and_no_wait() {
+    fn holds_and_waits_survive_a_panic() {
         let lock_thread = LockThread::start(&mut Vec::new()).unwrap();
         let (one, other) = (physical("one"), physical("other"));
         assert!(lock_thread.attempt(AttemptId(1), &one).unwrap());
-        let cell = begin(&lock_thread, 2, &one);
+        let cell = begin_wait(&lock_thread, 2, &one);
         lock_thread.send(Command::Panic).unwrap();
         // Commands after the panic are executed.
         assert!(lock_thread.attempt(AttemptId(3), &other).unwrap());

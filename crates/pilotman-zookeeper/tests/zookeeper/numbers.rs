@@ -1,4 +1,5 @@
-//! Tests sequence number exhaustion. After 2 147 483 647 children of one node, the server repeats the last number.
+//! Tests sequence number exhaustion. Once 2 147 483 647 children have been created under one node, the server repeats
+//! the last number.
 
 use std::fs;
 use std::path::Path;
@@ -10,18 +11,18 @@ use pilotman_zookeeper::Layout;
 
 use crate::common::{WAIT_LIMIT, children, client, locks_with, options, waiter};
 
-/// Encodes a transaction that creates a node, and sets the sequence counter of its parent to `parent_counter`.
+/// Encodes a transaction that creates a node and sets its parent's sequence counter to `parent_counter`.
 fn encode_create(zxid: i64, path: &str, parent_counter: i32) -> Vec<u8> {
-    let text = |text: &str| [&i32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
+    let encode_text = |text: &str| [&i32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat();
     let (session, request, time, create_opcode) = (0_i64, 0_i32, 1_i64, 1_i32);
     let mut transaction =
         [&session.to_be_bytes()[..], &request.to_be_bytes(), &zxid.to_be_bytes(), &time.to_be_bytes()].concat();
     transaction.extend(create_opcode.to_be_bytes());
-    transaction.extend(text(path));
-    transaction.extend(text(""));
+    transaction.extend(encode_text(path));
+    transaction.extend(encode_text(""));
     // The ACL: all permissions for `world:anyone`.
     transaction.extend([1_i32.to_be_bytes(), 31_i32.to_be_bytes()].concat());
-    transaction.extend([text("world"), text("anyone"), vec![0]].concat());
+    transaction.extend([encode_text("world"), encode_text("anyone"), vec![0]].concat());
     transaction.extend(parent_counter.to_be_bytes());
     // The Adler-32 checksum.
     let (low, high) = transaction.iter().fold((1_u64, 0_u64), |(low, high), byte| {
@@ -35,13 +36,13 @@ fn encode_create(zxid: i64, path: &str, parent_counter: i32) -> Vec<u8> {
 /// Adds a transaction log that creates these nodes, each with one sequence number left.
 fn use_up_numbers(data: &Path, paths: &[&str]) {
     // A transaction id higher than any that a fresh server has used.
-    let first = 1_i64 << 32;
+    let first_zxid = 1_i64 << 32;
     let mut log = [b"ZKLG", &2_i32.to_be_bytes()[..], &0_i64.to_be_bytes()].concat();
-    for (path, zxid) in paths.iter().zip((first..).step_by(2)) {
+    for (path, zxid) in paths.iter().zip((first_zxid..).step_by(2)) {
         log.extend(encode_create(zxid, path, 1));
         log.extend(encode_create(zxid + 1, &format!("{path}/first"), i32::MAX - 1));
     }
-    fs::write(data.join(format!("version-2/log.{first:x}")), log).unwrap();
+    fs::write(data.join(format!("version-2/log.{first_zxid:x}")), log).unwrap();
 }
 
 /// Checks that the clients get the lock one at a time.
@@ -68,7 +69,7 @@ async fn take_turns(contenders: &[Locks], name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_work_when_their_numbers_are_used_up() {
+async fn locks_work_when_their_sequence_numbers_are_used_up() {
     let mut server = Server::start(&[]).unwrap();
     server.kill().unwrap();
     use_up_numbers(&server.log().with_file_name("data"), &["/dotnet", "/curator"]);

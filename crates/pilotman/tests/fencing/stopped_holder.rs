@@ -1,5 +1,5 @@
-//! Freezes a holder, and resumes it after the next holder has written. The resource must reject a late write that
-//! carries a fence, and accept one that doesn't.
+//! Freezes a holder, and resumes it after the next holder has written. The resource must reject the resumed holder's
+//! write if it carries a fence, which is stale by then. Without a fence, the write must succeed.
 
 use std::path::Path;
 use std::process::Command;

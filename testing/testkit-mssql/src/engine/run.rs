@@ -14,7 +14,7 @@ use crate::wire::request::Body;
 use crate::wire::tokens::{Reply, SqlError};
 use crate::wire::types::{Type, Value};
 
-/// The documented nesting limit of batches.
+/// The limit on nested batches, as Microsoft documents it for SQL Server.
 const MAX_DEPTH: u32 = 32;
 
 /// The iteration limit of `WHILE`, which stops endless loops. Each iteration also checks for interrupts.
@@ -101,9 +101,9 @@ impl<'a> Run<'a> {
             return Err(SqlError::new(217, message).into());
         }
         let outer_variables = std::mem::replace(&mut self.variables, variables);
-        // Options that a nested batch sets are restored when it ends.
+        // When a nested batch ends, the options that it changed return to their previous values.
         let (xact_abort, no_count) = (self.state.xact_abort, self.state.no_count);
-        // A nested batch, such as that of `sp_executesql`, counts as running inside a procedure.
+        // A nested batch, such as one that `sp_executesql` runs, counts as running inside a procedure.
         self.depth += 1;
         let result = self.execute_batch(text);
         self.depth -= 1;

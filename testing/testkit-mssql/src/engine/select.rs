@@ -57,7 +57,7 @@ impl Run<'_> {
         for (source, view) in select.from.iter().zip(views) {
             let mut extended = Vec::new();
             for row in &rows {
-                let mut found = false;
+                let mut has_match = false;
                 for values in &view.rows {
                     let mut row = row.clone();
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), values.clone()));
@@ -66,11 +66,11 @@ impl Run<'_> {
                         None => true,
                     };
                     if is_match {
-                        found = true;
+                        has_match = true;
                         extended.push(row);
                     }
                 }
-                if source.on.is_some() && !found {
+                if source.on.is_some() && !has_match {
                     let mut row = row.clone();
                     let nulls = vec![Value::Null; view.columns.len()];
                     row.parts.push((source.alias.as_str(), view.columns.as_slice(), nulls));

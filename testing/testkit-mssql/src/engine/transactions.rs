@@ -54,7 +54,7 @@ impl Run<'_> {
         self.session.update_activity(|activity| activity.transactions = count);
     }
 
-    /// Executes a transaction manager request.
+    /// Executes a *transaction manager request*: a TDS message that begins or ends a transaction without SQL.
     pub(super) fn transaction_request(&mut self, request: &TransactionRequest) -> Result<(), SqlError> {
         match request {
             TransactionRequest::Begin => self.begin(),

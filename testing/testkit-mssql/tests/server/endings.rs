@@ -21,6 +21,7 @@ async fn disconnect_releases_locks() {
     until_waiting(&server, "x", 1).await;
     drop(one);
     let (status, two) = tokio::time::timeout(TIMEOUT, waiting).await.expect("a grant").unwrap();
+    // `sp_getapplock` returns 0 for an immediate grant, and 1 for a grant after a wait.
     assert_eq!(status, 1);
     drop(two);
     until_free(&server).await;
@@ -47,6 +48,7 @@ async fn a_session_that_is_killed_holds_nothing() {
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
     let victim = spid(&mut one).await;
     let own = spid(&mut two).await;
+    // A session can't kill itself (6104) or an unknown session (6106), and needs the permission to kill (6102).
     assert_eq!(error_number(batch(&mut two, &format!("KILL {own}")).await), 6104);
     assert_eq!(error_number(batch(&mut two, "KILL 9999").await), 6106);
     server.permissions(Permissions { kill: false, ..Permissions::default() });
@@ -83,6 +85,7 @@ async fn killed_waiter_gets_an_error() {
     assert!(server.kill(victim));
     assert!(!server.kill(9999));
     let result = tokio::time::timeout(TIMEOUT, waiting).await.expect("should not hang").unwrap();
+    // Error 596 means that the session is being killed.
     assert_eq!(error_number(result), 596);
     assert_eq!(server.locks().len(), 1);
 }
@@ -114,7 +117,7 @@ async fn frozen_server_is_silent_until_thawed() {
 
 #[tokio::test]
 async fn dropping_even_a_frozen_server_closes_its_connections_and_port() {
-    for frozen in [false, true] {
+    for is_frozen in [false, true] {
         let server = server();
         let (mut one, mut two) = (connect(&server).await, connect(&server).await);
         assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);
@@ -122,7 +125,7 @@ async fn dropping_even_a_frozen_server_closes_its_connections_and_port() {
             tokio::spawn(async move { crate::common::try_get(&mut two, "x", "Exclusive", "Session", None).await });
         until_waiting(&server, "x", 1).await;
         let address = server.address();
-        if frozen {
+        if is_frozen {
             server.freeze();
         }
         tokio::time::timeout(TIMEOUT, tokio::task::spawn_blocking(move || drop(server)))
@@ -139,15 +142,15 @@ async fn faults_can_be_injected_before_or_after_a_statement_runs() {
     let server = server();
     let mut watcher = connect(&server).await;
     batch(&mut watcher, "CREATE SEQUENCE steps AS int START WITH 1").await.unwrap();
-    let value = "SELECT CAST(current_value AS int) FROM sys.sequences WHERE object_id = OBJECT_ID('steps')";
-    let next = "SELECT NEXT VALUE FOR steps";
-    assert_eq!(query_int(&mut watcher, next).await, 1);
+    let select_current = "SELECT CAST(current_value AS int) FROM sys.sequences WHERE object_id = OBJECT_ID('steps')";
+    let select_next = "SELECT NEXT VALUE FOR steps";
+    assert_eq!(query_int(&mut watcher, select_next).await, 1);
     for (fault, expected) in [(Fault::CutBefore, 1), (Fault::CutAfter(0), 2), (Fault::CutAfter(9), 3)] {
         let mut one = connect(&server).await;
         server.fault("NEXT VALUE", fault.clone());
-        assert!(batch(&mut one, next).await.is_err());
+        assert!(batch(&mut one, select_next).await.is_err());
         assert_eq!(server.pending_faults(), 0);
-        assert_eq!(query_int(&mut watcher, value).await, expected, "{fault:?}");
+        assert_eq!(query_int(&mut watcher, select_current).await, expected, "{fault:?}");
         // If the reply to a grant is lost, the lock is released when the connection closes.
         let mut one = connect(&server).await;
         server.fault("sp_getapplock", fault);
