@@ -20,7 +20,7 @@ pub(crate) struct OpenFileHold {
     pub(crate) lock_path: Arc<LockPath>,
     /// The index of the permit's file. 0 for a read lock.
     pub(crate) index: u32,
-    /// The permits that this process holds, including this one.
+    /// The indexes of the permits that this process holds, including this one. `None` for a read lock.
     own_permits: Option<Arc<Mutex<HashSet<u32>>>>,
     released: AtomicBool,
     loss_subscription: Mutex<Option<Subscription>>,
@@ -71,6 +71,7 @@ impl OpenFileHold {
         !self.released.load(Ordering::Acquire)
     }
 
+    /// Returns why the hold is lost, or `None` if it is intact or has been released.
     pub(crate) fn verify(&self) -> Option<LossReason> {
         if self.is_held() { self.file.loss(&self.lock_path.raw) } else { None }
     }

@@ -18,6 +18,7 @@ use crate::waiters::Waiters;
 /// The maximum number of open files cached for later reads of the same lock.
 const MAX_SPARE_FILES: usize = 4;
 
+/// Acquires and releases the read holds of one lock.
 #[derive(Debug)]
 pub(crate) struct Readers {
     pub(crate) lock_path: Arc<LockPath>,

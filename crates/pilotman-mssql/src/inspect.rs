@@ -18,11 +18,11 @@ use crate::tokens;
 const NO_SUCH_SESSION: u32 = 6106;
 const KILL_ADVICE: &str =
     "to end other clients' sessions, grant the login ALTER ANY CONNECTION (Azure SQL: KILL DATABASE CONNECTION)";
-/// The permissions that a login needs to see who holds a lock, worded for advice.
+/// The permissions that let a login see who holds a lock, as named in the advice of error messages.
 pub(crate) const VIEW_PERMISSIONS: &str = "VIEW SERVER STATE (SQL Server 2022 and later: VIEW SERVER PERFORMANCE STATE; Azure SQL: \
      VIEW DATABASE STATE, or the role ##MS_ServerStateReader## in small databases and elastic pools)";
-/// Descriptions of this backend's locks begin with their principal, `public`. The same resource with another principal
-/// is a different lock.
+/// A lock's description begins with the id of its database principal. This backend uses the principal `public`, whose
+/// id is 0. The same resource with another principal is a different lock.
 const PUBLIC_PRINCIPAL: &str = "0:";
 
 /// The kinds of lock that can share a name.
@@ -183,7 +183,8 @@ async fn lock_rows(session: &mut MsSqlSession) -> Result<Vec<LockRow>, Failure> 
     Ok(all)
 }
 
-/// Returns the rows of a resource, and whether some may belong to another lock, because the view truncates resources.
+/// Returns the rows of a resource, and whether they are ambiguous. The view truncates resources, so some of the rows
+/// might belong to another lock.
 async fn rows_of<'a>(
     session: &mut MsSqlSession,
     all: &'a [LockRow],
@@ -285,9 +286,9 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
     Ok(locks.into_iter().map(to_inspection).collect())
 }
 
-/// Ends the sessions that hold the target, and returns their holds. If `only` is set, ends just those holders, and
-/// returns them as [`inspect`] showed them. Without `only`, each `owner` text also says how many other locks the
-/// session lost.
+/// Ends the sessions that hold the target, and returns their holds. If `only` is set, ends just the holders that it
+/// lists, and returns them as [`inspect`] showed them. Without `only`, each `owner` text also says how many other locks
+/// the session lost.
 pub(crate) async fn end_holders(
     session: &mut MsSqlSession,
     resources: &Resources,
@@ -305,7 +306,7 @@ pub(crate) async fn end_holders(
         .with_advice("use names=strict for shorter resources, or end the right session with KILL")
         .no_effect(true));
     }
-    let (mut ended, mut holders, mut failed) = (BTreeSet::new(), Vec::new(), None);
+    let (mut ended, mut holders, mut last_failure) = (BTreeSet::new(), Vec::new(), None);
     for row in rows.into_iter().filter(|row| row.granted) {
         let mut holder = row.holder(Some(*kind));
         if only.is_some_and(|only| !holder.is_among(only)) {
@@ -316,7 +317,7 @@ pub(crate) async fn end_holders(
                 Ok(true) => ended.insert(row.session),
                 Ok(false) => continue,
                 Err(failure) => {
-                    if failed.insert((row.session, failure)).1.ends_session() {
+                    if last_failure.insert((row.session, failure)).1.ends_session() {
                         break;
                     }
                     continue;
@@ -331,7 +332,7 @@ pub(crate) async fn end_holders(
         holders.push(holder);
     }
     let ended: Vec<_> = ended.iter().map(|session| format!("session {session}")).collect();
-    match failed {
+    match last_failure {
         None => Ok(holders),
         Some((_, failure)) if ended.is_empty() => Err(failure::statement_error(failure).with_advice(KILL_ADVICE)),
         // Despite the failure, report the sessions that were ended.
@@ -370,7 +371,7 @@ mod tests {
     async fn session_without_the_lock_is_not_ended() {
         let server = StandIn::start().unwrap();
         let mut other = connection(&server).await;
-        let number = server.sessions()[0].id;
+        let other_id = server.sessions()[0].id;
         let mut admin = connection(&server).await;
         let parameters = |locks: Vec<Row>| super::parse_row(&locks[0]).unwrap().kill_parameters();
         acquire(&mut other, "n").await;
@@ -380,15 +381,18 @@ mod tests {
         wire::call(&mut other, crate::statements::RELEASE, &release_arguments).await.unwrap();
         let hold_m = parameters(wire::rows(&mut admin, LOCKS, &[]).await.unwrap());
         assert_ne!(hold_n[0], hold_m[0]);
-        wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
-        assert!(server.sessions().iter().any(|session| session.id == number), "a session without the lock was ended");
+        wire::rows(&mut admin, &kill(other_id), &hold_n).await.unwrap();
+        assert!(server.sessions().iter().any(|session| session.id == other_id), "a session without the lock was ended");
         acquire(&mut other, "o").await;
-        wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap();
-        assert!(server.sessions().iter().any(|session| session.id == number), "a session with another lock was ended");
+        wire::rows(&mut admin, &kill(other_id), &hold_n).await.unwrap();
+        assert!(
+            server.sessions().iter().any(|session| session.id == other_id),
+            "a session with another lock was ended"
+        );
         acquire(&mut other, "n").await;
         let other_login = [hold_n[0].clone(), hold_m[1].clone()];
-        assert!(wire::rows(&mut admin, &kill(number), &other_login).await.unwrap().is_empty());
-        assert_eq!(wire::rows(&mut admin, &kill(number), &hold_n).await.unwrap().len(), 1);
+        assert!(wire::rows(&mut admin, &kill(other_id), &other_login).await.unwrap().is_empty());
+        assert_eq!(wire::rows(&mut admin, &kill(other_id), &hold_n).await.unwrap().len(), 1);
         drop(admin);
         assert!(server.wait_until(std::time::Duration::from_secs(30), |server| server.locks().is_empty()));
         assert!(wire::rows(&mut other, "SELECT 1", &[]).await.is_err());

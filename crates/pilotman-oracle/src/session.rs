@@ -19,7 +19,7 @@ use crate::worker::Worker;
 
 /// The driver can't be interrupted, so a wait for a lock is split into requests (*slices*) of this many seconds.
 pub(crate) const SLICE_SECONDS: u8 = 1;
-/// How often the name of a held lock is refreshed. The database may forget a name that nobody has requested for ten
+/// How often the name of a held lock is refreshed. The database can forget a name that nobody has requested for ten
 /// days.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 /// How long to wait before retrying a refresh that the database rejected.
@@ -40,7 +40,7 @@ pub(crate) struct OracleSession {
     pub(crate) held: HashMap<LockName, Handle>,
     /// The lowest valid fencing token, once this session has checked the sequence.
     pub(crate) min_token: Option<u64>,
-    /// Whether the session is unusable because its holds are unknown.
+    /// Whether the session is unusable because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
 }
 
@@ -105,7 +105,7 @@ impl OracleSession {
         self.id
     }
 
-    /// Marks the session as unusable, because its holds are unknown.
+    /// Marks the session as unusable, because it is unknown which locks it holds.
     pub(crate) fn mark_lost(&mut self) {
         self.is_lost = true;
     }
@@ -137,7 +137,7 @@ impl OracleSession {
         self.mark_lost_if_unusable(answer)
     }
 
-    /// Runs a block that may take as long as a slice.
+    /// Runs a block that can wait for a lock for up to one slice ([`SLICE_SECONDS`]).
     pub(crate) async fn run_slice(&mut self, call: Call) -> Result<Vec<Value>, Failure> {
         let limit = self.oracle().sessions.heartbeat.saturating_add(Duration::from_secs(SLICE_SECONDS.into()));
         let answer = self.connector.with_timeout(limit, self.worker.run(call, limit)).await;
@@ -164,14 +164,15 @@ impl OracleSession {
         Ok(handle)
     }
 
-    /// Runs a request. If it fails, releases the lock: a resource limit can abort the block after the grant.
+    /// Runs a block that requests a lock. If the block fails, releases the lock, because a resource limit can abort
+    /// the block after the grant.
     async fn run_request(&mut self, name: &LockName, call: Call) -> Result<Vec<Value>, Failure> {
         let answer = self.run_slice(call).await;
         if answer.is_err() && !self.is_lost {
             let handle = match self.cached_handle(name) {
                 Some(handle) => Some(handle.text.to_string()),
-                // If no handle can be allocated, the original block failed at that step too, before it requested the
-                // lock.
+                // Allocate the handle again. If that fails, the original block failed at the same step, before it
+                // requested the lock, so there is nothing to release.
                 None => self.run(statements::refresh(name.as_str())).await.ok().and_then(|outputs| text(&outputs, 0)),
             };
             if let Some(handle) = handle {
@@ -207,7 +208,8 @@ impl OracleSession {
         {
             let call = statements::request_and_release(&handle.text, request.mode, SLICE_SECONDS);
             let outputs = self.run_request(&request.name, call).await;
-            // If the release returns an unknown code, end the session, because it may still hold the lock.
+            // Output 0 is the request's return code, and output 1 is the release's. An unknown code from the release
+            // ends the session, because the session might still hold the lock.
             self.parse_result(outputs.clone(), 1)?;
             if self.parse_result(outputs, 0)? != Answer::TimedOut {
                 break;
@@ -244,7 +246,7 @@ impl OracleSession {
         }
     }
 
-    /// Refreshes the name of one held lock, if that is due, by allocating the name again. A rejected refresh doesn't
+    /// Finds one held lock whose name is due for a refresh, and allocates that name again. A rejected refresh doesn't
     /// end the session, because names last ten days, which leaves time to retry.
     pub(crate) async fn refresh_due_name(&mut self) -> Result<()> {
         let now = self.connector.environment.now();

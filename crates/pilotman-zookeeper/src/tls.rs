@@ -22,7 +22,7 @@ use zookeeper_client::{TlsCa, TlsCerts, TlsDynamicCerts, TlsIdentity, TlsOptions
 use crate::host::Host;
 use crate::options::Tls;
 
-/// How long after the handshake a server may take to reject the client's certificate.
+/// How long to wait after the handshake in case the server rejects the client's certificate.
 const ALERT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The rules for verifying a server certificate.
@@ -30,8 +30,8 @@ const ALERT_TIMEOUT: Duration = Duration::from_millis(300);
 pub(crate) enum CertificateRules {
     /// The driver's rules, which require a CA, X.509 version 3, and a subject alternative name.
     Driver,
-    /// The rules of the loopback proxy in `tunnel.rs`. Like the SQL backends, it also accepts a pinned certificate, or
-    /// a host name that appears only as the common name.
+    /// The rules of the loopback proxy in `tunnel.rs`. Like the SQL backends, the proxy also accepts a pinned
+    /// certificate, or a host name that appears only as the common name.
     Tunnel,
 }
 
@@ -63,7 +63,7 @@ fn certificates(tls: &Tls) -> Result<TlsCerts> {
         let text = |pem: &[u8], message: &str| std::str::from_utf8(pem).map(str::to_owned).map_err(|_| bad(message));
         let certificate = text(&certificate, "the client's certificate is not in PEM format")?;
         let key = text(&key, "the client's key is not in PEM format")?;
-        // The driver's error could quote the key.
+        // Discard the driver's error, because it could quote the key.
         let identity = TlsIdentity::from_pem(&certificate, &key).map_err(|_| {
             bad("the client's certificate and key can't be used").with_advice("provide both in PEM format")
         })?;
@@ -93,7 +93,7 @@ fn revocation_lists(tls: &Tls) -> Result<Vec<CertificateRevocationListDer<'stati
 
 fn config(tls: &Tls, rules: CertificateRules) -> Result<ClientConfig> {
     let mut config = tls.certificates.config(CertificateCheck::AuthorityAndName, rustls::DEFAULT_VERSIONS)?;
-    // Only the driver's rules check revocation lists, so the tunnel uses those rules too if there are any lists.
+    // Only the driver's rules check revocation lists. So if there are any lists, the tunnel uses the driver's rules.
     let revoked = revocation_lists(tls)?;
     if rules == CertificateRules::Driver || !revoked.is_empty() {
         let mut roots = RootCertStore::empty();
@@ -107,7 +107,7 @@ fn config(tls: &Tls, rules: CertificateRules) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// Encrypts a connection to a member, with the current certificates.
+/// Encrypts a connection to a ZooKeeper server, with the current certificates.
 pub(crate) async fn handshake(
     tls: &Tls,
     rules: CertificateRules,
@@ -118,7 +118,8 @@ pub(crate) async fn handshake(
     connector.connect(tls.name_of(host)?, stream).await.map_err(|error| explain(error, host))
 }
 
-/// Fails if either side rejects the other's certificate. The driver only logs such a rejection.
+/// Performs a trial handshake, and fails if either side rejects the other's certificate. The driver would only log
+/// such a rejection.
 pub(crate) async fn probe(
     tls: &Tls,
     rules: CertificateRules,

@@ -1,4 +1,4 @@
-//! Checks the local queue under every interleaving of holders, cancelling waiters and the acquire task.
+//! Checks the local queue under every interleaving of holders, waiters that cancel, and the acquire task.
 //!
 //! The queue is compiled from the engine's source. The model supplies the rest: a backend with one lock, an acquire
 //! task, waiters that may cancel, and holders that hand off or release.
@@ -14,7 +14,7 @@ use loom::thread;
 
 use queue::{Queue, TaskAction};
 
-/// Signals a waiter that it has the hold.
+/// Tells a waiter that it has been given the hold.
 type Signal = Arc<(Mutex<State>, Condvar)>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,12 +91,12 @@ impl Model {
     /// Hands a hold to a waiter. Returns `false` if the waiter has cancelled.
     fn give(&self, signal: &Signal) -> bool {
         let mut state = signal.0.lock().unwrap();
-        let waits = *state == State::Waiting;
-        if waits {
+        let is_waiting = *state == State::Waiting;
+        if is_waiting {
             *state = State::Granted;
             signal.1.notify_one();
         }
-        waits
+        is_waiting
     }
 
     fn start_task_if_needed(&self, task: TaskAction) {
@@ -109,8 +109,8 @@ impl Model {
     fn run_acquire_task(&self) {
         assert_eq!(self.acquire_tasks.fetch_add(1, Ordering::SeqCst), 0, "two acquire tasks at once");
         loop {
-            // Once the queue no longer needs this task, a new task may start. So update the count under the queue's
-            // mutex, or the new task could find this one still counted.
+            // Once the queue no longer needs this task, a new task can start. So decrement `acquire_tasks` under the
+            // queue's mutex. Otherwise, the new task could find this one still counted.
             let is_needed = {
                 let mut queue = self.queue.lock().unwrap();
                 let is_needed = queue.needs_task();
@@ -132,7 +132,8 @@ impl Model {
         }
     }
 
-    /// Releases a grant whose waiter has cancelled. The caller is the acquire task, so no new task may start.
+    /// Releases a grant whose waiter has cancelled. The caller is the acquire task, so the queue must not ask for a
+    /// new task.
     fn release_unwanted(&self) {
         loop {
             let next = self.queue.lock().unwrap().hand_off();
@@ -197,8 +198,8 @@ impl Model {
     }
 }
 
-/// Runs a thread for each of `callers` (`true` waits, `false` cancels). At least `min_served` of them must get the
-/// lock.
+/// Runs a thread for each element of `callers`. The thread keeps waiting if its element is `true`, and cancels
+/// otherwise. At least `min_served` threads must get the lock.
 fn explore(callers: &'static [bool], min_served: usize, preemptions: usize) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(preemptions);

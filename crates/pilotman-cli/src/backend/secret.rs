@@ -25,7 +25,7 @@ pub(crate) fn contains_secret(url: &str) -> bool {
 }
 
 /// Percent-encodes each `@` in the options, so that `host:5432?user=me@server` doesn't look like `user:password@host`.
-/// Leaves the URL as it is if its `?` may be part of a password.
+/// If the `?` might be part of a password, the URL is returned unchanged.
 fn with_encoded_at_signs(url: &str) -> String {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let has_valid_port = |host: &str| host.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_ok());
@@ -34,9 +34,11 @@ fn with_encoded_at_signs(url: &str) -> String {
     if has_valid_ports && is_in_value { format!("{address}?{}", query.replace('@', "%40")) } else { url.to_owned() }
 }
 
-/// Masks the secrets of `url` in `message`, the error that the URL caused. `error_of` returns the error for another
-/// URL. If the URL without its secrets causes the same message, nothing is masked: a secret only happens to match the
-/// message's fixed wording, and masking that word would give the secret away.
+/// Masks the secrets of `url` in `message`, the error that the URL caused.
+///
+/// A secret can match the message's fixed wording by chance, and masking that word would give the secret away. To
+/// detect this, `error_of` is called with the redacted URL and returns the error that this URL causes. If that error
+/// equals `message`, nothing is masked.
 pub(crate) fn scrub_error(url: &str, message: String, error_of: impl FnOnce(&str) -> Option<String>) -> String {
     let scrubbed = scrub(url, &message);
     let is_coincidence = scrubbed != message && error_of(&mask(url, url, |_| false)).as_ref() == Some(&message);
@@ -48,7 +50,7 @@ fn scrub(url: &str, text: &str) -> String {
     mask(url, text, |secret| secret.len() > MAX_SHORT_SECRET)
 }
 
-/// Masks the secrets in a valid URL. Keeps a scheme, user or host that happens to equal the password.
+/// Masks the secrets in a valid URL. A scheme, user or host that happens to equal the password stays visible.
 pub(crate) fn redact(url: &str) -> String {
     if contains_secret(url) { mask(url, url, |_| false) } else { url.to_owned() }
 }
@@ -70,16 +72,16 @@ fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> Strin
         }));
     }
     secret_ranges.sort_unstable();
-    // The matches may overlap.
-    let (mut shown, mut from) = (String::new(), 0);
+    // Overlapping matches share one `***`.
+    let (mut shown, mut done_up_to) = (String::new(), 0);
     for (start, end) in secret_ranges {
-        if start >= from {
-            shown.push_str(&text[from..start]);
+        if start >= done_up_to {
+            shown.push_str(&text[done_up_to..start]);
             shown.push_str("***");
         }
-        from = from.max(end);
+        done_up_to = done_up_to.max(end);
     }
-    shown + &text[from..]
+    shown + &text[done_up_to..]
 }
 
 fn secrets(url: &str) -> Vec<String> {

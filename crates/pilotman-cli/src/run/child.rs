@@ -23,7 +23,10 @@ use crate::exit::Failure;
 /// A change of the child's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
-    Ended { by_signal: bool },
+    Ended {
+        by_signal: bool,
+    },
+    /// The child was stopped by this signal.
     Stopped(i32),
 }
 
@@ -86,7 +89,8 @@ impl Child {
         }
     }
 
-    /// Returns whether the child has ended or stopped. Doesn't reap it, so its process group id can't be reused yet.
+    /// Returns the change if the child has ended or stopped. Doesn't reap the child, so its process group id can't be
+    /// reused yet.
     pub(crate) fn change(&self) -> Result<Option<Change>, Failure> {
         let peek_exit_or_stop = WaitIdOptions::EXITED | WaitIdOptions::STOPPED | WaitIdOptions::NOWAIT;
         let Some(status) = self.wait_id(peek_exit_or_stop).map_err(cant_wait)? else { return Ok(None) };
@@ -102,17 +106,17 @@ impl Child {
     }
 
     fn wait_id(&self, options: WaitIdOptions) -> Result<Option<WaitIdStatus>, Errno> {
-        waitid(WaitId::Pid(self.id()?), options | WaitIdOptions::NOHANG)
+        waitid(WaitId::Pid(self.rustix_pid()?), options | WaitIdOptions::NOHANG)
     }
 
-    fn id(&self) -> Result<rustix::process::Pid, Errno> {
+    fn rustix_pid(&self) -> Result<rustix::process::Pid, Errno> {
         rustix::process::Pid::from_raw(self.pid.as_raw()).ok_or(Errno::CHILD)
     }
 
     /// Waits for the child to end, and returns its status.
     pub(crate) fn reap(&self) -> Result<Status, Failure> {
         loop {
-            let status = self.id().and_then(|id| waitpid(Some(id), WaitOptions::empty())).map_err(cant_wait)?;
+            let status = self.rustix_pid().and_then(|id| waitpid(Some(id), WaitOptions::empty())).map_err(cant_wait)?;
             let Some((_, status)) = status else { continue };
             if let Some(signal) = status.terminating_signal() {
                 return Ok(Status::Killed(signal));

@@ -83,6 +83,7 @@ impl Hold {
         }
     }
 
+    /// Returns whether the hold was upgraded. Unlike [`Self::try_upgrade`], panics on an error.
     #[track_caller]
     pub(crate) fn upgrade(&mut self, wait: Wait) -> bool {
         self.try_upgrade(wait).unwrap_or_else(|error| panic!("the upgrade failed: {error}"))

@@ -14,8 +14,8 @@ fn work_that_blocks_past_the_deadline_fails() {
     assert_eq!(world.run(mutex.job().run(work)).unwrap_err().kind(), ErrorKind::Lost);
 }
 
-/// `stopping` normally completes a sixth of the lease (5 s) before the `hold_at_most` limit. This limit is only 4 s, so
-/// `stopping` completes halfway through it instead.
+/// `stopping` normally completes a sixth of the lease (5 s) before the `hold_at_most` limit. Here the limit is only
+/// 4 s, so `stopping` completes after half of that time instead.
 #[test]
 fn short_hold_limit_leaves_time_for_work() {
     let world = world();

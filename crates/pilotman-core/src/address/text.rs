@@ -13,7 +13,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
         [0xEF, 0xBB, 0xBF, text @ ..] => String::from_utf8(text.to_vec()).ok(),
         [0xFF, 0xFE, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xFE, 0xFF, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Without a byte-order mark, a zero byte indicates ASCII text encoded as UTF-16.
+        // Without a byte-order mark, a zero in one of the first two bytes indicates ASCII text encoded as UTF-16.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8(bytes.to_vec()).ok(),

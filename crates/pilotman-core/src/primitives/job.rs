@@ -197,8 +197,8 @@ impl Job {
     }
 
     /// Skips the job if it ran less than `interval` ago on any machine. Use this when several machines schedule the
-    /// same job. The interval starts when the job gets the lock, by the server's clock. All callers should use the same
-    /// interval.
+    /// same job. The interval starts when the job gets the lock, and is measured by the server's clock. All callers
+    /// should use the same interval.
     ///
     /// The interval is not the period of the schedule. It only has to cover the spread of start times across machines,
     /// so a few minutes are enough for a nightly job. The interval must not exceed [`at_most`](Self::at_most).
@@ -216,7 +216,7 @@ impl Job {
         Self { at_most: Some(limit), ..self }
     }
 
-    /// Lets the job run again within [`at_least`](Self::at_least) if the last run did not succeed.
+    /// Lets the job run again within the [`at_least`](Self::at_least) interval if the last run did not succeed.
     #[must_use]
     pub fn retry_failed(self) -> Self {
         Self { retry_failed: true, ..self }
@@ -267,14 +267,14 @@ impl Job {
         let Some(guard) = self.acquire(&self.mutex.fenced()?.0).await? else {
             return Ok(BeginOutcome::Skipped(self.skipped_held().await));
         };
-        let not_started = match self.start_with(&guard).await {
+        let skip_or_error = match self.start_with(&guard).await {
             Ok(JobStart::Started(run)) => return Ok(BeginOutcome::Running(guard, run)),
             Ok(JobStart::Recent(last)) => Ok(BeginOutcome::Skipped(JobOutcome::SkippedRecent(last))),
             Err(error) => Err(error),
         };
         // No work ran, so a loss doesn't matter.
         let _ = guard.release_after_work().await;
-        not_started
+        skip_or_error
     }
 
     /// Starts a run with an existing guard of this job's mutex. Records the start, unless the job ran less than
@@ -393,8 +393,8 @@ impl Job {
 impl JobRun {
     /// Records how the run ended. Call it before the guard is released.
     ///
-    /// A recorded failure overrides a recorded success. So keep a clone of this value, and call `finish(false)` on it
-    /// if the release reports that the lock was lost.
+    /// The release may then report that the lock was lost. For that case, keep a clone of this `JobRun` and call
+    /// `finish(false)` on the clone: a recorded failure overrides a recorded success.
     ///
     /// # Errors
     ///
@@ -430,8 +430,8 @@ impl JobRun {
         released.map(|()| outcome)
     }
 
-    /// Writes the state, and repeats the write if its reply may have been lost. Returns the first error if no attempt
-    /// succeeds.
+    /// Writes the state, and repeats the write if its reply may have been lost. Returns `false` if a later holder has
+    /// already written the record. If every attempt fails, returns the first error.
     async fn write_with_retries(&self, state: State) -> Result<bool> {
         let result = self.write(state).await;
         if let (Err(error), Some((Records { engine, .. }, _))) = (&result, &self.record)

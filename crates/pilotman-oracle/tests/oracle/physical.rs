@@ -8,8 +8,8 @@ use pilotman_oracle::driver::{Call, Driver};
 use crate::common::{TEST_TIMEOUT, locks, locks_with, options};
 use crate::fake::{Database, FakeDriver};
 
-/// `dotnet-names.jsonl` has the names that the .NET library gives to 511 locks, as rows of `[name, physical name]`. A
-/// row omits the physical name if it equals the name.
+/// `dotnet-names.jsonl` has the names that the .NET library gives to 511 locks, as rows of `[name, physical name]`.
+/// If the two are equal, the row contains only the name.
 #[test]
 fn names_match_the_dotnet_library() {
     let database = Database::start();

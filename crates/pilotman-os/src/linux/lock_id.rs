@@ -15,10 +15,11 @@ pub(crate) struct LockId {
     pub(crate) kind: u32,
     /// The number of permits of a semaphore; 1 for a mutex or write lock, and 0 for a read lock.
     pub(crate) limit: u32,
+    /// The lock's name. Empty if the lock was selected by its physical name.
     pub(crate) name: Box<str>,
 }
 
-/// The kinds of lock that can share a name. A mutex, a reader-writer lock and a semaphore with the same name are
+/// The separate namespaces for lock names. A mutex, a reader-writer lock and a semaphore with the same name are
 /// independent of each other.
 pub(crate) const DOMAINS: [&str; 3] = ["mutex", "rw", "permit"];
 
@@ -94,11 +95,11 @@ pub(crate) fn physical_name(location: &TablePath, domain: &str, key: [u64; 2]) -
 
 /// Parses a name that [`physical_name`] returned.
 fn parse_physical_name(location: &TablePath, domain: &str, name: &str) -> Result<[u64; 2]> {
-    let words = name.rsplit_once(&format!("#{domain}-")).and_then(|(table, key)| {
+    let table_and_key = name.rsplit_once(&format!("#{domain}-")).and_then(|(table, key)| {
         let word = |range| u64::from_str_radix(key.get(range)?, 16).ok();
         Some((table, [word(0..16)?, word(16..32)?]))
     });
-    match words {
+    match table_and_key {
         Some((table, key)) if physical_name(location, domain, key) == name || table.is_empty() => Ok(key),
         Some((_, key)) if name.ends_with(&hex(key)) => Err(Error::invalid_name(format!(
             "the physical name belongs to another lock table; this one is {}",

@@ -153,7 +153,8 @@ async fn test_deep_directory_creation() {
     }
 }
 
-/// The name describes the .NET library, where the wait fails. In pilotman, the waiter rejoins the queue at the back.
+/// The test's name describes the .NET library, where the wait fails. In pilotman, the waiter rejoins the queue at the
+/// back.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_throws_if_path_deleted_while_waiting() {
     let port = zookeeper();
@@ -215,7 +216,7 @@ async fn dotnet_nodes_share_the_queues() {
     let path = format!("/{name}");
     let ours = locks(port);
     create_node(&client, &path).await;
-    let node = |prefix: &'static str, data: &'static [u8]| {
+    let create_dotnet_node = |prefix: &'static str, data: &'static [u8]| {
         let (client, path) = (client.clone(), path.clone());
         async move {
             let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
@@ -225,13 +226,13 @@ async fn dotnet_nodes_share_the_queues() {
         }
     };
     // First the .NET client holds the lock, then it waits.
-    let theirs = node("lock-", b"").await;
+    let theirs = create_dotnet_node("lock-", b"").await;
     assert!(ours.mutex(&name).try_acquire().await.unwrap().is_none());
     let waiting = waiter(&ours.mutex(&name));
     wait_for_queue(&client, &path, 2).await;
     client.delete(&theirs, None).await.unwrap();
     let (guard, _) = wait_for_grant(waiting).await;
-    let theirs = node("lock-", b"").await;
+    let theirs = create_dotnet_node("lock-", b"").await;
     let nodes = children(&client, &path).await;
     assert!(nodes[0].as_str() < &theirs[path.len() + 1..] && nodes.len() == 2, "{nodes:?}");
     guard.release().await.unwrap();
@@ -240,20 +241,20 @@ async fn dotnet_nodes_share_the_queues() {
     let read = ours.rw_lock(&name).read().await.unwrap();
     let permit = ours.semaphore(&name, 1).acquire().await.unwrap();
     client.delete(&theirs, None).await.unwrap();
-    let writer = node("write-", b"").await;
+    let writer = create_dotnet_node("write-", b"").await;
     assert!(ours.rw_lock(&name).try_read().await.unwrap().is_none(), "a waiting writer keeps readers out");
     client.delete(&writer, None).await.unwrap();
     // A .NET waiter watches for the data `ACQUIRED` in a permit's node.
     let nodes = children(&client, &path).await;
     let our_node = nodes.iter().find(|name| name.starts_with("semaphore-")).unwrap();
     assert_eq!(client.get_data(&format!("{path}/{our_node}")).await.unwrap().0, b"ACQUIRED");
-    let theirs = node("semaphore-", b"").await;
+    let theirs = create_dotnet_node("semaphore-", b"").await;
     assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none());
     assert!(ours.semaphore(&name, 2).try_acquire().await.unwrap().is_none());
     permit.release().await.unwrap();
     assert!(ours.semaphore(&name, 1).try_acquire().await.unwrap().is_none(), "the .NET node is first now");
     // A waiter wakes when its predecessor gets a permit.
-    let second = node("semaphore-", b"").await;
+    let second = create_dotnet_node("semaphore-", b"").await;
     let waiting = waiter(&ours.semaphore(&name, 2));
     wait_for_queue(&client, &path, 4).await;
     client.set_data(&second, b"ACQUIRED", None).await.unwrap();

@@ -18,12 +18,13 @@ async fn renewals_wait_for_heartbeats() {
     tokio::time::sleep(ms(10_000)).await;
     let sent = proxy.request_bytes() - before;
     println!("{sent} bytes");
-    // A dozen heartbeats with up to three reads each, none above 100 bytes.
+    // Allow 12 heartbeats, each accompanied by up to three reads: 48 requests of at most 100 bytes.
     assert!(sent < 4800, "an idle hold sent {sent} bytes");
     guard.ensure_held().unwrap();
 }
 
-/// The leader reports an expired session as the result of an operation, in a reply whose header shows no error.
+/// ZooKeeper's leader reports an expired session inside the reply, in the result of an operation. The reply's header
+/// shows no error.
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeat_of_an_expired_session_fails() {
     const REPLY_HEADER: usize = 16;
@@ -31,8 +32,8 @@ async fn heartbeat_of_an_expired_session_fails() {
     const EXPIRED: i32 = -112;
     let header =
         |opcode: i32, is_last: u8, error: i32| [&opcode.to_be_bytes()[..], &[is_last], &error.to_be_bytes()].concat();
-    let succeeded = [header(CHECK_OPCODE, 0, 0), header(-1, 1, -1)].concat();
-    let failed = [header(-1, 0, EXPIRED), EXPIRED.to_be_bytes().to_vec(), header(-1, 1, -1)].concat();
+    let success_body = [header(CHECK_OPCODE, 0, 0), header(-1, 1, -1)].concat();
+    let expired_body = [header(-1, 0, EXPIRED), EXPIRED.to_be_bytes().to_vec(), header(-1, 1, -1)].concat();
     let (port, relay) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let locks = locks(relay.local_addr().unwrap().port());
     tokio::spawn(async move {
@@ -42,8 +43,8 @@ async fn heartbeat_of_an_expired_session_fails() {
         while let Ok(length) = from_server.read_u32().await {
             let mut reply = vec![0; length as usize];
             from_server.read_exact(&mut reply).await?;
-            if reply[REPLY_HEADER..] == succeeded {
-                reply = [&reply[..REPLY_HEADER], &failed].concat();
+            if reply[REPLY_HEADER..] == success_body {
+                reply = [&reply[..REPLY_HEADER], &expired_body].concat();
             }
             to_client.write_u32(reply.len().try_into().unwrap()).await?;
             to_client.write_all(&reply).await?;

@@ -1,4 +1,4 @@
-//! Tests that an expired hold's node is deleted even though nobody releases it and its session stays alive.
+//! Tests that an expired hold's node is deleted even though nobody releases the hold and the session stays alive.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -99,7 +99,7 @@ async fn expired_hold_is_deleted_in_live_session() {
     // Repeat with `try_acquire`.
     drop(guard);
     let mutex = locks.mutex(&name).lease(LEASE);
-    // With such a short lease, a busy server may answer too late.
+    // With such a short lease, a busy server might answer too late, so retry.
     eventually("the lock is acquired", || async { matches!(mutex.try_acquire().await, Ok(Some(_))) }).await;
     eventually("the second node is deleted, too", || async { crate::common::children(&admin, &path).await.is_empty() })
         .await;

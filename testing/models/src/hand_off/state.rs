@@ -57,11 +57,11 @@ pub(super) enum RequestKind {
     Set,
     /// The `EXISTS` that follows a `SET`. Other clients' requests can run between the two.
     CheckQueue,
-    /// The release of a `SET` that may have overtaken a waiter.
+    /// The release of a lock that was taken with `SET`, possibly ahead of a waiter.
     Undo,
 }
 
-/// A message to a client. A reply always belongs to the last request of its current attempt.
+/// A message to a client. A reply always belongs to the last request of the client's current attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum Message {
     /// The acquire succeeded.
@@ -107,6 +107,7 @@ impl Message {
 pub(super) struct PendingPushes {
     /// The ticket and the token of each grant.
     pub(super) granted: List<(u8, u8), 4>,
+    /// Whether a [`Message::Free`] arrived.
     pub(super) free: bool,
 }
 
@@ -132,7 +133,8 @@ pub(super) enum Phase {
         request_age: u8,
         ticket: u8,
     },
-    /// The client believes that it holds the lock. `renewing` is the age of the renewal in flight.
+    /// The client believes that it holds the lock for `left` more ticks. `renewing` is the age of the renewal in
+    /// flight.
     Holding {
         left: u8,
         renewing: Option<u8>,
@@ -168,7 +170,7 @@ impl Client {
     }
 }
 
-/// The number of faults of each kind that may still happen.
+/// How many faults of each kind can still be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Faults {
     /// A connection breaks. Messages to the client are lost. Requests in flight may still arrive, even after those sent
@@ -196,7 +198,7 @@ impl Hash for Names {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-/// The server, the network and the clients at one moment. All times are relative to it.
+/// The server, the network and the clients at one moment. All times are relative to that moment.
 #[derive(Debug, Clone, Hash)]
 pub struct State {
     pub(super) lock: Option<Lock>,
@@ -206,11 +208,11 @@ pub struct State {
     /// The server's clock was set back, so a timestamp would be smaller than the tokens and tickets already issued.
     pub(super) is_clock_behind: bool,
     pub(super) clients: List<Client, 3>,
-    /// The token of the last holder.
+    /// The highest token of any holder so far, which is the last holder's token.
     pub(super) highest: u8,
     /// An acquire arrived over a broken connection. Its attempt may have ended, so the key may stay until it expires.
     pub(super) had_stray_acquire: bool,
-    /// How many more faults of each kind may happen.
+    /// How many more faults of each kind can be injected.
     pub(super) left: Faults,
     pub(super) total_faults_left: u8,
     pub(super) names: Names,
@@ -324,7 +326,7 @@ impl State {
         }
     }
 
-    fn id(&self, id: Id) -> String {
+    fn format_id(&self, id: Id) -> String {
         format!("{}{}", self.name(id.client), id.attempt)
     }
 }
@@ -337,16 +339,17 @@ impl fmt::Debug for Request {
 
 /// Formats the state as `server | clients`. Tokens and tickets appear as their ranks.
 ///
-/// The key is `owner#token ticks_left`, and a queue entry is `id@ticket ticks_left`. Each client shows its phase and
-/// its messages in flight: `>` to the server, `~` to the server over a broken connection, `<` from the server.
+/// The lock appears as `owner#token ticks_left`, and a queue entry as `id@ticket ticks_left`. Each client shows its
+/// phase and its messages in flight: `>` to the server, `~` to the server over a broken connection, `<` from the
+/// server.
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.lock {
-            Some(lock) => write!(f, "{}#{} {}", self.id(lock.owner), lock.token, lock.left)?,
+            Some(lock) => write!(f, "{}#{} {}", self.format_id(lock.owner), lock.token, lock.left)?,
             None => write!(f, "free")?,
         }
         for entry in self.queue.iter() {
-            write!(f, ", {}@{} {}", self.id(entry.id), entry.ticket, entry.left)?;
+            write!(f, ", {}@{} {}", self.format_id(entry.id), entry.ticket, entry.left)?;
         }
         let mut clients: Vec<_> = self.names.0.into_iter().zip(self.clients.iter()).collect();
         clients.sort_by_key(|(name, _)| *name);

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// The mode of an application lock.
 ///
-/// Clients can request the first five. The last two arise when one owner has requested two different modes.
+/// Clients can request the first five variants. The last two arise when one owner has requested two different modes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Mode {
     /// `IntentShared`.
@@ -97,6 +97,7 @@ impl Mode {
         }
     }
 
+    /// Returns a number that sorts the modes in the order of [`Self::ALL`].
     fn rank(self) -> u8 {
         self.parts()
     }

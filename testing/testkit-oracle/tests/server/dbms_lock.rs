@@ -9,7 +9,9 @@ use pilotman_testkit_oracle::dbms_lock::{Ended, Entry, Lock, LockTable, MAXWAIT,
 
 const LOCK: Lock<'static> = Lock::Id(1);
 const OTHER_LOCK: Lock<'static> = Lock::Id(2);
+/// The shared mode. The modes are numbered from 1: NL, SS, SX, S, SSX, X.
 const S: i64 = 4;
+/// The exclusive mode.
 const X: i64 = 6;
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -119,11 +121,11 @@ fn conversions_are_served_first_then_requests_in_order() {
     let (writer, reader) = (table.open(), table.open());
     table.request(writer, LOCK, S, 0, false).unwrap();
     table.request(reader, LOCK, S, 0, false).unwrap();
-    let wait = |sid, mode, converts| {
+    let wait = |sid, mode, is_conversion| {
         let waiting_table = Arc::clone(&table);
         let before = waiting(&table).len();
         let thread = thread::spawn(move || {
-            if converts {
+            if is_conversion {
                 waiting_table.convert(sid, LOCK, mode, MAXWAIT)
             } else {
                 waiting_table.request(sid, LOCK, mode, MAXWAIT, false)
@@ -133,20 +135,20 @@ fn conversions_are_served_first_then_requests_in_order() {
         thread
     };
     let (first, second) = (table.open(), table.open());
-    let first_waits = wait(first, X, false);
-    let second_waits = wait(second, S, false);
+    let first_wait = wait(first, X, false);
+    let second_wait = wait(second, S, false);
     assert_eq!(table.request(table.open(), LOCK, S, 0, false), Ok(TIMEOUT), "a new request doesn't overtake waiters");
-    let writer_waits = wait(writer, X, true);
+    let writer_wait = wait(writer, X, true);
     assert_eq!(held(&table, writer), [Some(Mode::S)], "a session keeps its mode while waiting to convert");
     assert_eq!(table.release(reader, LOCK), Ok(SUCCESS));
-    assert_eq!(writer_waits.join().unwrap(), Ok(SUCCESS));
+    assert_eq!(writer_wait.join().unwrap(), Ok(SUCCESS));
     assert_eq!(held(&table, writer), [Some(Mode::X)]);
     assert_eq!(waiting(&table), [first, second]);
     assert_eq!(table.release(writer, LOCK), Ok(SUCCESS));
-    assert_eq!(first_waits.join().unwrap(), Ok(SUCCESS));
+    assert_eq!(first_wait.join().unwrap(), Ok(SUCCESS));
     assert_eq!(waiting(&table), [second]);
     assert_eq!(table.convert(first, LOCK, S, 0), Ok(SUCCESS), "a weaker mode lets others in");
-    assert_eq!(second_waits.join().unwrap(), Ok(SUCCESS));
+    assert_eq!(second_wait.join().unwrap(), Ok(SUCCESS));
 }
 
 #[test]

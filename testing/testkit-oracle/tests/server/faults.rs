@@ -21,7 +21,8 @@ const CLIENTS: usize = 8;
 /// An upper bound on the length of the replies that these tests cut, in bytes.
 const MAX_REPLY_LENGTH: usize = 2000;
 
-/// Makes the call that produces this kind of reply, and returns whether the result is correct.
+/// Makes the call that produces this kind of reply, and returns whether the result is correct. The session must
+/// already hold the lock, so the correct answer to a request is 4 (already owned).
 fn call(connection: &mut Connection, reply: Reply, handle: &str) -> Result<bool, Error> {
     match reply {
         Reply::Execute => request(connection, handle, X, 0).map(|answer| answer == 4),
@@ -60,8 +61,8 @@ fn map_concurrently<T: Send + 'static>(numbers: impl IntoIterator<Item = usize>,
 #[test]
 fn a_login_that_is_cut_is_an_error() {
     let stand_in = StandIn::start().unwrap();
-    // Each range of byte counts extends past the end of its reply. A cut after a complete reply also fails the login,
-    // except after the last reply.
+    // Each range of byte counts extends past the end of its reply. Cutting the connection after a complete reply also
+    // fails the login, unless that reply was the last one.
     for (reply, counts) in [
         (Reply::Accept, 0..50),
         (Reply::Protocol, 0..120),
@@ -75,6 +76,7 @@ fn a_login_that_is_cut_is_an_error() {
             match log_in(&stand_in) {
                 Err(error) => assert!(matches!(error.kind(), ErrorKind::DeadConnection), "{reply:?} {count}: {error}"),
                 Ok(_) => {
+                    // The last reply is longer than 300 bytes.
                     assert!(count > 300, "{reply:?} {count}");
                     has_logged_in = true;
                     break;
@@ -143,8 +145,8 @@ fn stall_reply(reply: Reply, count: usize) -> bool {
 
 #[test]
 fn stalled_reply_fails_the_call_and_closes_the_connection() {
-    // The reply to a statement is about 60 bytes long, and the others about 13. Each range includes the length of its
-    // reply. A call may succeed only if its reply is complete.
+    // The reply to a statement is about 60 bytes long, and the other replies are about 13. Each reply's exact length
+    // lies within its range. A call must fail unless its reply is complete.
     for (reply, lengths) in [(Reply::Execute, 50..90), (Reply::Ping, 12..20), (Reply::Transaction, 12..20)] {
         let is_whole = match reply {
             Reply::Execute => map_concurrently(0..lengths.end, |count| stall_reply(Reply::Execute, count)),
@@ -164,11 +166,11 @@ fn late_reply_is_never_mistaken_for_another() {
         let (handle, _) = first_request(&connection, "name", X, 0).unwrap();
         connection.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
         stand_in.inject(Reply::Execute, Fault::Stall(count));
-        let thawing = Arc::clone(&stand_in);
+        let shared_stand_in = Arc::clone(&stand_in);
         // Thaw while the driver waits for the answer to its interrupt, if the machine isn't too busy.
         let thaw = thread::spawn(move || {
             thread::sleep(SHORT_TIMEOUT + SHORT_TIMEOUT / 2);
-            thawing.thaw();
+            shared_stand_in.thaw();
         });
         let result = within(LONG_TIMEOUT, move || {
             let first = call(&mut connection, Reply::Execute, &handle);
@@ -200,7 +202,7 @@ fn a_call_that_takes_too_long_is_interrupted() {
     let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
     for round in 0..2 {
-        // The same timeout applies again to the reply to the interrupt.
+        // The answer to the interrupt must also arrive within this timeout, so don't make it too short.
         waiter.set_call_timeout(Some(Duration::from_secs(3))).unwrap();
         let error = request(&waiter, &handle, X, 32_767).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::CallTimeoutExceeded), "{error}");
@@ -294,17 +296,17 @@ fn frozen_server_fails_calls_and_hangs_logins_and_logoffs() {
     let stand_in = Arc::new(StandIn::start().unwrap());
     let connection = connect(&stand_in);
     first_request(&connection, "name", X, 0).unwrap();
-    let dropped = connect(&stand_in);
+    let idle = connect(&stand_in);
     connection.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
-    dropped.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
+    idle.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
     stand_in.freeze();
     assert!(matches!(connection.ping().unwrap_err().kind(), ErrorKind::UnableToRecover));
     // The driver has closed the socket, so this drop doesn't hang.
     drop(connection);
     // This drop hangs, because the driver clears the call timeout before it logs off.
-    let dropping = thread::spawn(move || drop(dropped));
-    let logging_in = Arc::clone(&stand_in);
-    let login = thread::spawn(move || log_in(&logging_in).map(drop));
+    let dropping = thread::spawn(move || drop(idle));
+    let shared_stand_in = Arc::clone(&stand_in);
+    let login = thread::spawn(move || log_in(&shared_stand_in).map(drop));
     thread::sleep(Duration::from_secs(2));
     assert!(!dropping.is_finished() && !login.is_finished());
     assert_eq!(stand_in.locks().len(), 1, "a frozen server keeps its locks");

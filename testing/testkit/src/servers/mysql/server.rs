@@ -103,7 +103,7 @@ impl MySql {
         format!("mysql://{ADMIN}:{ADMIN_PASSWORD}@127.0.0.1:{}/{DATABASE}", self.port)
     }
 
-    /// Returns whether the server is MariaDB or MySQL.
+    /// Returns the server's flavour: MariaDB or MySQL.
     pub fn flavour(&self) -> Flavour {
         self.programs.flavour
     }
@@ -252,7 +252,7 @@ fn spawn_server(
         "--innodb-flush-log-at-trx-commit=2",
         "--innodb-flush-method=nosync",
         "--skip-log-bin",
-        // Let tests see holders and waiters.
+        // These two options let tests see holders and waiters.
         "--performance-schema=ON",
         "--performance-schema-instrument=wait/lock/metadata/sql/mdl=ON",
     ]);
