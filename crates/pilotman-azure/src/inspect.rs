@@ -21,8 +21,9 @@ use crate::tokens;
 
 /// How long a caller-supplied client may take to break a lease, including its own retries.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the service refuses new leases after a caller-supplied client breaks one. It exceeds [`BREAK_TIMEOUT`], so
-/// that the client's retries can't break the next holder's lease, unless the holder ends the period early by releasing.
+/// How long the service refuses new leases after a caller-supplied client breaks one. This period exceeds
+/// [`BREAK_TIMEOUT`], so that the client's retries can't break the next holder's lease. That protection ends early if
+/// the old holder releases its lease.
 const BREAK_PERIOD: Duration = Duration::from_secs(3);
 const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -31,8 +32,8 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
     if !store.is_ready() {
         store.prepare().await?;
     }
-    // Query a nonexistent blob. Every credential that can lock has permission to do that, but some lack permission to
-    // read the container's properties.
+    // Query a nonexistent blob. Every credential that can acquire locks is allowed to do that, whereas some
+    // credentials are not allowed to read the container's properties.
     let name = store.single_blob_name().map_or_else(|| store.probe_blob_name(), str::to_owned);
     let answer = match store.blob_by_raw_name(name.clone()) {
         Some(blob) => retry(store, || blob.properties()).await.answer,
@@ -99,8 +100,8 @@ fn holder(properties: &Properties) -> Holder {
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
-    // If holders write their names to the blob, its ETag tells them apart. The ETag of any other blob changes with the
-    // content and not with the holder.
+    // If holders write their names to the blob, each holder has a different ETag. Otherwise the ETag changes only with
+    // the content, so it can't tell holders apart.
     holder.owner += &match (properties.records_owner(), tokens::last_token(properties)) {
         (true, _) => format!("; ETag {}", failure::printable(properties.etag.trim_matches('"'))),
         (false, Some(token)) => {
@@ -161,11 +162,12 @@ fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
 /// given and doesn't include the current holder.
 pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let Some(before) = properties(store, blob).await?.filter(Properties::is_leased) else { return Ok(Vec::new()) };
-    let target = holder(&before);
-    if selected.is_some_and(|selected| !target.is_among(selected)) {
+    let old_holder = holder(&before);
+    if selected.is_some_and(|selected| !old_holder.is_among(selected)) {
         return Ok(Vec::new());
     }
     let answer = break_lease(store, blob, &before.etag).await;
+    // With a caller-supplied client, the lease ends only after `BREAK_PERIOD`. Wait for that.
     let is_breaking = |current: Properties| current.lease == Some(LeaseState::Breaking);
     while store.has_supplied_client()
         && let Some(environment) = store.environment()
@@ -173,14 +175,15 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&
     {
         Sleep::new(environment.clock.clone(), BREAK_POLL_INTERVAL).await;
     }
-    let Err(error) = answer else { return Ok(vec![target]) };
+    let Err(error) = answer else { return Ok(vec![old_holder]) };
     if failure::is_changed(&error) || failure::is_missing_blob(&error) || failure::is_lease_lost(&error) {
         return Ok(Vec::new());
     }
-    let has_ended =
-        |current: Option<Properties>| current.is_none_or(|current| !current.is_leased() || holder(&current) != target);
+    let has_ended = |current: Option<Properties>| {
+        current.is_none_or(|current| !current.is_leased() || holder(&current) != old_holder)
+    };
     match failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
-        true => Ok(vec![target]),
+        true => Ok(vec![old_holder]),
         false => Err(store.request_error("can't break the lease", &error)),
     }
 }

@@ -10,7 +10,7 @@ use pilotman::blocking::Locks;
 
 use crate::args::Kind;
 
-/// The backends whose locks are on this machine. Their kinds are also their URL schemes.
+/// The backends whose locks are on this machine. Each entry is both a `backend_kind()` and a URL scheme.
 pub(crate) const LOCAL_BACKENDS: [&str; 3] = ["file", "memory", "os"];
 
 /// The total time for the requests after a job: recording its end, releasing the lock and closing the connection.
@@ -29,6 +29,7 @@ pub(crate) struct Connection {
     close_timeout: Cell<Duration>,
     /// What is left of [`CLEANUP_TIMEOUT`].
     cleanup_time_left: Cell<Duration>,
+    /// Whether a cleanup step was dropped because no thread could start.
     lacked_thread: Cell<bool>,
 }
 
@@ -112,8 +113,8 @@ impl Drop for Connection {
     fn drop(&mut self) {
         let locks = self.locks.clone();
         if self.clean_up(self.close_timeout.get(), move || locks.close()).is_none() && self.lacked_thread() {
-            // A release may be running in the background, and exiting would cut it short. Nothing reports when it ends,
-            // so wait for the rest of the cleanup time.
+            // A release may be running in the background, and exiting would cut it short. Nothing reports when the
+            // release ends, so wait for the rest of the cleanup time.
             thread::sleep(self.cleanup_time_left.get());
         }
     }
@@ -124,7 +125,8 @@ pub(crate) fn is_local(locks: &Locks) -> bool {
     LOCAL_BACKENDS.contains(&locks.backend_kind())
 }
 
-/// Returns the result of `work`, or `None` after `limit`. The work then continues in the background.
+/// Returns the result of `work`, or `None` if it takes longer than `limit`. The work then continues in the background.
+/// Also returns `None` if no thread can start.
 pub(crate) fn run_with_timeout<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,

@@ -1,7 +1,7 @@
 //! A backend that injects faults between the engine and another backend.
 //!
 //! [`Faulty`] forwards every call to the inner backend. It hides whether that backend is local, so the engine treats it
-//! like a server. Use [`Faults`] to set an operation's fault at any time, and to read the call log.
+//! like a server. Use [`Faults`] to inject a fault into an operation at any time, and to read the call log.
 //!
 //! ```
 //! use pilotman_conformance::faults::{Faulty, Operation};
@@ -93,7 +93,8 @@ impl Operation {
 enum Fault {
     /// The call hangs, and is only forwarded once the fault is healed.
     Hang,
-    /// The call fails without being forwarded, either a number of times or until the fault is healed.
+    /// The call fails without being forwarded. The number says how many calls fail; with `None`, all fail until the
+    /// fault is healed.
     Fail(Error, Option<usize>),
     /// The call is forwarded after this delay.
     Delay(Duration),
@@ -178,7 +179,7 @@ impl Faults {
     }
 
     /// Ends the running calls with this error, like a server that kills queries or sessions. Later calls are forwarded.
-    /// It doesn't end renewals, releases and abandons, nor calls that another fault is holding back.
+    /// Calls of `renew`, `release` and `abandon` are not interrupted. Nor are calls that another fault is holding back.
     pub fn interrupt(&self, error: Error) {
         self.0.interruption.send_replace(Some(error));
     }
@@ -252,7 +253,7 @@ impl Faults {
         lock(&self.0.log).push(Call { at, operation, ids });
     }
 
-    /// Applies any fault before a call is forwarded. Returns how long to delay the reply, or `None` to drop it.
+    /// Applies any fault before a call is forwarded. Returns the reply's delay, or `None` to drop the reply.
     async fn apply_fault(&self, operation: Operation) -> Result<Option<Duration>> {
         let mut version = self.0.version.subscribe();
         loop {
@@ -378,7 +379,7 @@ impl Faulty {
     }
 
     /// Enables [`Backend::direct`], so that attempts and releases run in the caller's own task. The inner backend must
-    /// be local, or support `direct` too.
+    /// either be local or support `direct` itself.
     #[must_use]
     pub fn made_by_callers(mut self) -> Self {
         self.is_direct = true;
@@ -510,7 +511,7 @@ impl Backend for Faulty {
             };
             let mut result = self.faults.batch(Operation::Release, ids(holds), release).await;
             if self.waiting.is_some_and(|waiting| waiting != Waiting::Queue) {
-                // The backend has no queue, so report other waiters. The engine then lets them try first.
+                // Without a queue, always claim that others are waiting. The engine then lets them try first.
                 for released in result.iter_mut().flatten() {
                     if let Released::Free { others_wait } = released {
                         *others_wait = true;
@@ -578,7 +579,7 @@ impl Backend for Faulty {
                 self.inner.close().await;
                 Ok(())
             };
-            // `close` can't return an error, so an injected failure just skips it.
+            // `close` can't return an error, so an injected failure just skips the inner backend's `close`.
             let _ = self.faults.call(Operation::Close, Vec::new(), close).await;
         })
     }

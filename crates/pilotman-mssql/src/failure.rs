@@ -73,7 +73,8 @@ impl Failure {
     /// Returns whether the session has ended.
     pub(crate) fn ends_session(&self) -> bool {
         match self {
-            // The session was killed or can't be restored, or the server is shutting down.
+            // The listed numbers mean that the session was killed or can't be restored, or that the server is shutting
+            // down.
             Self::Server { number, class, .. } => *class >= FATAL_CLASS || [596, 3980, 6005, 18456].contains(number),
             _ => true,
         }
@@ -92,7 +93,7 @@ impl Failure {
     /// Returns whether the login lacks a permission.
     pub(crate) fn is_denied(&self) -> bool {
         // These errors deny EXECUTE, SELECT, CREATE, KILL, the use of a schema, or viewing server or database state.
-        // One of them (15151) reports an object that the login can't see.
+        // Error 15151 is the exception: it reports an object that the login can't see.
         matches!(self.number(), Some(229 | 262 | 297 | 300 | 371 | 2760 | 6102 | 15151 | 15247))
     }
 }
@@ -213,7 +214,7 @@ fn broken_connection_error(host: &str, failure: Failure) -> Error {
     .with_source(source)
 }
 
-/// Returns a server's message, escaped and shortened, because it may quote whole statements.
+/// Escapes a server's message, and shortens it because it can quote whole statements.
 pub(crate) fn printable(message: &str) -> String {
     message.chars().take(200).flat_map(char::escape_debug).collect()
 }

@@ -39,7 +39,7 @@ pub(crate) struct Socket {
 pub(crate) struct Traffic {
     state: AtomicU8,
     changed: Notify,
-    /// Whether the request is a wait, and the driver has seen nothing of its reply.
+    /// Whether the request is a wait whose reply the driver has not yet begun to read.
     is_waiting: AtomicBool,
     /// Whether the server still has to acknowledge a cancellation.
     is_cancelling: AtomicBool,
@@ -66,7 +66,7 @@ impl Traffic {
         self.changed.notify_waiters();
     }
 
-    /// Waits until the server has sent a part of the reply early, which is how a wait announces its grant.
+    /// Waits until the server has sent a part of the reply early. The server does that to announce a grant.
     pub(crate) async fn partial_reply(&self) {
         self.wait_for_state(PARTIAL).await;
     }
@@ -86,8 +86,8 @@ impl Traffic {
         self.is_cancelling.load(Ordering::Acquire)
     }
 
-    /// Waits until the request was sent and no reply has begun. Only then can the request be cancelled, because the
-    /// driver is not in the middle of a message.
+    /// Waits for the state in which the request has been sent but no reply has begun. The request can be cancelled only
+    /// in that state, because the driver is then not in the middle of a message.
     pub(crate) async fn awaiting_reply(&self) {
         self.wait_for_state(SENT).await;
     }
@@ -145,7 +145,7 @@ pub(crate) fn closed(stream: Arc<TcpStream>, clock: Arc<dyn Clock>) -> BoxFuture
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}
             }
-            // Only some systems report a closed connection while data is still unread.
+            // Unread data keeps `peek` from seeing a close. Some systems report the close through the readiness flags.
             match stream.ready(Interest::READABLE).await {
                 Ok(ready) if !ready.is_read_closed() => Sleep::new(clock.clone(), UNREAD_CHECK_INTERVAL).await,
                 _ => return,
@@ -209,7 +209,7 @@ mod tests {
         (Socket::new(client.unwrap()), accepted.unwrap().0)
     }
 
-    /// Polls a future once.
+    /// Polls a future once, and returns whether it has completed.
     async fn is_done(work: impl Future<Output = ()>) -> bool {
         let mut work = pin!(work);
         std::future::poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx).is_ready())).await

@@ -72,12 +72,12 @@ impl AccessControl {
         if !is_valid_scheme {
             return Err(bad("has no valid scheme"));
         }
-        // A certificate subject may contain spaces and commas.
+        // Accept spaces and commas inside the id, because a certificate subject can contain them.
         if id.chars().any(char::is_control) || id != id.trim() || scheme == "world" && id != "anyone" {
             return Err(bad("has an invalid id"));
         }
-        let known = |letter: &char| PERMISSION_LETTERS.iter().any(|(known, _)| known == letter);
-        if letters.is_empty() || !letters.chars().all(|letter| known(&letter)) {
+        let is_known = |letter: &char| PERMISSION_LETTERS.iter().any(|(known, _)| known == letter);
+        if letters.is_empty() || !letters.chars().all(|letter| is_known(&letter)) {
             return Err(bad("has unknown permissions"));
         }
         let permissions =

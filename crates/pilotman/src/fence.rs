@@ -1,9 +1,10 @@
 //! Fenced writes: a resource rejects a write once a newer lock holder has written. Each kind of resource has a module.
 //!
 //! A paused holder can resume after it has lost its lock. The lock can't stop its writes, but the resource can: before
-//! you write, ask it to **admit** the guard's [`Fence`](crate::Fence) (its fencing token and lock name). The resource
-//! refuses if it has seen a newer fence. These modules implement that check for databases, Redis, files and blobs. The
-//! resource need not be the lock backend. If your own service is the resource, use [`FenceGate`](crate::FenceGate).
+//! you write, ask the resource to **admit** the guard's [`Fence`](crate::Fence) (its fencing token and lock name). The
+//! resource refuses if it has seen a newer fence. These modules implement that check for databases, Redis, files and
+//! blobs. The resource need not be the lock backend. If your own service is the resource, use
+//! [`FenceGate`](crate::FenceGate).
 //!
 //! A database needs the table `pilotman_fence`. To create it, call `create_table` in that database's module once.
 //!

@@ -5,6 +5,7 @@ use crate::database::OraError;
 #[derive(Debug)]
 pub(crate) enum Sql {
     Block(Vec<Statement>),
+    /// The name and expression of each column.
     Select(Vec<(String, Expression)>),
 }
 
@@ -36,6 +37,7 @@ pub(crate) enum Expression {
 pub(crate) struct Call {
     /// The routine's name in upper case, without "SYS.".
     pub(crate) routine: String,
+    /// The arguments. A named one (`name => value`) comes with its parameter's name.
     pub(crate) arguments: Vec<(Option<String>, Expression)>,
 }
 
@@ -55,7 +57,7 @@ const SYMBOLS: [&str; 8] = [":=", "=>", "(", ")", ",", ";", ".", "="];
 pub(crate) fn parse(sql: &str) -> Result<Sql, OraError> {
     let mut parser = Parser { tokens: tokens(sql)?, position: 0, binds: Vec::new(), variables: Vec::new() };
     let sql = if parser.eat_word("SELECT") { parser.select()? } else { parser.block()? };
-    parser.end()?;
+    parser.expect_end()?;
     Ok(sql)
 }
 
@@ -95,8 +97,8 @@ fn tokens(sql: &str) -> Result<Vec<Token>, OraError> {
     Ok(tokens)
 }
 
-/// Parses the quoted text at the start of `rest`. Returns the text and the bytes consumed. A doubled quote is an
-/// escape.
+/// Parses the quoted text at the start of `rest`. Returns the text and the number of bytes consumed. A doubled quote
+/// stands for one quote character.
 fn quoted(rest: &str, quote: char) -> Result<(String, usize), OraError> {
     let mut text = String::new();
     let mut chars = rest.char_indices().skip(1).peekable();
@@ -159,7 +161,7 @@ impl Parser {
         }
     }
 
-    fn end(&self) -> Result<(), OraError> {
+    fn expect_end(&self) -> Result<(), OraError> {
         if self.position == self.tokens.len() { Ok(()) } else { Err(self.unexpected()) }
     }
 

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-/// The user id and group id of `nobody` on Linux, used if `/etc/passwd` has no such entry.
+/// The usual user id and group id of `nobody` on Linux, used if `/etc/passwd` has no entry for that user.
 const NOBODY: (u32, u32) = (65534, 65534);
 
 /// Returns the user and group to run servers as, or `None` if this process is not root and needn't switch users.
@@ -33,7 +33,7 @@ pub(crate) fn drop_privileges(command: &mut Command, directory: &Path) {
     }
 }
 
-/// Creates a directory that belongs to the server's user. That user must have access to its parents.
+/// Creates a directory that belongs to the server's user. That user needs access to the parent directories.
 pub(crate) fn make_directory(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     change_owner(directory)

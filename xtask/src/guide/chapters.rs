@@ -55,7 +55,7 @@ fn from_root(source: &Path) -> PathBuf {
     normalize(&Path::new("docs").join(source))
 }
 
-/// Returns a page's name in the book, which has no subdirectories. A crate's `README.md` is named after the crate.
+/// Returns a page's file name in the book. The book has no subdirectories, so a `README.md` is named after its crate.
 fn page_name(source: &Path) -> String {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     match (name(source).as_str(), source.parent()) {
@@ -90,7 +90,7 @@ fn page_for_docs_rs_link<'a>(link: &str, page_names: &'a BTreeMap<PathBuf, Strin
     page_names.values().find(is_named).map(String::as_str)
 }
 
-/// Applies `rewrite` to the target of each link outside of code. If it returns `None`, the link becomes plain text.
+/// Applies `rewrite` to the target of each link outside of code. If the result is `None`, the link becomes plain text.
 fn relink(text: &str, rewrite: impl Fn(&str) -> Option<String>) -> String {
     let mut new = text.to_owned();
     for separator in link_separators(text).into_iter().rev() {

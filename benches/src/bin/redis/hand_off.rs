@@ -1,5 +1,5 @@
-//! Measures hand-offs among 4 processes with 4 tasks each. The baseline is 16 connections that block on a one-element
-//! list.
+//! Measures hand-offs among 4 processes with 4 tasks each. The baseline is 16 connections that use a one-element Redis
+//! list as a lock: a blocking pop acquires it, and a push releases it.
 
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ fn measure_with_hold_time(prefix: &str, nodes: usize, hold_time: Duration) -> Re
     let servers = server::start(nodes)?;
     servers[0].command(&["RPUSH", LIST, "token"])?;
     let ports = server::ports(&servers);
+    // `usize::MAX` means no limit on the number of rounds.
     let work = |side: Side, ports: &[u16]| side.work(ports.to_vec(), TASKS, hold_time, RUN_DURATION, usize::MAX);
     let (mut list, mut ours) = (Runs::default(), Runs::default());
     for _ in 0..RUNS {

@@ -29,14 +29,14 @@ pub(crate) fn measure(nodes: usize, suffix: &'static str) -> Result<(), Failure>
 async fn measure_single_task(ports: Vec<u16>, suffix: &str) -> Result<(), Failure> {
     let locks = ours::locks(&ports).await?;
     let mutex = locks.mutex("pair");
-    let mut bare = Bare::for_keys(&ports, &["bare".to_owned()]).await?.remove(0);
+    let mut bare_lock = Bare::for_keys(&ports, &["bare".to_owned()]).await?.remove(0);
     let (mut bare_us, mut try_acquire_times, mut acquire_times) =
         (Vec::new(), Comparison::default(), Comparison::default());
     for round in 0..=ROUNDS {
         let bare = {
             let start = Instant::now();
             for _ in 0..PAIRS_PER_ROUND {
-                bare.pair().await?;
+                bare_lock.pair().await?;
             }
             micros_per_pair(start, PAIRS_PER_ROUND)
         };
@@ -75,11 +75,11 @@ async fn measure_concurrent_tasks(ports: Vec<u16>, suffix: &str) -> Result<(), F
     let (mut ratios, mut bare_us, mut ours_us) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..=ROUNDS {
         let bare;
-        (bare, bare_locks) = time_concurrently(bare_locks.into_iter().map(|mut bare| async move {
+        (bare, bare_locks) = time_concurrently(bare_locks.into_iter().map(|mut bare_lock| async move {
             for _ in 0..PAIRS_PER_TASK {
-                bare.pair().await?;
+                bare_lock.pair().await?;
             }
-            Ok(bare)
+            Ok(bare_lock)
         }))
         .await?;
         let (ours, _) = time_concurrently((0..TASKS).map(|task| our_pairs(locks.clone(), task))).await?;
@@ -104,8 +104,8 @@ async fn our_pairs(locks: Locks, task: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs all tasks concurrently. Returns the elapsed microseconds divided by the total number of pairs, and the tasks'
-/// results.
+/// Runs all tasks concurrently. Returns the time per pair (the elapsed microseconds divided by the pairs of all tasks)
+/// and the tasks' results.
 async fn time_concurrently<F, T>(work: impl Iterator<Item = F> + Send) -> Result<(f64, Vec<T>), Failure>
 where
     F: Future<Output = Result<T, Failure>> + Send + 'static,

@@ -12,8 +12,8 @@ use crate::exit::Failure;
 pub(crate) fn open(number: i32) -> Result<File, Failure> {
     let failed = |error: std::io::Error| Failure::usage(format!("--status-fd {number}: {error}"));
     #[expect(unsafe_code, reason = "a number from the command line becomes a descriptor")]
-    // SAFETY: nothing here closes an inherited descriptor. Its first use duplicates it, which fails if the descriptor
-    // is not open.
+    // SAFETY: nothing here closes an inherited descriptor. The first operation on this one is a duplication, which
+    // fails if the descriptor is not open.
     let inherited = unsafe { BorrowedFd::borrow_raw(number) };
     let duplicate = inherited.try_clone_to_owned().map_err(failed)?;
     if number > 2 {

@@ -27,7 +27,7 @@ enum Origin {
 }
 
 impl Reloadable {
-    /// Refers to the file at `path`, which may have at most `max_size` bytes. `option` is the URL option to name in
+    /// Refers to the file at `path`, which must not exceed `max_size` bytes. `option` is the URL option to name in
     /// errors. A pipe, such as `/dev/stdin`, is read only once.
     pub fn file(option: &'static str, path: String, max_size: u64) -> Self {
         let is_pipe = fs::metadata(&path).is_ok_and(|found| !found.is_file() && !found.is_dir());
@@ -38,7 +38,8 @@ impl Reloadable {
         Self { option, origin: Origin::Variable(name), last_content: Arc::default() }
     }
 
-    /// Returns the current content, or `Misconfigured` if it has never been readable.
+    /// Returns the current content, or else the last readable content. Fails with `Misconfigured` if the file or
+    /// variable has never been readable.
     pub fn read(&self) -> Result<Vec<u8>> {
         let last_content = lock(&self.last_content).clone();
         if let (Origin::File { is_pipe: true, .. }, Some(last_content)) = (&self.origin, &last_content) {

@@ -44,6 +44,7 @@ impl IoThread {
 /// Returns the I/O thread, starting it on first use. The thread runs until the process exits.
 pub(super) fn thread() -> Result<Arc<IoThread>> {
     static THREAD: Mutex<Option<(u32, Arc<IoThread>)>> = Mutex::new(None);
+    // The generation changes after a `fork`. The child has no I/O thread, so it must start its own.
     let generation = crate::fork::generation();
     let mut current = lock(&THREAD);
     if let Some((started_in_generation, thread)) = &*current

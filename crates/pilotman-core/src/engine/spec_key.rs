@@ -1,5 +1,5 @@
 //! Hash map keys that identify a lock by name, primitive and options. A key points to the lock's spec instead of
-//! copying these.
+//! copying those three values.
 
 use std::borrow::Borrow;
 use std::hash::{Hash, Hasher};

@@ -8,14 +8,14 @@ use tokio::task::JoinSet;
 use crate::common::{locks, locks_with, options, until, with_timeout};
 use crate::fake::Database;
 
-const NAMES: u64 = 8;
+const NAME_COUNT: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dropped_acquires_leave_no_lock() {
     let database = Database::start();
     let (one, other) = (locks_with(&database, options().application_name("dropped")), locks(&database));
     let mut holders = JoinSet::new();
-    for nth in 0..NAMES {
+    for nth in 0..NAME_COUNT {
         holders.spawn(hold_repeatedly(other.clone(), nth));
     }
     let (mut granted, mut abandoned) = (0, 0);
@@ -29,7 +29,7 @@ async fn dropped_acquires_leave_no_lock() {
     println!("{granted} were granted, {abandoned} were dropped");
     assert!(abandoned > 0, "all {granted} were granted");
     until("nothing is held or waited for", || database.locks.entries().is_empty()).await;
-    for nth in 0..NAMES {
+    for nth in 0..NAME_COUNT {
         let guard = with_timeout("the lock is free", other.mutex(name(nth)).acquire()).await.unwrap();
         guard.release().await.unwrap();
     }
@@ -44,6 +44,7 @@ async fn dropped_reads_writes_and_upgrades_leave_no_lock() {
     let locks = locks(&database);
     for nth in 0..120u64 {
         let lock = locks.rw_lock("shared");
+        // Spread the delays evenly over 0 to 50 ms, as `acquire_and_drop` does over 0 to 40 ms.
         let drop_after = Duration::from_micros(nth * 618_034 % 1_000_000 / 20);
         let work = async {
             match nth % 3 {
@@ -63,7 +64,7 @@ async fn dropped_reads_writes_and_upgrades_leave_no_lock() {
 }
 
 fn name(nth: u64) -> String {
-    format!("dropped-{}", nth % NAMES)
+    format!("dropped-{}", nth % NAME_COUNT)
 }
 
 /// Drops an acquire after a varying time. If it succeeds before then, drops its guard at once. Returns whether the lock

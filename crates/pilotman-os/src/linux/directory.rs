@@ -10,7 +10,8 @@ use rustix::io::Errno;
 
 use super::failure::{failed, unusable};
 
-/// The mode of a new directory for a shared table: every user can create the table, and only its owner can remove it.
+/// The mode of a new directory for a shared table. Every user can create the table, and the sticky bit keeps other
+/// users from removing it.
 const SHARED_MODE: u32 = 0o1777;
 /// The mode of missing parent directories of a shared table.
 const PARENT_MODE: u32 = 0o755;
@@ -62,8 +63,10 @@ fn create_all(path: &Path, mode: u32, parent_mode: u32) -> Result<(), Errno> {
     }
 }
 
-/// Creates one directory. Unless it is private, it appears atomically with its final mode, regardless of the umask,
-/// because another user may open it at any moment. Succeeds if another process created it first.
+/// Creates one directory with this mode, regardless of the umask. Succeeds if another process created it first.
+///
+/// Another user might open a non-private directory at any moment. So such a directory gets its mode under a temporary
+/// name, and is then renamed.
 fn create_one(path: &Path, mode: u32) -> Result<(), Errno> {
     if mode == PRIVATE_MODE {
         return match rustix::fs::mkdir(path, Mode::RWXU) {

@@ -1,7 +1,7 @@
-//! Kills processes while they hold, wait, acquire and release: no two holders overlap, no waiter hangs, and no permit
-//! is lost.
+//! Kills processes while they hold, wait, acquire and release. Checks that no two holders overlap, no waiter hangs, and
+//! no permit is lost.
 //!
-//! The default run is short. `cargo xtask faults os` makes a long one.
+//! By default, the tests are short. `cargo xtask faults os` runs them with more kills.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,12 @@ use pilotman_os::{OsBackend, OsOptions};
 /// A limit for steps that take a millisecond on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WORKERS: usize = 4;
+// The environment variables that a worker process receives.
 const WORKER_NUMBER: &str = "PILOTMAN_OS_TEST_ROLE";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 const RUN: &str = "PILOTMAN_OS_TEST_LIFE";
 
-fn kills() -> u32 {
+fn kill_count() -> u32 {
     // Wine starts processes slowly.
     let default_count = if cfg!(windows) { 25 } else { 120 };
     std::env::var("PILOTMAN_FAULTS_KILLS").map_or(default_count, |count| count.parse().expect("a number of kills"))
@@ -48,13 +49,13 @@ struct Board(File);
 
 // Offsets into the board. Each start of a worker process is a new *run*, with a unique number.
 
-/// For each worker, its role and run number while it holds the lock.
+/// For each worker, `run << 2 | role` while it holds the lock, and 0 otherwise.
 const HOLDING: usize = 0;
 /// For each worker, the number of its last run that was killed.
 const KILLED: usize = WORKERS;
 /// For each worker, its number of completed holds.
 const TURNS: usize = 2 * WORKERS;
-/// The last exclusive holder.
+/// The last exclusive holder, as `run << 8 | worker number`.
 const LAST: usize = 3 * WORKERS;
 /// How often holds have overlapped.
 const OVERLAPS: usize = 3 * WORKERS + 1;
@@ -87,7 +88,7 @@ impl Board {
     /// Returns a consistent snapshot of the roles of the live workers that hold the lock. It is empty if the board
     /// changed while it was being read.
     fn holders(&self) -> Vec<u64> {
-        // Read `TURNS` first: a worker that released and acquired again between the two reads has a higher count.
+        // Read `TURNS` first: a worker that released and acquired again between the snapshots has a higher count.
         let snapshot = || {
             [TURNS, HOLDING, KILLED].map(|kind| (0..WORKERS).map(|worker| self.get(kind + worker)).collect::<Vec<_>>())
         };
@@ -95,10 +96,10 @@ impl Board {
         if first != second {
             return Vec::new();
         }
-        let [_, holders, killed] = first;
+        let [_, holding, killed] = first;
         let living =
-            holders.into_iter().zip(killed).filter(|(holders, killed)| *holders != 0 && *holders >> 2 > *killed);
-        living.map(|(holders, _)| holders & 3).collect()
+            holding.into_iter().zip(killed).filter(|(entry, killed_run)| *entry != 0 && *entry >> 2 > *killed_run);
+        living.map(|(entry, _)| entry & 3).collect()
     }
 
     /// Returns whether the current holders may hold the lock together.
@@ -112,7 +113,7 @@ impl Board {
         number < WORKERS && self.get(KILLED + number) >= run
     }
 
-    /// Counts an overlap. On Windows, a killed process may run for a moment after its locks are handed off, so an
+    /// Counts an overlap. On Windows, a killed process can run for a moment after its locks are handed off, so an
     /// overlap with such a process doesn't count. On Linux every overlap counts, because a lock is handed off only
     /// after all threads have stopped.
     fn report_overlap(&self, involved: &[(usize, u64)]) {
@@ -227,7 +228,7 @@ fn kill_at_random(test: &str, directory: &Path) {
     let mut workers: Vec<_> = (0..WORKERS).map(|number| Worker::start(test, directory, number)).collect();
     let turns = || (0..WORKERS).map(|worker| board.get(TURNS + worker)).sum::<u64>();
     let mut longest = Duration::ZERO;
-    for round in 0..kills() {
+    for round in 0..kill_count() {
         std::thread::sleep(Duration::from_micros(1000 + random.below(4000)));
         let victim = random.below(WORKERS as u64) as usize;
         workers[victim].kill(&board);
@@ -243,7 +244,7 @@ fn kill_at_random(test: &str, directory: &Path) {
     for worker in &mut workers {
         worker.kill(&board);
     }
-    println!("{test}: {} kills, {} turns, two turns after a kill within {longest:?}", kills(), turns());
+    println!("{test}: {} kills, {} turns, two turns after a kill within {longest:?}", kill_count(), turns());
 }
 
 #[test]
@@ -308,7 +309,7 @@ fn semaphore_survives_kills() {
     locks.close();
 }
 
-/// With `flock`, a forked child keeps the lock after its parent dies. With this backend it must not.
+/// With `flock`, a forked child keeps the lock after its parent dies. With this backend, the lock must become free.
 #[cfg(target_os = "linux")]
 #[test]
 fn surviving_forked_child_keeps_no_lock() {

@@ -80,6 +80,7 @@ fn process_login(
 ) -> io::Result<Option<Accepted>> {
     server.log(0, format!("LOGIN {} TO {}", login.user, login.database));
     let size = usize::try_from(login.packet_size).unwrap_or(0);
+    // A size of 0 asks for the default. TDS allows at most 32,767 bytes.
     let packet_size = if size == 0 { INITIAL_PACKET_SIZE } else { size }.clamp(MIN_PACKET_SIZE, 32_767);
     match authenticate(settings, &login) {
         Err(errors) => {
@@ -121,7 +122,7 @@ fn login_reply(settings: &Settings, login: &Login, database: &str, packet_size: 
     reply.finish().0
 }
 
-/// Authenticates a login. Returns its name and database, or the errors to send.
+/// Authenticates a login. Returns the user's name and the database to use, or the errors to send.
 fn authenticate(settings: &Settings, login: &Login) -> Result<(String, String), Vec<SqlError>> {
     if let Some(error) = &settings.login_failure {
         return Err(vec![error.clone()]);

@@ -63,7 +63,7 @@ impl Outgoing {
         let (mut body, token_lengths) = reply.finish();
         let mut pending = PendingFault::of(fault);
         let max_payload = self.packet_size - HEADER_LENGTH;
-        let (mut sent, mut number) = (0, 0);
+        let (mut sent, mut packet_index) = (0, 0);
         let mut is_cancelled = false;
         loop {
             if !is_cancelled && self.session.attention_pending() {
@@ -84,14 +84,14 @@ impl Outgoing {
                 pending.cancel_pause();
             }
             let end = body.len().min(sent + max_payload);
-            let last = end == body.len();
-            let packet = packet(Kind::Reply, packet_number(number), self.session.id, last, &body[sent..end]);
+            let is_last = end == body.len();
+            let packet = packet(Kind::Reply, packet_number(packet_index), self.session.id, is_last, &body[sent..end]);
             if self.send_with_fault(&packet, &mut pending)? == SendStep::Stop {
                 return Ok(());
             }
             sent = end;
-            number += 1;
-            if last {
+            packet_index += 1;
+            if is_last {
                 break;
             }
         }

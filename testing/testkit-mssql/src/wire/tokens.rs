@@ -12,7 +12,7 @@ const COUNT: u16 = 0x10;
 const ATTENTION: u16 = 0x20;
 const SERVER_ERROR: u16 = 0x100;
 
-/// The command that a DONE token names when it has a row count.
+/// The command code in a DONE token that has a row count.
 const SELECT: u16 = 0xc1;
 
 /// An error or informational message from the server.
@@ -101,7 +101,7 @@ impl Reply {
         self.tokens.last_mut().filter(|token| matches!(token[0], 0xfd..=0xff))
     }
 
-    fn end(&mut self, kind: Done, status: u16, rows: u64) {
+    fn push_done(&mut self, kind: Done, status: u16, rows: u64) {
         let token_type = match kind {
             Done::Statement => 0xfd,
             Done::Procedure => 0xfe,
@@ -118,17 +118,17 @@ impl Reply {
 
     /// Appends a DONE token, which ends a statement in a batch.
     pub(crate) fn done(&mut self, rows: Option<u64>) {
-        self.end(Done::Statement, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
+        self.push_done(Done::Statement, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
     }
 
     /// Appends a DONEINPROC token, which ends a statement in a procedure.
     pub(crate) fn done_in_procedure(&mut self, rows: Option<u64>) {
-        self.end(Done::InProcedure, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
+        self.push_done(Done::InProcedure, rows.map_or(0, |_| COUNT), rows.unwrap_or(0));
     }
 
     /// Appends a DONEPROC token, which ends a procedure.
     pub(crate) fn done_procedure(&mut self) {
-        self.end(Done::Procedure, 0, 0);
+        self.push_done(Done::Procedure, 0, 0);
     }
 
     /// Ends a reply that an attention (a cancel request) has cut short. A separate message acknowledges the attention.
@@ -139,12 +139,12 @@ impl Reply {
 
     /// Acknowledges an attention.
     pub(crate) fn attention(&mut self) {
-        self.end(Done::Statement, ATTENTION, 0);
+        self.push_done(Done::Statement, ATTENTION, 0);
     }
 
     /// Ends the reply after a fatal error.
     pub(crate) fn fatal(&mut self) {
-        self.end(Done::Statement, ERROR | SERVER_ERROR, 0);
+        self.push_done(Done::Statement, ERROR | SERVER_ERROR, 0);
     }
 
     pub(crate) fn return_status(&mut self, status: i32) {
@@ -171,7 +171,7 @@ impl Reply {
         token.extend(u16::try_from(columns.len()).unwrap_or(u16::MAX).to_le_bytes());
         for (name, kind) in columns {
             token.extend([0; 4]);
-            // Flags: nullable, unknown source.
+            // Flags: nullable (0x01) and computed (0x20).
             token.extend(0x0021_u16.to_le_bytes());
             put_type(&mut token, *kind);
             put_short_string(&mut token, name);
