@@ -15,7 +15,7 @@ use crate::failure::{self, catch_panic};
 use crate::login::log_out;
 use crate::statements::text;
 
-/// The minimum number of attempts to end a session. Further attempts are made only while the backend exists.
+/// The minimum number of attempts to end a session. Further attempts are made only until the backend is dropped.
 const MIN_KILL_TRIES: u32 = 5;
 /// The maximum number of attempts, about an hour's worth. By then, the server has noticed the lost connection, or never
 /// will.
@@ -80,8 +80,8 @@ impl ControlConnection {
         Ok(rows.iter().filter_map(read).collect())
     }
 
-    /// Returns whether the session exists. Its id may belong to another session by now, after a restart or on another
-    /// server with the same name.
+    /// Returns whether the session exists. The id alone doesn't prove that: after a restart, or on another server with
+    /// the same name, the id may belong to another session.
     async fn exists(&mut self, identity: &Identity) -> Result<bool> {
         let Identity { id, client, began_seconds, .. } = identity;
         let rows = self.rows(&format!("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID={id}")).await?;
@@ -112,14 +112,15 @@ impl ControlConnection {
     }
 }
 
-/// Completes when a waiting session no longer exists, when the reply to its `GET_LOCK` got lost, or when the server
-/// can't be checked. A wait sends nothing, so the end of its connection would not be noticed otherwise.
+/// Completes when a waiting session no longer exists, when the reply to its `GET_LOCK` has been lost, or when the
+/// server can't be checked. A waiting session sends nothing, so without these checks a broken connection would go
+/// unnoticed.
 pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Server, identity: &Identity) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else {
         return std::future::pending().await;
     };
     let heartbeat = connector.mysql.sessions.heartbeat;
-    // `max_age` is the maximum age of a reusable snapshot.
+    // A check can reuse a snapshot that is younger than `max_age`.
     let (mut pause, mut max_age, mut failed_checks) = (heartbeat, heartbeat / 4, 0);
     while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
@@ -127,7 +128,8 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
         let is_idle = matches!(&lookup, Ok(Some(command)) if command == "Sleep");
         match lookup {
             Ok(None) => return,
-            // A second, fresh snapshot confirms that the session is idle, so the reply to its `GET_LOCK` was lost.
+            // The previous check found the session idle, and this fresh snapshot confirms it. So the reply to its
+            // `GET_LOCK` was lost.
             Ok(Some(_)) if is_idle && max_age.is_zero() => return,
             Ok(Some(_)) => failed_checks = 0,
             // The server may have no free connection for this check.

@@ -1,7 +1,7 @@
 //! Verifies `proxy=session`: the proxy must keep each connection on its own server session.
 //!
-//! Two symptoms show that it doesn't: the connection id changes, or the session holds a lock that this client didn't
-//! acquire.
+//! A proxy that shares sessions has two symptoms: the connection id changes, or the session holds a lock that this
+//! client didn't acquire.
 
 use pilotman_core::{Error, Result};
 

@@ -1,8 +1,8 @@
 //! Encrypts a connection on behalf of the driver, for certificates that the driver refuses.
 //!
 //! The driver accepts neither a custom certificate verifier nor an existing stream, but it can connect to a Unix
-//! socket. So it connects to a private socket, and a task relays that to the server over TLS. The login is sent only
-//! after the server's certificate has passed the same checks as on the other database backends.
+//! socket. So the driver connects to a private socket, and a task relays the traffic to the server over TLS. The login
+//! is sent only after the server's certificate has passed the same checks as on the other database backends.
 
 use std::fs::Permissions;
 use std::io;
@@ -33,7 +33,7 @@ const TLS_FLAG: u8 = CapabilityFlags::CLIENT_SSL.bits().to_le_bytes()[1];
 /// Logs in to the server at `address`, whose certificate is checked against `name`.
 pub(crate) async fn log_in(options: OptsBuilder, address: SocketAddr, name: &str, tls: ClientConfig) -> Result<Conn> {
     let name = ServerName::try_from(name.to_owned()).map_err(TlsError::InvalidDnsName)?;
-    // Only this user can reach the socket, and it is removed after the login.
+    // Only the current OS user can reach the socket, which is removed after the login.
     let directory =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(tunnel_socket_error)?;
     let path = directory.path().join("tls");
@@ -64,7 +64,8 @@ async fn start_relay(
     write_packet(&mut server, 2, &login).await?;
     let ((mut from_driver, mut to_driver), (mut from_server, mut to_server)) =
         (driver.into_split(), tokio::io::split(server));
-    // The server has counted the TLS request, so its sequence ids are one ahead until the login ends.
+    // The server has received one packet that the driver didn't send, the TLS request. So the server's sequence ids are
+    // one ahead of the driver's until the login ends.
     let requests = async {
         loop {
             if let Err(error) = forward(&mut from_driver, &mut to_server, 1).await {
@@ -93,8 +94,9 @@ async fn start_relay(
     Ok(())
 }
 
-/// Returns whether the server's greeting has the TLS flag. The capability flags follow the version's NUL, the
-/// connection id (4 bytes), a part of the salt (8) and a filler (1).
+/// Returns whether the server's greeting has the TLS flag. The flag is 15 bytes after the NUL that ends the version. In
+/// between are the connection id (4 bytes), a part of the salt (8), a filler (1) and the first byte of the
+/// capabilities.
 fn offers_tls(greeting: &[u8]) -> bool {
     greeting.iter().skip_while(|byte| **byte != 0).nth(15).is_some_and(|flags| flags & TLS_FLAG != 0)
 }

@@ -51,7 +51,7 @@ impl Driver for PostgresDriver {
 
 impl PostgresSession {
     /// Tries to acquire a lock without waiting. `held` has a cookie for each hold that this session already has on the
-    /// lock: the number of a permit, or 0 for other locks.
+    /// lock. A cookie is the index of a permit, or 0 for other locks.
     async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
         if request.token {
             self.ensure_sequence().await?;
@@ -126,8 +126,9 @@ impl PostgresSession {
             Mode::Permit(permits) => {
                 let any = statements::try_any_permit(key, permits, &[], Scope::Transaction);
                 let count = statements::count_holders(key, permits, &[]);
-                // The count locks `pg_database` until the transaction ends. A `VACUUM FULL` that waits for that lock
-                // would block all logins meanwhile. The rollback to the savepoint frees that lock at once.
+                // The `count` statement takes a lock on `pg_database` that lasts until the transaction ends. If a
+                // `VACUUM FULL` waited for that lock, it would block all logins meanwhile. Rolling back to the
+                // savepoint releases the lock on `pg_database` at once.
                 format!("select {any};savepoint holders;{count};rollback to holders;release holders")
             }
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
@@ -143,7 +144,8 @@ impl PostgresSession {
         }
     }
 
-    /// Builds the grant, with a fencing token if the request asks for one. Releases the hold if that fails.
+    /// Builds the grant, with a fencing token if the request asks for one. Releases the hold if drawing the token
+    /// fails.
     async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         if !request.token {
             return Ok(Granted { cookie, token: None });
@@ -164,8 +166,8 @@ impl PostgresSession {
 
     async fn release(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if self.scope() == Scope::Transaction {
-            // The transaction has only one hold. The `select` detects a failed transaction, which has already released
-            // the lock.
+            // The transaction has only one hold. If the transaction has failed, it has already released the lock, and
+            // the `select` returns an error.
             self.query("select 1;commit").await.map_err(failure::statement_error)?;
             return Ok(vec![true; holds.len()]);
         }
@@ -225,8 +227,8 @@ impl Session for PostgresSession {
             self.within_heartbeat(Box::pin(self.ensure_sequence())).await?;
         }
         let cookie = match (self.scope(), request.mode) {
-            // With this scope, waiters poll, because a wait would occupy one of a pooler's few sessions.
-            // `shares_sessions` returns `false`, so the session pool never gets here.
+            // With `Scope::Transaction`, waiters poll, because waiting on the server would occupy one of a pooler's few
+            // sessions. `shares_sessions` returns `false`, so the session pool never calls this method.
             (Scope::Transaction, _) => {
                 return Err(Error::new(ErrorKind::Internal, "a transaction can't wait for a lock"));
             }
@@ -302,7 +304,8 @@ impl Session for PostgresSession {
         let Identity { process, started, .. } = &self.identity;
         let (connector, process, started) = (self.connector.clone(), *process, started.clone());
         if self.identity.is_pooled() {
-            // The process may serve other clients now. The pooler cleans up after a client that left.
+            // The server process may be serving other clients by now, so don't end it. The pooler cleans up after a
+            // client disconnects.
             return Box::pin(async {});
         }
         Box::pin(async move {

@@ -9,7 +9,8 @@ use crate::options::Scope;
 use crate::session::PostgresSession;
 
 impl PostgresSession {
-    /// Returns whether the session is behind a pooler that is trusted, through `pooler=session`, not to share it.
+    /// Returns whether the session is behind a *trusted* pooler: one that, according to `pooler=session`, doesn't share
+    /// sessions between clients.
     pub(crate) fn is_behind_trusted_pooler(&self) -> bool {
         self.scope() == Scope::Session && self.identity.is_pooled()
     }
@@ -18,8 +19,8 @@ impl PostgresSession {
     /// also fails if the session has a matching row in `pg_locks`. The text is empty unless the session is behind a
     /// trusted pooler.
     ///
-    /// The statement forces the error with an invalid cast. A `DO` block could raise an error, but would add an entry
-    /// to `pg_stat_statements` for each process and lock.
+    /// The statement forces the error with an invalid cast. A `DO` block could raise the error directly, but would add
+    /// an entry to `pg_stat_statements` for each combination of process and lock.
     pub(crate) fn pooler_check(&self, lock_condition: Option<&str>) -> String {
         if !self.is_behind_trusted_pooler() {
             return String::new();
@@ -40,9 +41,9 @@ impl PostgresSession {
     /// Returns a `DO` block that runs [`Self::pooler_check`]. The closure `block` receives the PL/pgSQL that runs the
     /// check, and must return the whole block on one line.
     ///
-    /// A block that commits must be the only statement of its request. So the check's SQL goes in a comment on the
-    /// second line, which `pg_stat_statements` ignores. The block reads that comment from `current_query()` and
-    /// executes it.
+    /// A block that commits must be the only statement of its request, so the check can't be a separate statement.
+    /// Instead, the check's SQL goes in a comment on the second line, where `pg_stat_statements` ignores it. The block
+    /// reads that comment from `current_query()` and executes it.
     pub(crate) fn block_with_pooler_check(&self, lock_condition: &str, block: impl FnOnce(&str) -> String) -> String {
         const RUN_COMMENT: &str = "execute pg_catalog.substr((pg_catalog.string_to_array(pg_catalog.current_query(),pg_catalog.chr(10)))[2],3);";
         match self.pooler_check(Some(lock_condition)) {

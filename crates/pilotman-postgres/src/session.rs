@@ -86,9 +86,9 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs a statement that writes, in a transaction of its own. The request includes the settings that the statement
-    /// needs, because a session behind a pooler has the role's defaults. A standby refuses the request: see
-    /// [`failure::is_standby`].
+    /// Runs a writing statement in a transaction of its own. The request includes the settings that the statement
+    /// needs, because a session behind a pooler has only the role's default settings. A standby refuses the request:
+    /// see [`failure::is_standby`].
     pub(crate) async fn write(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         let sql = format!(
             "set transaction isolation level read committed read write;set local synchronous_commit=on;\
@@ -98,14 +98,14 @@ impl PostgresSession {
         self.query(&sql).await
     }
 
-    /// Returns how long a statement may wait for a table or sequence. The limit is half a heartbeat, so that a blocked
-    /// statement fails before a missed heartbeat ends the session and its holds.
+    /// Returns the time limit for a statement that waits for a lock on a table or sequence. The limit is half a
+    /// heartbeat, so that a blocked statement fails before a missed heartbeat ends the session and its holds.
     pub(crate) fn lock_timeout_millis(&self) -> u128 {
         (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
     }
 
-    /// Runs short statements during a wait. They get a time limit here, because the session's task sets none for a
-    /// wait. Any failure ends the session.
+    /// Runs short statements during a wait. This method limits their time, because the session's task puts no time
+    /// limit on a wait. Any failure ends the session.
     pub(crate) async fn query_in_wait(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>> {
         let work = async { self.query(sql).await.map_err(failure::statement_error) };
         self.within_heartbeat(work).await.inspect_err(|_| self.mark_lost())
@@ -138,7 +138,7 @@ impl PostgresSession {
                     // The cancel request may still arrive, and hit a later statement.
                     self.mark_lost();
                 }
-                // The session's task limits how long a cancelled wait may take to end.
+                // The session's task gives a cancelled wait only a limited time to end.
                 work.await
             }
             () = self.notices_stopped(), if has_notices => {

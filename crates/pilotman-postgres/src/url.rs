@@ -199,7 +199,7 @@ fn read(address: &mut Address) -> Result<Postgres> {
     Ok(postgres.sessions(take_sessions(query)?))
 }
 
-/// Accepts libpq options if they match what the backend does anyway, and refuses other values.
+/// Accepts a libpq option only if its value matches what the backend does anyway.
 fn take_libpq_options(query: &mut Query) -> Result<()> {
     const ACCEPTED: [(UrlOption, &[&str], &str); 6] = [
         (TARGET_SESSION_ATTRS, &["any", "read-write", "primary"], "locks live on the primary"),
@@ -218,7 +218,7 @@ fn take_libpq_options(query: &mut Query) -> Result<()> {
             )));
         }
     }
-    // These are separate options, not aliases, so a URL may have several of them.
+    // The names in `IGNORED` are separate options, not aliases, so a URL can contain several of them.
     for names in IGNORED.names.chunks(1) {
         query.take(UrlOption { names, ..IGNORED });
     }

@@ -87,6 +87,7 @@ fn text(value: &Value) -> Option<String> {
     }
 }
 
+/// Parses a time to live. Returns `None` for a malformed reply, and `Some(None)` for a negative number (no expiry).
 fn remaining(ms_left: &Value) -> Option<Option<Duration>> {
     match ms_left {
         Value::Int(ms_left) => Some(u64::try_from(*ms_left).ok().map(Duration::from_millis)),
@@ -145,15 +146,16 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     };
     let (token, owner) = details.split_once(':')?;
     let owner = match owner {
-        // The hash distinguishes this holder from a later one, which a forced release must spare.
+        // The hash distinguishes this holder from later ones, so that a forced release doesn't end a later holder's
+        // hold.
         "" => format!("another program ({:.12})", redis::Script::new(&member).get_hash()),
         owner => owner.to_owned(),
     };
     Some(holder(&owner, id, primitive, remaining(ms_left)?, token.parse().ok()))
 }
 
-/// Breaks the holds in `shown`, or all current holds if it is `None`. A later holder keeps the lock, even if the
-/// request is retried.
+/// Force-releases the holds in `shown`, or all current holds if `shown` is `None`. A client that acquires the lock
+/// later keeps it, even if the request is retried.
 pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let mut holds = read_holds(node, &lock).await?.0;
     holds.retain(|hold| shown.is_none_or(|shown| hold.holder.is_among(shown)));
@@ -227,11 +229,11 @@ async fn inspect_string_key(node: &Arc<Node>, key: &str, name: String) -> Result
         // The key belongs to another program.
         _ => return Ok(None),
     }
-    // A key that consists of the prefix alone has only a physical name.
+    // If the key is just the key format's prefix, `name` is empty, so use the key as a physical name.
     let target = Target { name: Name::new(name).or_else(|_| Name::physical(key))?, primitive: Primitive::Mutex };
     let lock = RedisLock::new(&node.spec, &target)?;
     match with_admin_timeout(node, inspect(node, lock, &target)).await {
-        // The value has our prefix but isn't a lock.
+        // The value starts with `pm:` but isn't a lock.
         Err(error) if error.advice() == Some(NOT_A_LOCK_ADVICE) => Ok(None),
         inspection => inspection.map(|inspection| (!inspection.holders.is_empty()).then_some(inspection)),
     }

@@ -28,7 +28,7 @@ async fn wrong_logins_are_refused() {
     assert_no_locks(&server).await;
 }
 
-/// A starting server or a database in recovery is not a configuration error.
+/// A login fails while the server is starting or the database is in recovery. That is not a configuration error.
 #[tokio::test]
 async fn temporary_login_errors_are_retryable() {
     let server = server();
@@ -133,11 +133,13 @@ async fn invalid_replies_leave_no_lock() {
         ["SELECT CAST(@@SPID", "sp_getapplock", "APPLOCK_MODE", "sp_releaseapplock", "DECLARE @r", "NEXT VALUE"]
     {
         for garbage in [vec![0; 40], vec![0xFF; 40], vec![0xD1; 40], [0x79, 0, 0, 0, 0].repeat(8)] {
+            // The garbage starts right after the 8-byte packet header, or one byte later.
             for offset in [8, 9] {
                 let quick = options(&server).sessions(heartbeat(Duration::from_millis(300)));
                 let locks = locks_with(quick.connect_timeout(Duration::from_millis(500)));
                 server.fault(statement, Fault::Garbage(offset, garbage.clone()));
-                // On a busy machine, a short timeout can end a round before it reaches the statement.
+                // Repeat until the fault has been triggered. On a busy machine, the calls can time out before they send
+                // `statement`.
                 let work = async {
                     while server.pending_faults() > 0 {
                         if let Ok(Some(guard)) = locks.mutex("m").try_acquire().await {

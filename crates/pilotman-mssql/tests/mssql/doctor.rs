@@ -73,7 +73,7 @@ async fn findings_appear_and_vanish() {
     assert_no_locks(&server).await;
 }
 
-/// Covers a usable sequence, one that the login lacks permission to use, and one that was reset.
+/// Covers three sequences: a usable one, one that the login isn't allowed to use, and one that was reset.
 #[tokio::test]
 async fn doctor_checks_the_token_sequence() {
     let server = server();
@@ -99,7 +99,7 @@ async fn doctor_checks_the_token_sequence() {
     assert_no_locks(&server).await;
 }
 
-/// Findings for Azure, availability groups, and more sessions than the server accepts.
+/// Checks the findings for Azure, for availability groups, and for a `max_sessions` above the server's limit.
 #[tokio::test]
 async fn doctor_notes_azure_and_availability_groups() {
     let azure = StandIn::builder().engine_edition(5).always_on(true).start().unwrap();

@@ -28,8 +28,8 @@ async fn connection_does_not_leak() {
     until("the session has ended", || server.sessions().is_empty()).await;
 }
 
-/// `TestKeepaliveProtectsFromIdleSessionKiller`: the server ends sessions that are idle for four seconds, and the
-/// heartbeat checks each session every second.
+/// `TestKeepaliveProtectsFromIdleSessionKiller`: the server ends sessions that are idle for four seconds. With a
+/// heartbeat of two seconds, the client pings a session after one second of silence.
 #[tokio::test]
 async fn keepalive_protects_from_idle_session_killer() {
     let server = StandIn::builder().idle_limit(Duration::from_secs(4)).start().unwrap();
@@ -163,8 +163,8 @@ async fn multiple_connections_cannot_trigger_self_deadlock() {
     assert_no_locks(&server).await;
 }
 
-/// `TestSelfDeadlockWaitsOnSpecifiedTime`, `TestSelfDeadlockWaitRespectsCancellation`: a holder of all permits can wait
-/// for another one until its timeout, and can be cancelled.
+/// `TestSelfDeadlockWaitsOnSpecifiedTime`, `TestSelfDeadlockWaitRespectsCancellation`: a client that holds all permits
+/// can still wait for one more. The wait lasts until it times out or is cancelled.
 #[tokio::test]
 async fn self_deadlock_waits_on_specified_time_and_respects_cancellation() {
     let server = server();
@@ -209,7 +209,8 @@ async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     }
     held.sort_by(|one, other| one.0.cmp(&other.0));
     let mut held = held.into_iter().map(|(_, guard)| guard);
-    // The server grants permit 0 to this waiter, which must release it again because its limit is 1.
+    // The server grants permit 0 to this waiter. The waiter must release it again, because its limit is one holder and
+    // other permits are still held.
     let one = other.semaphore("s", 1);
     let waiter = tokio::spawn(async move { one.try_acquire_for(Duration::from_secs(1)).await });
     until("the waiter queues", || waiter.is_finished() || server.locks().iter().any(|row| !row.granted)).await;

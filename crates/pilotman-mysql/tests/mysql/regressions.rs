@@ -148,7 +148,8 @@ async fn concurrent_tokens_cause_no_deadlock() {
     }
 }
 
-/// Another program waits for this session's lock, and holds the one that this session tries to acquire.
+/// Another program waits for a lock that this session holds. That program also holds a second lock, which this session
+/// tries to acquire.
 #[tokio::test]
 async fn attempt_does_not_deadlock_with_another_program() {
     for port in server_ports() {
@@ -178,8 +179,9 @@ async fn prefix_with_a_nul_is_refused() {
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
 }
 
-/// Starts a proxy that acts like a firewall, and returns its port and a switch that blocks it. Once it is blocked,
-/// existing connections stay open but deliver nothing. While it is blocked, it closes new connections at once.
+/// Starts a proxy that acts like a firewall, and returns its port and a switch that blocks traffic. Connections that
+/// exist when the block starts stay open, but never deliver anything again. New connections are closed at once for as
+/// long as the block lasts.
 async fn start_firewall(server: u16) -> (u16, watch::Sender<bool>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();

@@ -56,7 +56,8 @@ async fn assert_dropped_acquires_leave_nothing(scope: Scope) {
 /// guard.
 async fn drop_acquire_after_delay(locks: Locks, name: String, nth: u64) -> bool {
     let name = format!("{name}-{}", nth % NAME_COUNT);
-    // Multiples of the golden ratio are evenly distributed.
+    // Spread the delays from 0 to 40 ms. The fractional parts of multiples of the golden ratio (1.618034) are evenly
+    // distributed.
     let delay = Duration::from_micros(nth * 618_034 % 1_000_000 / 25);
     let attempt = async {
         match nth / NAME_COUNT % 4 {

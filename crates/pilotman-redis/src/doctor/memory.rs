@@ -46,13 +46,13 @@ fn eviction(limit: u64, policy: &str) -> Finding {
     }
 }
 
-/// Reports the used memory. `refuses` means that a full server refuses writes instead of evicting keys.
-fn memory_usage(limit: u64, used: u64, refuses: bool) -> Option<Finding> {
+/// Reports the used memory. `refuses_when_full` means that a full server refuses writes instead of evicting keys.
+fn memory_usage(limit: u64, used: u64, refuses_when_full: bool) -> Option<Finding> {
     let percent = u128::from(used) * 100 / u128::from(limit);
     let message = format!("{} of the {} of maxmemory are used", size(used), size(limit));
     let advice = "raise maxmemory, or give locks a server of their own";
     match percent {
-        _ if !refuses => Some(Finding::fine("memory", message)),
+        _ if !refuses_when_full => Some(Finding::fine("memory", message)),
         100.. => Some(Finding::problem("memory", format!("{message}: locks are refused (OOM)")).advice(advice)),
         percent if percent >= u128::from(NEARLY_FULL_PERCENT) => Some(
             Finding::warning("memory", format!("{message}; once maxmemory is reached, locks are refused (OOM)"))

@@ -98,7 +98,7 @@ impl ServerInfo {
         self.settings.get(name).map(String::as_str)
     }
 
-    /// Reports the checks that the server refused.
+    /// Reports the checks that couldn't run because the server refused `INFO` or `CONFIG GET`.
     pub(super) fn refused_checks(&self, role: Role) -> Vec<Finding> {
         let mut findings = Vec::new();
         if self.info.is_empty() {

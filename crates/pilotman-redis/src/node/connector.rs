@@ -26,11 +26,11 @@ use crate::options::{Password, RedisNode, Tls};
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for reconnecting to find out why a server closes new connections.
 const REFUSAL_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The driver's queue has no limit, because requests that wait for room could be reordered. The queue still can't grow
-/// forever: a connection that stops draining it is replaced.
+/// The driver's queue is effectively unlimited, because requests that wait for room in it could be reordered. It still
+/// can't grow forever: if a connection stops draining its queue, the connection is replaced.
 const DRIVER_QUEUE_SIZE: usize = tokio::sync::Semaphore::MAX_PERMITS;
 
-/// A connection, and the future that does its I/O unless the driver has spawned it.
+/// A connection, and the future that does its I/O. The future is `None` if the driver has already spawned it.
 type Opened = (MultiplexedConnection, Option<BoxFuture<'static, ()>>);
 /// The TLS client, and the name that the server's certificate must have.
 type TlsClient = (TlsConnector, ServerName<'static>);
@@ -105,7 +105,7 @@ impl Connector {
             error = refusal;
         }
         let error = connect_error(error, &self.server, self.is_tls());
-        // The password may be in the middle of a rotation.
+        // The login may have failed because the password was being rotated, so the error is retryable.
         Err(if matches!(self.password, Some(Password::Rotating(_))) { error.retryable(true) } else { error })
     }
 
@@ -152,7 +152,8 @@ impl Connector {
     /// Reconnects to find out why the server closes new connections.
     async fn probe_refusal_reason(&self, tls: Option<&TlsClient>) -> Option<RedisError> {
         if let Some((tls, name)) = tls {
-            // TLS 1.3 rejects a client certificate after the handshake. A write may fail before we read that alert.
+            // With TLS 1.3, the server rejects a client certificate only after the handshake, by sending an alert. A
+            // write could fail before we read that alert, so only read here.
             let socket = Socket::connect(&self.info).await.ok()??;
             if let Err(error) = tls.connect(name.clone(), socket).await.ok()?.read_u8().await {
                 return (error.kind() == io::ErrorKind::InvalidData).then(|| error.into());

@@ -23,6 +23,7 @@ pub(super) struct ServerIdentity {
     replication_id: String,
     /// The previous replication id, after a promotion.
     previous_replication_id: String,
+    /// Whether the server is a primary.
     pub(super) primary: bool,
     /// `standalone`, `sentinel` or `cluster`.
     pub(super) mode: String,
@@ -45,12 +46,12 @@ struct History {
 #[derive(Clone, Copy)]
 struct Reading {
     /// Microseconds since the epoch, according to the server's clock.
-    server: i128,
+    server_micros: i128,
     sent: Time,
     received: Time,
 }
 
-/// Queries a server's identity. A user without the right to `INFO` still learns the role.
+/// Queries a server's identity. If the user isn't allowed to run `INFO`, the identity has only the role and the mode.
 pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<Option<ServerIdentity>> {
     let section = |name: &str| {
         let mut cmd = redis::cmd("INFO");
@@ -137,8 +138,8 @@ impl Node {
             match before {
                 None => None,
                 Some(before) if before.run_id == identity.run_id && !is_other_server => {
-                    // A new replication id alone is no promotion: a primary also gets one when its first replica
-                    // connects.
+                    // A new replication id alone doesn't prove a promotion: a primary also gets a new id when its first
+                    // replica connects.
                     let promoted = before.replication_id != identity.replication_id
                         && identity.previous_replication_id == before.replication_id;
                     (promoted || !before.primary).then_some(IncidentKind::Promoted)
@@ -164,7 +165,8 @@ impl Node {
         get.arg(&key);
         let (set, get) = tokio::join!(exchange(connection, &set), exchange(connection, &get));
         if let Err(error) = set {
-            // The server may be full, for example. A flush before the next check then goes unnoticed.
+            // This happens if the server is out of memory, for example. A flush before the next check then goes
+            // unnoticed.
             tracing::debug!(%error, "can't write the flush marker");
         }
         if let Ok(Value::BulkString(marker)) = get {
@@ -240,11 +242,11 @@ impl Node {
             _ => None,
         };
         let (Some(seconds), Some(micros)) = (number(0), number(1)) else { return };
-        let now = Reading { server: seconds * 1_000_000 + micros, sent, received: self.now() };
+        let now = Reading { server_micros: seconds * 1_000_000 + micros, sent, received: self.now() };
         let step = {
             let mut history = lock(&self.health.0);
-            let current = history.server == server;
-            if !current {
+            let is_current_server = history.server == server;
+            if !is_current_server {
                 return;
             }
             history.clock.replace(now).and_then(|before| before.step_to(now))
@@ -267,15 +269,16 @@ impl Reading {
     /// Returns the size of a clock step between two readings, if any, and whether it was forward.
     fn step_to(self, later: Self) -> Option<(Duration, bool)> {
         let micros = |time: Time| i128::from(time.as_nanos() / 1000);
-        let server = later.server - self.server;
+        let server_elapsed = later.server_micros - self.server_micros;
         // The server took each reading at some point between our request and its reply.
         let min_elapsed = micros(later.sent) - micros(self.received);
         let max_elapsed = micros(later.received) - micros(self.sent);
-        // Clocks run at slightly different rates. Slewing adds up to 0.05 %.
+        // Clocks run at slightly different rates, and slewing changes a clock's rate by as much as 0.05 %. So tolerate
+        // another 0.1 % of the elapsed time.
         let slack = CLOCK_STEP_THRESHOLD.as_micros() as i128 + max_elapsed.max(0) / 1000;
-        let (by, forward) = match server {
-            _ if server > max_elapsed + slack => (server - max_elapsed, true),
-            _ if server < min_elapsed - slack => (min_elapsed - server, false),
+        let (by, forward) = match server_elapsed {
+            _ if server_elapsed > max_elapsed + slack => (server_elapsed - max_elapsed, true),
+            _ if server_elapsed < min_elapsed - slack => (min_elapsed - server_elapsed, false),
             _ => return None,
         };
         Some((Duration::from_micros(u64::try_from(by).unwrap_or(u64::MAX)), forward))
@@ -288,7 +291,7 @@ mod tests {
 
     fn reading(server_ms: i128, sent_ms: u64, received_ms: u64) -> Reading {
         let time = |ms: u64| Time::from_nanos(ms * 1_000_000);
-        Reading { server: server_ms * 1000, sent: time(sent_ms), received: time(received_ms) }
+        Reading { server_micros: server_ms * 1000, sent: time(sent_ms), received: time(received_ms) }
     }
 
     #[test]

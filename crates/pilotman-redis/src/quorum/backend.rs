@@ -87,11 +87,11 @@ impl RedlockBackend {
     }
 
     /// Prepares a lock, including its `leave-free` schedule.
-    fn prepared(&self, target: &Target) -> Result<QuorumLock> {
+    fn prepare_lock(&self, target: &Target) -> Result<QuorumLock> {
         let mut lock = self.lock_for(target)?;
         if lock.kind == Kind::Mutex {
-            // The key's hash slot staggers the schedules of different locks. Use the smallest slot among the nodes, so
-            // that their order doesn't matter.
+            // Each lock's schedule is offset by its key's hash slot. The key can differ between nodes, so use the
+            // smallest slot: then the order of the nodes doesn't matter.
             let slot = lock.keys.iter().map(|keys| keys.slot).min().unwrap_or(0);
             lock.turns = LockTurns::new(FreeTurns::with_share(self.quorum.options.leave_free)?, slot);
         }
@@ -149,7 +149,7 @@ impl Backend for RedlockBackend {
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
-        Ok(Arc::new(self.prepared(target)?))
+        Ok(Arc::new(self.prepare_lock(target)?))
     }
 
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
@@ -226,7 +226,8 @@ impl Backend for RedlockBackend {
     }
 
     fn votes(&self, hold: &Holding) -> Option<Votes> {
-        // Counting late votes polls their requests, and the caller's thread may have no runtime.
+        // `votes` polls the requests whose replies were late. That needs a runtime, and the caller's thread may have
+        // none.
         let _entered = self.quorum.background.enter_runtime();
         Some(hold_of(hold)?.votes(self.quorum.members.iter().map(|member| member.label.clone())))
     }

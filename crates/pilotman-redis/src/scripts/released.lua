@@ -1,5 +1,5 @@
--- The cluster driver retries when a reply is lost. The key DONE records that this release has already run; the lock's
--- own key can't tell us that once it has a new holder.
+-- The cluster driver repeats a request whose reply is lost. So a release sets the key DONE to show that it has already
+-- run. The lock's own key can't show that once the lock has a new holder.
 if DONE and redis.call('EXISTS', DONE) == 1 then return 1 end
 local function note_release()
   if DONE then redis.call('SET', DONE, '', 'PX', 10000) end

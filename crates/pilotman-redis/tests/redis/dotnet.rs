@@ -102,7 +102,7 @@ async fn permits_are_shared_with_dotnet_clients() {
     within("the waiter gets the permit", LONG, waiting).await.unwrap().unwrap().release().await.unwrap();
     permit.release().await.unwrap();
     eventually("nothing is left", LONG, || keys(&node).is_empty()).await;
-    // The mutex of that name has the same key, in .NET too.
+    // As in .NET, a mutex and a semaphore with the same name use the same key.
     let guard = locks.mutex("smtp").acquire().await.unwrap();
     assert_eq!(semaphore.try_acquire().await.unwrap_err().kind(), ErrorKind::Misconfigured);
     guard.release().await.unwrap();

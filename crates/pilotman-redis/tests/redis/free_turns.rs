@@ -32,13 +32,13 @@ fn free_turn_left(node: &Node) -> Option<Duration> {
     }
 }
 
-/// Waits until `condition` holds or the free turn ends. A busy machine may miss the turn.
+/// Waits until `condition` is true or the free turn ends. On a busy machine, the turn may end first.
 async fn wait_during_turn(begun: Instant, condition: impl Fn() -> bool + Send + Sync) {
     eventually("the condition holds or the turn ends", LONG, || begun.elapsed() >= FreeTurns::LENGTH || condition())
         .await;
 }
 
-/// Releases the waiter's guard, and returns the time of its grant.
+/// Spawns a task that releases the waiter's lock as soon as it is granted. The task returns the time of the grant.
 fn release_when_granted(waiter: JoinHandle<Result<Guard>>) -> JoinHandle<Instant> {
     tokio::spawn(async move {
         let guard = waiter.await.unwrap().unwrap();
@@ -73,7 +73,8 @@ async fn single_attempts_get_lock_during_free_turn_and_waiters_after_it() {
     wait_during_turn(begun, || queue() == Reply::Integer(3)).await;
     let is_order_known = begun.elapsed() < FreeTurns::LENGTH;
 
-    // Single attempts succeed, in this process too, and the lock stays free after they release it.
+    // Single attempts succeed, including that of the client which started the turn. The lock is free again after each
+    // release.
     for single in [&locks_at(node.port()), &without_option, &ours] {
         let guard = single.mutex("m").try_acquire().await.unwrap();
         if begun.elapsed() < FreeTurns::LENGTH {
@@ -111,8 +112,8 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     guard.release().await.unwrap();
     let late = quorum.ready().await;
     let second = waiter(&late.mutex("m"));
-    // Single attempts succeed even in a process with a waiting task. That task requeues, which is harmless because it
-    // was last.
+    // Single attempts succeed even in a process with a waiting task. That task then rejoins the queue at the end, which
+    // is harmless because it was last anyway.
     wait_during_turn(begun, || queued_everywhere(&quorum, 2)).await;
     let is_order_known = begun.elapsed() < FreeTurns::LENGTH;
     for single in [&ours, &late] {

@@ -31,7 +31,7 @@ async fn wait_for_renewals(guards: [&Guard; 3]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_server_keeps_holds_and_waiters_and_hands_off() {
     let node = Node::start(&[]).unwrap();
-    // The waiters keep retrying, because the server refuses for only a second.
+    // The waiters keep retrying, because the server refuses their requests for only a second.
     let (ours, others) = (locks_at(node.port()), locks(at(node.port()).connect_timeout(ms(1000))));
     let mutex = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let read = ours.rw_lock("rw").lease(SAFE_LEASE).read().await.unwrap();

@@ -18,7 +18,8 @@ use crate::common::{LONG, at, locks, ms, replica_set};
 struct IncidentLog(Arc<Mutex<Vec<Incident>>>);
 
 impl IncidentLog {
-    fn listen(&self, node: RedisNode) -> Locks {
+    /// Returns a client of `node` that records its incidents in this log.
+    fn locks_on(&self, node: RedisNode) -> Locks {
         let log = self.0.clone();
         locks(node.on_incident(move |incident| log.lock().unwrap().push(incident.clone())))
     }
@@ -27,7 +28,8 @@ impl IncidentLog {
         self.0.lock().unwrap().iter().map(|incident| incident.kind.clone()).collect()
     }
 
-    /// Keeps making attempts until a matching incident is reported, because the backend doesn't check an idle server.
+    /// Waits until a matching incident is reported. Keeps making attempts meanwhile, because the backend doesn't check
+    /// an idle server.
     async fn wait(&self, locks: &Locks, what: &str, is_expected: impl Fn(&IncidentKind) -> bool) {
         let start = Instant::now();
         while !self.kinds().iter().any(&is_expected) {
@@ -43,7 +45,7 @@ impl IncidentLog {
 async fn restart_is_reported() {
     let mut node = Node::start(&[]).unwrap();
     let log = IncidentLog::default();
-    let locks = log.listen(at(node.port()));
+    let locks = log.locks_on(at(node.port()));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     tokio::time::sleep(ms(1200)).await;
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -60,7 +62,7 @@ async fn cut_connection_is_reported_only_as_a_disconnect() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let log = IncidentLog::default();
-    let locks = log.listen(at(proxy.port()));
+    let locks = log.locks_on(at(proxy.port()));
     let guard = locks.mutex("held").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
     log.wait(&locks, "the cut", |kind| *kind == IncidentKind::Disconnected).await;
@@ -75,7 +77,7 @@ async fn cut_connection_is_reported_only_as_a_disconnect() {
 async fn promotion_is_reported() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let log = IncidentLog::default();
-    let locks = log.listen(replica_set(&[set.primary.port(), set.replicas[0].port()]));
+    let locks = log.locks_on(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
@@ -87,7 +89,7 @@ async fn promotion_is_reported() {
 async fn flush_is_reported_once() {
     let node = Node::start(&[]).unwrap();
     let log = IncidentLog::default();
-    let locks = log.listen(at(node.port()));
+    let locks = log.locks_on(at(node.port()));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     node.cli(&["FLUSHALL"]).unwrap();
     log.wait(&locks, "the flush", |kind| *kind == IncidentKind::Flushed).await;
@@ -97,7 +99,8 @@ async fn flush_is_reported_once() {
     assert_eq!(log.kinds(), [IncidentKind::Flushed]);
 }
 
-/// Starts a proxy that shifts the server's clock forward once the flag is set.
+/// Starts a proxy, and returns its port and a flag. While the flag is set, the proxy shifts the times in the server's
+/// replies forward.
 fn start_clock_proxy(port: u16) -> (u16, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy_port = listener.local_addr().unwrap().port();
@@ -140,7 +143,7 @@ async fn clock_step_is_reported() {
     let node = Node::start(&[]).unwrap();
     let (port, ahead) = start_clock_proxy(node.port());
     let log = IncidentLog::default();
-    let locks = log.listen(at(port));
+    let locks = log.locks_on(at(port));
     let stepped = |forwards: bool| move |kind: &IncidentKind| matches!(kind, IncidentKind::ClockStepped { forward, by } if *forward == forwards && *by > LONG);
     for _ in 0..2 {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();

@@ -59,7 +59,8 @@ pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest
     }))
 }
 
-/// Returns a single-node fixture, which can also break holds like an administrator and check for leftover keys.
+/// Returns a single-node fixture. Unlike [`server`]'s fixture, it can also check for leftover keys and end a hold by
+/// deleting its key, as an administrator would.
 pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
@@ -85,8 +86,8 @@ pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
     Some(under_test)
 }
 
-/// Checks that only the token counter, the flush marker and election or job records remain once the leases of killed
-/// processes expire.
+/// Checks that no keys remain except the token counter, the flush marker and the records of elections and jobs. Allows
+/// time for the leases of killed processes to expire.
 fn assert_nothing_left(location: &ServerLocation) {
     let Ok(mut client) = Client::connect(location.ports[0]) else { return };
     let start = Instant::now();

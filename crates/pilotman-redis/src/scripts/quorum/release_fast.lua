@@ -1,5 +1,5 @@
--- The fast path for releasing a mutex that has no waiters, outside a cluster. It is prepended to the release script, to
--- skip the cost of defining that script's functions.
+-- The fast path for releasing a mutex that has no waiters and is not on a cluster. This code is prepended to the
+-- release script, so that it can return before that script spends time defining its functions.
 local call = redis.call
 if not KEYS[7] and call('EXISTS', KEYS[2]) == 0 then
   local value = call('GET', KEYS[1])

@@ -1,6 +1,6 @@
 //! A checklist of Redlock scenarios: those that RedLock.net tests, and those that other libraries leave untested.
 //!
-//! - `parity`: only three nodes of five or six are up; overlapping, sequential and racing acquires; renewal counts; a
+//! - `parity`: only three of five (or six) nodes are up; overlapping, sequential and racing acquires; renewal counts; a
 //!   crashed holder; cancellation; password, database, key format and TLS; a user-supplied client; an empty node list.
 //! - [`hung`]: one node hangs.
 //! - [`renewal`]: a lock acquired on the second attempt is renewed (RedLock.net #97); a renewal never re-creates a hold
@@ -12,8 +12,8 @@
 //!   order of waiters while a node is down.
 //! - [`tokens`]: tokens across restarts, failovers and changing majorities.
 //! - [`release`]: double release; release after expiry.
-//! - This file: a key format without a placeholder. `tests/redis/bad_input.rs` covers it too, since each node has its
-//!   own format.
+//! - This file: a key format without a placeholder. The key format is an option of each node, so the single-node
+//!   tests in `tests/redis/bad_input.rs` cover this too.
 
 mod hung;
 mod loss;

@@ -11,8 +11,8 @@ use pilotman_testkit::servers::redis::{Cluster, Node, Reply};
 use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, ms, run_isolated, within};
 use crate::redlock::quorum::{TestNodes, quorum_locks, redlock, start};
 
-/// A clock that has been behind from the start must not be treated as stepped, nor be used as the median time,
-/// whichever nodes a client reaches.
+/// One node's clock is behind from the start. Whichever nodes a client reaches, the client must neither treat that
+/// clock as stepped nor use it as the median time.
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_that_was_always_behind_causes_no_quarantine() {
     let nodes = TestNodes(start(3, |_| Node::start_with_clock(&[]).unwrap()));
@@ -69,7 +69,7 @@ async fn load_with_a_node_down_loses_no_hold() {
     assert!(held.renewals() > 3, "{}", held.renewals());
 }
 
-/// A client with quarantine disabled must not lift it for other clients.
+/// A client that has quarantine disabled must not end a node's quarantine for other clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn disabling_quarantine_does_not_affect_other_clients() {
     let mut quorum = TestNodes::start_initialized(3).await;
@@ -89,7 +89,7 @@ async fn disabling_quarantine_does_not_affect_other_clients() {
     assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
 }
 
-/// An emptied node rejoins and gets the hold back, even without new acquires.
+/// A flushed node rejoins the quorum, and renewals restore the hold on it even if there are no new acquires.
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_restore_hold_on_a_flushed_node() {
     let quorum = TestNodes::start_initialized(3).await;
@@ -102,7 +102,8 @@ async fn renewals_restore_hold_on_a_flushed_node() {
     guard.ensure_held().unwrap();
 }
 
-/// A cluster has no single clock, so the other nodes' clocks must suffice.
+/// The quorum's three nodes are a Redis Cluster and two single servers, one of which is down. A cluster has no single
+/// clock, so the remaining server's clock must suffice.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     let cluster = Cluster::start(&[]).unwrap();
@@ -152,7 +153,8 @@ async fn oversized_counter_does_not_spread() {
     }
 }
 
-/// New holds that are missing from one node get a shared follow-up renewal. Each must keep its own lease.
+/// New holds that are missing from one node are renewed early, in one batch (a follow-up renewal). Each hold must keep
+/// its own lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn follow_up_keeps_the_lease_of_each_hold() {
     let quorum = TestNodes::start_initialized(3).await;
