@@ -36,7 +36,7 @@ fn main() -> std::process::ExitCode {
 }
 
 fn connect(namespace: &str) -> MsSqlBackend {
-    // Before a server runs, the suite only asks for the backend's capabilities.
+    // Before a server runs, the namespace is not a port. The suite then only reads the capabilities, so any port works.
     let port: u16 = namespace.parse().unwrap_or(1);
     let mssql = MsSql::host(format!("127.0.0.1:{port}")).expect("the host is invalid").login("pilotman", "Pilotman-1");
     // Each read and upgradeable read needs its own session, and some cases hold many.
@@ -53,7 +53,7 @@ fn server(namespace: &str) -> Arc<StandIn> {
     SERVERS.lock().unwrap().get(&port).and_then(Weak::upgrade).expect("the case has no server")
 }
 
-/// Ends the holder's session, as an administrator would.
+/// Ends the holder's session, as an administrator would. Returns whether a session was ended.
 fn lose(hold: &LoseHold<'_>) -> bool {
     let server = server(hold.place);
     let rows = server.locks().into_iter();

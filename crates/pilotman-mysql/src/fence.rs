@@ -44,7 +44,7 @@
 //!
 //! # Rows that contain the token
 //!
-//! A row that is only written under one lock doesn't need the table. Give it two columns:
+//! A row that is always written under the same lock doesn't need `pilotman_fence`. Add two columns to its own table:
 //!
 //! ```sql
 //! ALTER TABLE invoices
@@ -102,8 +102,8 @@ ON DUPLICATE KEY UPDATE
 /// Returns the epoch and token of the newest fence. Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as
 /// text.
 ///
-/// If they differ from those of the transaction's own fence, a newer holder has written, and you must roll back.
-/// [`Fence::ensure_current`] compares them.
+/// If the result differs from the transaction's own fence, a newer holder has written, and you must roll back.
+/// [`Fence::ensure_current`] compares the two.
 // A locking read sees what others have committed since the transaction began.
 pub const NEWEST: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = ? AND source = ? FOR UPDATE";
 
@@ -141,8 +141,8 @@ pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
 ///
 /// [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written: roll back. `Misconfigured` if the table is
 /// missing: see [`create_table`]. `Deadlock` if the server rolled the transaction back, after a deadlock or a
-/// conflict under MariaDB's `innodb_snapshot_isolation`: run it again. `Unavailable` if another transaction took too
-/// long, or the connection failed. `InvalidName` if the lock's name is longer than 512 bytes.
+/// conflict under MariaDB's `innodb_snapshot_isolation`: run the transaction again. `Unavailable` if another
+/// transaction took too long, or the connection failed. `InvalidName` if the lock's name is longer than 512 bytes.
 ///
 /// # Cancel safety
 ///

@@ -54,7 +54,7 @@ impl LockName {
     }
 }
 
-/// Maps a name like the .NET library.
+/// Maps a name as the .NET library does.
 fn dotnet(name: &str) -> String {
     let lower: String = name.chars().map(lower).collect();
     if lower == name && utf16_units(name) <= MAX_UTF16_UNITS {
@@ -73,6 +73,7 @@ fn dotnet_hash(name: &str) -> String {
     base32(DOTNET_HASH_LENGTH, |index| (0..5).fold(0, |value, offset| value | bit(index * 5 + offset) << offset))
 }
 
+/// Returns `length` base-32 digits. `value` returns the value of the digit at an index.
 fn base32(length: usize, value: impl Fn(usize) -> usize) -> String {
     const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
     (0..length).map(|index| char::from(ALPHABET[value(index) % 32])).collect()
@@ -84,6 +85,7 @@ fn strict(name: &str) -> String {
     let readable: String = name.chars().take(READABLE_LENGTH).map(sanitize).collect();
     let digest = Sha256::digest(name.as_bytes());
     let bit = |index: usize| digest.get(index / 8).map_or(0, |byte| usize::from(byte >> (7 - index % 8) & 1));
+    // The 256 bits of the digest need 52 digits of 5 bits.
     let hash = base32(52, |index| (0..5).fold(0, |value, offset| value << 1 | bit(index * 5 + offset)));
     format!("{readable}.{hash}")
 }

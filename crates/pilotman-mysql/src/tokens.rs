@@ -15,7 +15,8 @@ pub(crate) const NOW_MICROS: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01'
 /// Returns a new token for a lock that this session holds. This is a durable write.
 pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> {
     let table = session.mysql().quoted_token_table();
-    // Tokens can only be lost before a session begins, or when the table is dropped. Check in those two cases.
+    // Tokens can only be lost before a session begins, or when the table is dropped. So check for lost tokens on a
+    // session's first token, and when the table is missing.
     let is_first = session.is_first_token();
     if is_first {
         check_for_lost_tokens(session).await;
@@ -26,13 +27,14 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             if !is_first {
                 check_for_lost_tokens(session).await;
             }
-            // Several sessions may do this at the same time.
+            // Several sessions might create the table at the same time.
             let created = session.rows(&create_table_sql(&table)).await;
             created.map_err(|error| failure::statement_error(error).with_advice(create_table_advice(&table)))?;
             session.insert(&sql).await
         }
         // If the table has an `AUTO_INCREMENT` column, the server returns that column instead of the token of a new
-        // row. The second run updates the row, and then the server returns the token.
+        // row. A number that is earlier than the session's start can't be a token, so run the statement again. The
+        // second run updates the row, and then the server returns the token.
         Ok(Some(number)) if number / 1_000_000 < session.identity.began_seconds => session.insert(&sql).await,
         token => token,
     };
@@ -58,7 +60,7 @@ fn next_token_sql(table: &str, name: &str, last: Option<(String, u64)>) -> Strin
     )
 }
 
-/// Checks that a token could be created, without changing anything: the table exists, or this user may create it.
+/// Checks that a token could be created, without changing anything: the table exists, or this user can create it.
 /// Returns whether the table's engine has transactions, and thus keeps its rows in a crash.
 pub(crate) async fn check_table(session: &mut MySqlSession) -> mysql_async::Result<bool> {
     let table = session.mysql().quoted_token_table();
@@ -71,7 +73,8 @@ pub(crate) async fn check_table(session: &mut MySqlSession) -> mysql_async::Resu
         }
     }
     if !exists {
-        // MariaDB reports a missing database as a missing table, and prepares `CREATE TABLE` without checking it.
+        // MariaDB reports a missing database as a missing table, and prepares `CREATE TABLE` without checking that the
+        // database exists.
         if let Some((database, _)) = table.split_once('.') {
             session.rows(&format!("SHOW TABLES FROM {database} LIKE 'pilotman'")).await?;
         }

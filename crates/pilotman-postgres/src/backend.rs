@@ -66,7 +66,7 @@ impl PostgresBackend {
         }
     }
 
-    /// Ends the sessions that hold `target`. If `only` is set, spares the holders that it doesn't list.
+    /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let locks = inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
         self.sessions
@@ -105,7 +105,7 @@ impl Backend for PostgresBackend {
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
-        // Waiters with transaction scope poll, so the server has no queue for them.
+        // With transaction scope, waiters poll, so the server has no queue for them.
         let is_queued = self.connector.postgres.scope == Scope::Session;
         capabilities.writer_preference = is_queued;
         capabilities.fifo = is_queued;

@@ -74,7 +74,7 @@ impl PostgresSession {
         Ok(statements::first_row(&written.map_err(failure::statement_error)?).is_some())
     }
 
-    /// Creates the table. Succeeds if another client has just created it.
+    /// Creates the table. Also succeeds if another client has just created it.
     async fn create_record_table(&self, table: &str) -> Result<()> {
         let sql = format!(
             "create table if not exists {table} (id text primary key, name text not null, token int8 not null, \

@@ -11,11 +11,11 @@ use crate::request::Mode;
 pub(crate) const VERSION_14: i32 = 140_000;
 pub(crate) const VERSION_17: i32 = 170_000;
 
-/// A wait runs in short *slices*, each with a new snapshot. This is the length of one slice, in milliseconds. It is
-/// below the default `deadlock_timeout`, after which the server logs waits.
+/// A wait runs in short *slices*, each with a new snapshot. This is the usual length of a slice, in milliseconds.
+/// It is below the default `deadlock_timeout`, after which the server logs waits.
 pub(crate) const SLICE_MILLIS: u32 = 900;
 
-/// The server sends no notice before the first slice has ended.
+/// The time until the first notice of a wait: the server sends none before the first slice has ended.
 pub(crate) const FIRST_NOTICE_DELAY: Duration = Duration::from_millis(SLICE_MILLIS as u64);
 
 /// The prefix of the notices that the server sends during a wait, as a sign of life. It is followed by the milliseconds
@@ -76,8 +76,8 @@ pub(crate) fn nobody_waits(key: PostgresKey) -> String {
 pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
     let PostgresKey::Big(gate) = gate else { return "null".to_owned() };
     let name = lock_function("pg_try_advisory", scope, Mode::Exclusive);
-    // Each call has a side effect. The planner may reorder conditions, but not the branches of a `case`. And it
-    // evaluates a series in the select list only as far as needed.
+    // Each call can acquire a permit, so the order and number of calls matter. The planner can reorder conditions, but
+    // not the branches of a `case`. And the server evaluates a series in the select list only as far as needed.
     let attempt = format!("{name}('{gate}'::int8+1+i)");
     let attempt = match held {
         [] => attempt,
@@ -92,8 +92,8 @@ pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scop
     )
 }
 
-/// Returns a statement that counts the holders of a semaphore. Its result is 0 if no permit above the caller's limit,
-/// `permits`, is held, because then there can't be too many.
+/// Returns a statement that counts the holders of a semaphore. `permits` is the caller's limit. The result is 0 if no
+/// permit above that limit is held, because then there can't be too many holders.
 ///
 /// Counting scans all locks of the server. Clients take the lowest permits first, so the statement counts only if one
 /// of the first few permits above the limit is held. That check can't see this session's own permits, so `held` lists
@@ -122,7 +122,7 @@ pub(crate) fn channel(gate: PostgresKey) -> String {
 }
 
 /// Returns expressions that release a permit and notify the first waiter, if there is one. That waiter holds the gate,
-/// so a failed attempt on the gate shows that it exists.
+/// so a failed attempt to lock the gate shows that there is a waiter.
 pub(crate) fn unlock_permit(gate: PostgresKey, number: u32) -> String {
     let permit = gate.permit(number);
     format!(

@@ -53,7 +53,7 @@ impl Wait {
 ///
 /// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
 /// `Unavailable` if the connection failed or the transaction is aborted. The transaction survives any error that ends
-/// the wait. An error before the wait aborts it.
+/// the wait, but is aborted by an error that occurs before the wait.
 ///
 /// # Cancel safety
 ///
@@ -157,6 +157,7 @@ async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
     query_bool(client, &sql).await
 }
 
+/// Returns the result for a connection that already holds the lock. `limit` is `None` for an attempt that doesn't wait.
 fn refuse_reentry(limit: Option<u32>) -> Result<bool> {
     match limit {
         None => Ok(false),
@@ -199,12 +200,12 @@ async fn wait_in_open_savepoint(client: &Client, key: PostgresKey, scope: Scope,
         );
         client.batch_execute(&sql).await.map_err(WaitError::Statement)
     };
-    let Err(failed) = locked.await else { return Ok(true) };
+    let Err(wait_error) = locked.await else { return Ok(true) };
     client
         .batch_execute(&format!("rollback to savepoint {SAVEPOINT};release savepoint {SAVEPOINT}"))
         .await
         .map_err(convert_error)?;
-    handle_failed_wait(client, key, scope, failed).await
+    handle_failed_wait(client, key, scope, wait_error).await
 }
 
 /// Waits outside of a transaction.
@@ -238,11 +239,11 @@ impl From<Error> for WaitError {
 
 /// Handles a failed wait, during which the lock may still have been granted. Such a lock is kept after a timeout, and
 /// released after any other error.
-async fn handle_failed_wait(client: &Client, key: PostgresKey, scope: Scope, failed: WaitError) -> Result<bool> {
+async fn handle_failed_wait(client: &Client, key: PostgresKey, scope: Scope, wait_error: WaitError) -> Result<bool> {
     let timed_out =
-        matches!(&failed, WaitError::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
+        matches!(&wait_error, WaitError::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
     let is_held = scope == Scope::Session && is_held(client, key).await?;
-    match failed {
+    match wait_error {
         _ if timed_out => Ok(is_held),
         WaitError::Statement(error) => {
             if is_held {

@@ -95,7 +95,7 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     Ok(keys)
 }
 
-/// Returns a reader-writer lock's keys on a quorum node, and its writer key.
+/// Returns `(keys, writer key)` for a reader-writer lock on a quorum node.
 pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, String)> {
     let (single_node, prefix) = (keys(node, target)?, node.key_format.internal_prefix());
     let tagged = slots::tagged(single_node.lock.strip_suffix(READERS_SUFFIX).unwrap_or(&single_node.lock));

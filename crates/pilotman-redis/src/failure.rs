@@ -60,7 +60,7 @@ pub(crate) fn is_broken(error: &RedisError) -> bool {
     error.is_unrecoverable_error() || error.is_connection_dropped() || (error.is_io_error() && !error.is_timeout())
 }
 
-/// Returns whether the request went to the wrong server.
+/// Returns whether the request went to a replica instead of the primary.
 pub(crate) fn is_misdirected(error: &RedisError) -> bool {
     matches!(code(error), Some("READONLY" | "MASTERDOWN"))
 }
@@ -73,8 +73,8 @@ pub(crate) fn is_transient(error: &RedisError) -> bool {
 /// Converts the error of a command that was sent.
 pub(crate) fn failed(error: RedisError) -> Error {
     use ErrorKind::{Misconfigured, Unavailable};
-    let known = code(&error).unwrap_or_default();
-    let (kind, message, advice) = match known {
+    let error_code = code(&error).unwrap_or_default();
+    let (kind, message, advice) = match error_code {
         "WRONGPASS" | "NOAUTH" => (Misconfigured, "Redis rejected the user name or password", LOGIN_ADVICE),
         "NOPERM" => (
             Misconfigured,
@@ -141,8 +141,8 @@ pub(crate) fn failed(error: RedisError) -> Error {
         }
         _ => return from_error_kind(error),
     };
-    let refused = NO_EFFECT_CODES.contains(&known);
-    with_source(Error::new(kind, message).with_advice(advice), error).no_effect(refused)
+    let has_no_effect = NO_EFFECT_CODES.contains(&error_code);
+    with_source(Error::new(kind, message).with_advice(advice), error).no_effect(has_no_effect)
 }
 
 fn from_error_kind(error: RedisError) -> Error {
@@ -196,20 +196,21 @@ const CERTIFICATE_ADVICE: [(&str, &str); 11] = [
 /// Converts the error of a failed connect. No request has been sent yet.
 pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error {
     let text = error.to_string();
-    let broken = is_broken(&error) || error.is_io_error();
+    let is_network_error = is_broken(&error) || error.is_io_error();
     // A closed connection or an internal error doesn't count as a rejection: the next handshake may succeed.
     let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"]
         .iter()
         .any(|words| text.contains(words));
     if tls && is_rejected && !text.contains("alert: InternalError") {
-        let known = CERTIFICATE_ADVICE.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
+        let known_advice = CERTIFICATE_ADVICE.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
         let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
-            known.unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),
+            known_advice
+                .unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),
         );
         return with_source(refused, error);
     }
     let has_code = code(&error).is_some();
-    if !broken || has_code || error.kind() == redis::ErrorKind::Parse {
+    if !is_network_error || has_code || error.kind() == redis::ErrorKind::Parse {
         return failed(error).no_effect(true);
     }
     let was_closed = error.is_connection_dropped() && !error.is_connection_refusal();
@@ -240,8 +241,8 @@ pub(crate) fn not_released(error: Error, lease: Duration) -> Error {
     error.with_advice(format!("{advice}the release is tried again, and the lock is free within {lease:?} in any case"))
 }
 
-/// Attaches the cause unless it may contain a secret. A server echoes the arguments of an unknown command, including a
-/// password.
+/// Attaches the cause unless it could contain a secret. A server echoes the arguments of an unknown command, including
+/// a password.
 pub(crate) fn with_source(error: Error, cause: RedisError) -> Error {
     if echoes_arguments(&cause) { error } else { error.with_source(cause) }
 }

@@ -1,4 +1,4 @@
-//! Stores election and job records, each in its own key next to the lock's.
+//! Stores election and job records, each in its own key next to the key of its lock.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -24,7 +24,7 @@ static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
 });
 
-/// The longest expiry of a record, in ms. The server refuses one that overflows its clock.
+/// The longest expiry of a record, in ms. The server refuses an expiry that overflows when added to the current time.
 const LONGEST_EXPIRY: u64 = 1 << 62;
 
 /// Returns `(record key, observers key, the lock's keys)` for this node. Observers are clients that wait for a change.

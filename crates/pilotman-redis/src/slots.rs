@@ -73,8 +73,8 @@ mod tests {
 
     #[test]
     fn each_slot_has_a_tag() {
-        for at in 0..SLOTS as u16 {
-            assert_eq!(slot(&tag(at).to_string()), at);
+        for expected in 0..SLOTS as u16 {
+            assert_eq!(slot(&tag(expected).to_string()), expected);
         }
     }
 }

@@ -46,7 +46,7 @@ fn main() -> std::process::ExitCode {
 
 fn tls(location: &suite::ServerLocation) -> Result<RedisNode> {
     let certificates = Certificates::of(Path::new(&location.directory));
-    // The files don't exist yet when the suite only reads the capabilities.
+    // The suite reads the backend's capabilities before these files exist.
     let read = |file: &Path| std::fs::read(file).unwrap_or_default();
     Ok(RedisNode::endpoint(&location.addresses()[0])?
         .username(LOCKER)

@@ -130,7 +130,7 @@ async fn changed_password_is_used() {
         true => Err(Error::misconfigured("no password at the moment")),
         false => Ok(PASSWORD.to_owned()),
     }));
-    // Don't wait here: a wait may open a second session to check a slow server.
+    // Don't wait here: a wait might open a second session to check whether a slow server is alive.
     let guard = locks.mutex(&name).try_acquire().await.unwrap().unwrap();
     is_missing.store(true, Ordering::SeqCst);
     SqlSession::admin(port).await.kill_holder(&name).await;
@@ -171,7 +171,8 @@ async fn answer_ed25519_signature(listener: &TcpListener, answer: &[u8]) -> [u8;
     signature
 }
 
-/// The driver signs the wrong bytes if the server's random challenge ends with a zero.
+/// The driver signs the wrong bytes if the server's random challenge ends with a zero byte, so a refused login is
+/// retried.
 #[tokio::test]
 async fn refused_ed25519_signature_is_repeated() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -185,7 +186,8 @@ async fn refused_ed25519_signature_is_repeated() {
     with_timeout("the login succeeds", locks_with(options(port).tls(TlsMode::Disable)).check()).await.unwrap();
 }
 
-/// MariaDB offers the next method of an account that is `IDENTIFIED VIA ed25519 OR mysql_native_password`.
+/// If the first login method fails for an account that is `IDENTIFIED VIA ed25519 OR mysql_native_password`, MariaDB
+/// offers the second.
 #[tokio::test]
 async fn second_login_method_is_a_misconfiguration() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -233,7 +235,8 @@ async fn parsec_login_is_a_misconfiguration() {
 
 #[tokio::test]
 async fn temporary_refusals_are_not_misconfigurations() {
-    // Galera is not ready; MariaDB killed the session; MySQL killed the session; MySQL Router has no server.
+    // The codes mean, in order: Galera is not ready; MariaDB killed the session; MySQL killed the session; MySQL Router
+    // has no server.
     for code in [1047u16, 1927, 3169, 2003] {
         let refusal = packet(0, &[b"\xff".as_slice(), &code.to_le_bytes(), b"not now"].concat());
         let port = start_fake_server(refusal.leak(), true).await;
@@ -259,8 +262,9 @@ fn urls_of_other_clients_are_accepted() {
     }
 }
 
-/// Answers each connection with these bytes, and returns the port. With `closes`, it then closes the connection.
-async fn start_fake_server(bytes: &'static [u8], closes: bool) -> u16 {
+/// Starts a server that answers each connection with these bytes, and returns its port. With `should_close`, the server
+/// closes the connection after its answer.
+async fn start_fake_server(bytes: &'static [u8], should_close: bool) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -269,7 +273,7 @@ async fn start_fake_server(bytes: &'static [u8], closes: bool) -> u16 {
             tokio::spawn(async move {
                 let _ = stream.write_all(bytes).await;
                 let mut rest = [0; 1024];
-                while !closes && stream.read(&mut rest).await.is_ok_and(|read| read > 0) {
+                while !should_close && stream.read(&mut rest).await.is_ok_and(|read| read > 0) {
                     // Answer each request with the same bytes.
                     let _ = stream.write_all(bytes).await;
                 }
@@ -296,8 +300,8 @@ async fn invalid_replies_cause_an_error() {
         b"",
     ];
     for reply in replies {
-        for closes in [true, false] {
-            let port = start_fake_server(reply, closes).await;
+        for should_close in [true, false] {
+            let port = start_fake_server(reply, should_close).await;
             let start = Instant::now();
             let mysql = options(port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1));
             let error = expect_connect_error(mysql).await;
@@ -345,13 +349,13 @@ async fn one_session_has_many_holds() {
         let guard = locks.mutex(format!("{name}-{number}")).try_acquire().await.unwrap();
         guards.push(guard.expect("the session refused another hold"));
     }
-    // A wait needs a session without holds, and there is only one session.
+    // A wait in the server's queue needs a session without holds, but the only session has holds.
     let other = locks_with(options(port));
     let taken = other.mutex(unique("taken")).acquire().await.unwrap();
     let error = locks.mutex(taken.name()).acquire_timeout(Duration::from_millis(500)).await.unwrap_err();
     assert_error(&error, ErrorKind::TimedOut, "held");
     assert!(guards.iter().all(|guard| guard.ensure_held().is_ok()));
-    // The wait polls until the lock is free.
+    // So the waiter polls until the lock is free.
     let mutex = locks.mutex(taken.name());
     let waiting = tokio::spawn(async move { mutex.acquire().await });
     tokio::time::sleep(Duration::from_millis(100)).await;

@@ -97,13 +97,13 @@ async fn silent_network_is_reported_within_two_heartbeats() {
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (port, name) = (mariadb(), unique("silent"));
     let proxy = Proxy::in_front_of(port).unwrap();
-    let (silent, others) = (locks_with(with_short_heartbeat(options(proxy.port()))), locks(port));
+    let (silent_client, others) = (locks_with(with_short_heartbeat(options(proxy.port()))), locks(port));
     let held = others.mutex(&name).acquire().await.unwrap();
     let wait = |locks: &pilotman_core::Locks| {
         let mutex = locks.mutex(&name);
         tokio::spawn(async move { mutex.acquire().await.unwrap().release().await.unwrap() })
     };
-    let waiting = wait(&silent);
+    let waiting = wait(&silent_client);
     tokio::time::sleep(SECOND).await;
     proxy.stall_existing();
     held.release().await.unwrap();

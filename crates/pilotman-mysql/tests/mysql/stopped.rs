@@ -68,8 +68,8 @@ async fn stopped_holder_keeps_its_lock_in_a_session_that_has_waited() {
 #[tokio::test]
 #[ignore = "long: waits for a heartbeat"]
 async fn wait_continues_if_its_session_hangs_after_a_failure() {
-    let (name, faults) = (unique("hangs"), Arc::new(AtomicU32::new(0)));
-    let count = faults.clone();
+    let (name, matched_statements) = (unique("hangs"), Arc::new(AtomicU32::new(0)));
+    let count = matched_statements.clone();
     // The first wait (recognized by its one-year timeout) fails, and the release that follows it hangs.
     let rewrite = move |sql: String| {
         let is_affected = sql.contains(",31536000)") || sql.contains("THEN RELEASE_LOCK");
@@ -86,7 +86,7 @@ async fn wait_continues_if_its_session_hangs_after_a_failure() {
     let guard = locks(mariadb()).mutex(&name).acquire().await.unwrap();
     let mutex = locks_with(start_rewriting_proxy(mariadb(), rewrite).await).mutex(&name);
     let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
-    until("the session hangs", async || faults.load(Ordering::SeqCst) >= 2).await;
+    until("the session hangs", async || matched_statements.load(Ordering::SeqCst) >= 2).await;
     guard.release().await.unwrap();
     with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
 }

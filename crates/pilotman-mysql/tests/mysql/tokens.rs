@@ -8,27 +8,27 @@ use crate::common::{
     SqlSession, flavours, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
 };
 
-async fn token(locks: &Locks, name: &str) -> u64 {
+async fn next_token(locks: &Locks, name: &str) -> u64 {
     let guard = with_timeout("it is free", locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
     let token = guard.token();
     guard.release().await.unwrap();
     token
 }
 
-async fn has_warning(locks: &Locks) -> bool {
+async fn has_token_warning(locks: &Locks) -> bool {
     let findings = locks.diagnose().await.unwrap();
     findings.iter().any(|finding| finding.about == "tokens" && finding.severity == Severity::Warning)
 }
 
 /// This server rarely flushes its log, so killing it loses recent changes, as a power failure would.
 #[tokio::test]
-async fn tokens_increase_after_crashes_that_lose_some() {
+async fn tokens_increase_after_crashes_that_lose_tokens() {
     for flavour in flavours() {
         let arguments = ["--innodb-flush-log-at-trx-commit=0", "--innodb-flush-log-at-timeout=2000"];
         let mut server = Server::start(flavour, &arguments).unwrap();
         let long_lived = locks(server.port());
         // Create the table first, so that only its rows are lost.
-        token(&long_lived, "other").await;
+        next_token(&long_lived, "other").await;
         server.sql("FLUSH TABLES; FLUSH ENGINE LOGS").unwrap();
         let (mut last, mut crashes, mut losses) = (0, 0, 0);
         // The server's background threads sometimes flush the log in time, so not every crash loses a token.
@@ -37,7 +37,7 @@ async fn tokens_increase_after_crashes_that_lose_some() {
             assert!(crashes <= 12, "the crashes should lose the last token");
             for locks in [&locks(server.port()), &long_lived] {
                 for _ in 0..3 {
-                    let next = token(locks, "m").await;
+                    let next = next_token(locks, "m").await;
                     assert!(next > last, "{next} after {last}");
                     last = next;
                 }
@@ -49,8 +49,8 @@ async fn tokens_increase_after_crashes_that_lose_some() {
             until("the server is back", async || long_lived.check().await.is_ok()).await;
         }
         // Only a client that received one of the lost tokens reports the loss.
-        assert!(token(&long_lived, "m").await > last);
-        assert!(has_warning(&long_lived).await && !has_warning(&locks(server.port())).await);
+        assert!(next_token(&long_lived, "m").await > last);
+        assert!(has_token_warning(&long_lived).await && !has_token_warning(&locks(server.port())).await);
     }
 }
 
@@ -58,19 +58,19 @@ async fn tokens_increase_after_crashes_that_lose_some() {
 async fn tokens_increase_after_the_table_is_dropped_or_emptied() {
     for port in server_ports() {
         let (table, name) = (unique("dropped"), unique("m"));
-        let (one, mut sql_session) =
+        let (locks, mut sql_session) =
             (locks_with(options(port).token_table(&table).unwrap()), SqlSession::user(port).await);
-        let mut last = token(&one, &name).await;
-        assert!(!has_warning(&one).await);
+        let mut last = next_token(&locks, &name).await;
+        assert!(!has_token_warning(&locks).await);
         for sql in ["DROP TABLE", "DELETE FROM"] {
             sql_session.value(&format!("{sql} `{table}`")).await;
-            let next = token(&one, &name).await;
+            let next = next_token(&locks, &name).await;
             assert!(next > last, "{next} after {last}");
             sql_session.value(&format!("{sql} `{table}`")).await;
-            last = token(&locks_with(options(port).token_table(&table).unwrap()), &name).await;
+            last = next_token(&locks_with(options(port).token_table(&table).unwrap()), &name).await;
             assert!(last > next, "{last} after {next}");
         }
-        assert!(has_warning(&one).await);
+        assert!(has_token_warning(&locks).await);
         sql_session.value(&format!("DROP TABLE `{table}`")).await;
     }
 }
@@ -82,26 +82,26 @@ async fn counter_ahead_of_the_clock_increases_by_one() {
         let (table, name) = (unique("ahead"), unique("m"));
         let (locks, mut sql_session) =
             (locks_with(options(port).token_table(&table).unwrap()), SqlSession::user(port).await);
-        let first = token(&locks, &name).await;
+        let first = next_token(&locks, &name).await;
         assert!(first > 1_000_000_000_000_000, "{first} is not the server's time");
         sql_session.value(&format!("UPDATE `{table}` SET token=41")).await;
-        assert!(token(&locks, &name).await > first);
+        assert!(next_token(&locks, &name).await > first);
         sql_session.value(&format!("UPDATE `{table}` SET token=9000000000000000000")).await;
-        assert_eq!(token(&locks, &name).await, 9_000_000_000_000_000_001);
+        assert_eq!(next_token(&locks, &name).await, 9_000_000_000_000_000_001);
         sql_session.value(&format!("UPDATE `{table}` SET token=41")).await;
-        assert_eq!(token(&locks, &name).await, 9_000_000_000_000_000_002, "the token did not increase");
+        assert_eq!(next_token(&locks, &name).await, 9_000_000_000_000_000_002, "the token did not increase");
         sql_session.value(&format!("DROP TABLE `{table}`")).await;
     }
 }
 
-/// Some administrators add such a key to each table.
+/// Some administrators add an `AUTO_INCREMENT` key to each table.
 #[tokio::test]
 async fn auto_increment_key_is_not_returned_as_a_token() {
     for port in server_ports() {
         let (table, name, mut sql_session) = (unique("keyed"), unique("m"), SqlSession::user(port).await);
         let columns = "id SERIAL PRIMARY KEY, name VARBINARY(256) NOT NULL UNIQUE, token BIGINT UNSIGNED NOT NULL";
         sql_session.value(&format!("CREATE TABLE `{table}` ({columns})")).await;
-        let first = token(&locks_with(options(port).token_table(&table).unwrap()), &name).await;
+        let first = next_token(&locks_with(options(port).token_table(&table).unwrap()), &name).await;
         assert_eq!(first, sql_session.number(&format!("SELECT token FROM `{table}`")).await);
         sql_session.value(&format!("DROP TABLE `{table}`")).await;
     }

@@ -51,7 +51,7 @@ pub(super) fn parse_time(reply: &Value) -> Option<i64> {
     number(0)?.checked_mul(1_000_000)?.checked_add(number(1)?)
 }
 
-/// Formats a duration.
+/// Formats a number of microseconds, without its sign.
 pub(super) fn format_micros(micros: i64) -> String {
     let micros = micros.unsigned_abs();
     match micros {
@@ -61,8 +61,8 @@ pub(super) fn format_micros(micros: i64) -> String {
     }
 }
 
-/// Reports the offset. Leases don't depend on it, but a large offset reveals an unsynchronised clock, which may be
-/// stepped later.
+/// Reports the offset. Leases don't depend on it, but a large offset reveals an unsynchronised clock, which might
+/// later jump when it is corrected.
 pub(super) fn offset_finding(offset: Offset) -> Finding {
     let min_offset = (offset.ahead.saturating_abs() - offset.margin).max(0);
     let direction = if offset.ahead < 0 { "behind" } else { "ahead of" };

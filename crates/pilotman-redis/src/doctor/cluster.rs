@@ -15,7 +15,7 @@ use crate::waiting::with_admin_timeout;
 /// The smallest cluster that keeps a majority when one primary fails.
 const MIN_PRIMARIES: usize = 3;
 
-/// Checks the cluster as a whole. Returns no findings if the node isn't a cluster.
+/// Checks the cluster as a whole. Returns no findings unless `node` is configured as a cluster.
 pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
     if !node.spec.is_clustered() {
         return Vec::new();
@@ -44,7 +44,7 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
     ]
 }
 
-/// Reports a cluster node that is addressed as a single server.
+/// Reports a server that belongs to a cluster, but is addressed as a single server.
 pub(super) fn check_scheme(spec: &RedisNode, server_info: &ServerInfo) -> Option<Finding> {
     if spec.is_clustered() || server_info.info("cluster_enabled") != Some("1") {
         return None;
@@ -92,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    fn found(info: &str, primaries: usize) -> Vec<(&'static str, Severity)> {
+    fn findings(info: &str, primaries: usize) -> Vec<(&'static str, Severity)> {
         let info = lines(&info.replace(' ', "\n"));
         report(&info, primaries).iter().map(|found| (found.about, found.severity)).collect()
     }
@@ -100,10 +100,13 @@ mod tests {
     #[test]
     fn a_cluster_must_serve_all_slots() {
         let all = "cluster_state:ok cluster_slots_assigned:16384 cluster_slots_pfail:0 cluster_slots_fail:0";
-        assert_eq!(found(all, 3), [("cluster", Fine)]);
-        assert_eq!(found(all, 1), [("cluster", Fine), ("cluster", Warning)]);
+        assert_eq!(findings(all, 3), [("cluster", Fine)]);
+        assert_eq!(findings(all, 1), [("cluster", Fine), ("cluster", Warning)]);
         let missing = "cluster_state:fail cluster_slots_assigned:16000 cluster_slots_pfail:5 cluster_slots_fail:0";
-        assert_eq!(found(missing, 3), [("cluster-slots", Problem), ("cluster-slots", Problem), ("cluster", Problem)]);
-        assert_eq!(found("", 3), [("cluster-slots", Problem), ("cluster", Problem)]);
+        assert_eq!(
+            findings(missing, 3),
+            [("cluster-slots", Problem), ("cluster-slots", Problem), ("cluster", Problem)]
+        );
+        assert_eq!(findings("", 3), [("cluster-slots", Problem), ("cluster", Problem)]);
     }
 }

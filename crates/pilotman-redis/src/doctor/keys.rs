@@ -6,7 +6,7 @@ use super::Setup;
 use super::server_info::ServerInfo;
 
 /// The number of our permanent keys: the token counter, the flush marker and the membership record.
-const PERMANENT_KEYS: u64 = 3;
+const OWN_PERMANENT_KEYS: u64 = 3;
 
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
     // Skip clusters: each slot has its own permanent counter there, so the number of our keys is unknown.
@@ -18,13 +18,13 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Findin
         let field = database.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         field.and_then(|digits| digits.parse::<u64>().ok())
     };
-    let persistent = number("keys")?.saturating_sub(number("expires")?);
-    (persistent > PERMANENT_KEYS).then(|| {
+    let permanent_keys = number("keys")?.saturating_sub(number("expires")?);
+    (permanent_keys > OWN_PERMANENT_KEYS).then(|| {
         Finding::warning(
             "keys",
             format!(
-                "locks share the database with {persistent} keys that don't expire: the names of those keys can't be \
-                 locked"
+                "locks share the database with {permanent_keys} keys that don't expire: the names of those keys can't \
+                 be locked"
             ),
         )
         .advice("give locks a prefix (prefix=app:), the same in all programs, or a database of their own")

@@ -21,7 +21,7 @@ use crate::scripts::BatchScript;
 
 /// The maximum number of requests in one script call. More would block the server for too long.
 const MAX_REQUESTS: usize = 64;
-/// The words before the keys of a script call: `EVALSHA`, the hash and the number of keys.
+/// The number of words before the keys of a script call: `EVALSHA`, the hash and the number of keys.
 const HEADER_WORDS: usize = 3;
 
 /// The request queue of one connection. Dropping it ends its task.
@@ -32,9 +32,9 @@ pub(super) struct Batcher {
 
 struct State {
     connection: MultiplexedConnection,
-    /// The number of requests that haven't reached the driver yet.
+    /// The number of requests that haven't reached the driver (the `redis` crate) yet.
     unsent: AtomicUsize,
-    /// The server has refused a batch, and would probably refuse the next.
+    /// Whether merging is off, because the server has refused a batch and would probably refuse the next.
     is_disabled: AtomicBool,
     /// The hashes of the batch scripts that the server has received.
     loaded: Mutex<Vec<&'static str>>,
@@ -62,8 +62,8 @@ impl Batcher {
         self.state.unsent.load(Ordering::Acquire) == 0
     }
 
-    /// Queues a command. With `script`, it may be merged with others. If the server refuses such a batch, the caller
-    /// must send the command again; see [`is_refusal`].
+    /// Queues a command. If `script` is set, the command can be merged with others. If the server refuses such a batch,
+    /// the caller must send the command again; see [`is_refusal`].
     pub(super) fn send(
         &self,
         cmd: Cmd,
@@ -158,7 +158,7 @@ impl State {
     fn on_error(&self, error: RedisError) -> RedisError {
         match failure::code(&error) {
             Some("NOSCRIPT") => lock(&self.loaded).clear(),
-            // The script didn't run. One forbidden key must not fail the other requests.
+            // The script didn't run. Send the requests separately, so that one forbidden key doesn't fail them all.
             Some("NOPERM" | "CROSSSLOT" | "NOCOMMAND") => {
                 tracing::debug!(%error, "the server refused a batch; sending requests separately");
                 self.is_disabled.store(true, Ordering::Relaxed);

@@ -35,6 +35,7 @@ const SHORT_LOAN_PAUSE: Duration = Duration::from_millis(50);
 
 /// Decides which runtime drives a connection.
 pub(super) struct Lender {
+    /// The runtime that drives the connection between loans.
     owner: Id,
     streak: Mutex<Streak>,
     borrower: watch::Sender<Option<Handle>>,
@@ -71,10 +72,10 @@ impl Lender {
         self.borrower.borrow().is_some()
     }
 
-    /// Counts a request of the current task, which may begin or end a loan.
+    /// Counts a request of the current task. This can begin or end a loan.
     pub(super) fn count_request(&self) {
-        // A caller in `block_on` needs a thread switch in any case. A current-thread runtime often has no I/O driver,
-        // and stops between two calls of `block_on`.
+        // Only a task on another multi-thread runtime can borrow. A caller in `block_on` needs a thread switch in any
+        // case. A current-thread runtime often has no I/O driver, and stops between two calls of `block_on`.
         let caller = task::try_id()
             .and_then(|_| Handle::try_current().ok())
             .filter(|caller| caller.runtime_flavor() == RuntimeFlavor::MultiThread && caller.id() != self.owner);
@@ -132,7 +133,7 @@ fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + 
         connection.epoch += 1;
         connection.epoch
     };
-    // A blocked borrower must not keep the socket open.
+    // Use a weak reference, so that a blocked borrower doesn't keep the socket open.
     let connection: Weak<_> = Arc::downgrade(connection);
     poll_fn(move |cx| {
         let Some(connection) = connection.upgrade() else { return Poll::Ready(()) };
@@ -151,13 +152,13 @@ fn take_over(connection: &Arc<Mutex<Connection>>) -> impl Future<Output = ()> + 
 #[cfg(all(unix, panic = "unwind"))]
 fn has_io_driver(runtime: &Handle) -> bool {
     static RUNTIMES_WITHOUT_IO: Mutex<Vec<Id>> = Mutex::new(Vec::new());
-    let mut without = lock(&RUNTIMES_WITHOUT_IO);
-    if without.contains(&runtime.id()) {
+    let mut runtimes_without_io = lock(&RUNTIMES_WITHOUT_IO);
+    if runtimes_without_io.contains(&runtime.id()) {
         return false;
     }
     let _entered = runtime.enter();
     std::panic::catch_unwind(|| tokio::net::UnixDatagram::unbound().is_ok()).unwrap_or_else(|_| {
-        without.push(runtime.id());
+        runtimes_without_io.push(runtime.id());
         false
     })
 }

@@ -36,7 +36,7 @@ impl Stream for tokio::net::UnixStream {
 }
 
 impl Socket {
-    /// Connects to a server. Returns `None` for a user-supplied client with TLS, whose settings are private.
+    /// Connects to a server. Returns `None` for a user-supplied client with TLS, as its TLS settings can't be read.
     pub(super) async fn connect(info: &ConnectionInfo) -> io::Result<Option<Self>> {
         let stream: Box<dyn Stream> = match info.addr() {
             ConnectionAddr::Tcp(host, port) => Box::new(connect_tcp(host, *port, info.tcp_settings()).await?),

@@ -1,8 +1,8 @@
 //! A *fill* copies a hold to a node that lacks it, so that the hold survives the failure of any minority.
 //!
 //! A filled node doesn't count toward the quorum at once, because another holder may have come and gone before the
-//! fill. The node counts once a renewal succeeds both there and on a quorum of the nodes that already count. If some of
-//! those nodes don't reply, the filled node can replace them, as long as none has reported the hold gone.
+//! fill. The node counts once a renewal succeeds both on it and on a quorum of the nodes that already count. The filled
+//! node can also replace a counted node that doesn't reply, as long as no counted node has reported the hold gone.
 
 use std::sync::Arc;
 
@@ -44,6 +44,7 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
     let node = &quorum.members[index].node;
     let duration = lease(attempt);
     let work = async {
+        // The second try follows a rejoin, if the node lacks its membership record.
         for _ in 0..2 {
             quorum.admit(index).await?;
             if hold.is_ended() {

@@ -40,6 +40,7 @@ pub(super) struct QuorumLock {
     pub(super) needed: usize,
     /// The votes of the last failed acquire.
     refusal: Mutex<Option<Votes>>,
+    /// The periods in which the `leave-free` option suspends hand-offs.
     pub(super) turns: LockTurns,
 }
 
@@ -52,6 +53,7 @@ pub(super) struct NodeReply {
     pub(super) index: usize,
     /// The sequence number of the request.
     pub(super) number: u64,
+    /// When the request was sent.
     pub(super) sent: Time,
     /// The reply, and the node's time in ms.
     pub(super) reply: Result<(Reply, u64)>,
@@ -75,7 +77,7 @@ pub(super) enum Reply {
         /// The sequence number of the request that added our queue entry; 0 without an entry.
         entry_number: u64,
         holder_kind: HolderKind,
-        /// A hash of the holder; empty if there are several.
+        /// A hash that identifies the holder; empty if there are several holders.
         holder: String,
         /// The number of waiters ahead.
         position: u64,
@@ -182,10 +184,11 @@ pub(super) fn request_limit(attempt: &Attempt) -> Duration {
     operation_limit(Some(lease(attempt))) * 3 / 4
 }
 
-/// Parses an acquire reply, and the node's time in microseconds. `proposal` is the token that the request proposed.
+/// Returns the parsed acquire reply and the node's time in microseconds. `proposal` is the token that the request
+/// proposed.
 pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> {
     let parts = match value {
-        // `acquire_fast.lua` replies with just the node's time, which has 16 digits.
+        // `acquire_fast.lua` reports a grant with just the node's time in microseconds, which has 16 digits.
         Value::Int(1_000_000_000_000_000..) => {
             let reply = Reply::Granted { token: proposal, is_quarantined: false, free: Duration::ZERO };
             return Some((reply, number(value)?));

@@ -53,8 +53,8 @@ impl RecordStore for RedlockBackend {
                 async move { records::read(&node, &key).await }
             };
             let found = self.quorum.query_majority(request).await?.into_iter().flatten();
-            // Among copies of the latest version, take the oldest: a node that received the record late reports too low
-            // an age.
+            // Among copies of the latest version, take the one with the greatest age: a node that received the record
+            // late reports too low an age.
             Ok(found.max_by_key(|record| (record.version, record.age)))
         })
     }

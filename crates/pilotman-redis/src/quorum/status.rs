@@ -19,9 +19,9 @@ pub struct QuorumStatus {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// The node, as it was configured.
+    /// The node's name, as it was configured.
     pub node: String,
-    /// Whether there is a connection to its primary.
+    /// Whether there is a connection to the node's primary server.
     pub is_connected: bool,
     /// How much longer the node is quarantined, or `None` if it is not. A quarantined node's grants don't count.
     pub set_aside: Option<Duration>,

@@ -1,7 +1,7 @@
 -- Runs N requests for distinct locks. `run_one` is the script of a single request. `run_all` is the fast path for
--- uncontended locks, which returns nil if it doesn't apply.
--- KEYS and ARGV hold the requests column by column: N values for a position that KEY_COLUMNS or ARGUMENT_COLUMNS marks
--- 'n', and one shared value for any other.
+-- uncontended locks; it returns nil if it can't handle the batch.
+-- KEYS and ARGV hold the requests column by column. A column that KEY_COLUMNS or ARGUMENT_COLUMNS marks with 'n' has N
+-- values, one for each request. Any other column has one value, which all requests share.
 -- Returns an array of N replies, or one reply that applies to all requests.
 local succeeded, reply = pcall(run_all)
 if succeeded and reply then return reply end

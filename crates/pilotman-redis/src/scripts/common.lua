@@ -2,7 +2,7 @@
 
 -- Returns a token larger than all earlier ones. It is at least the current time, in case a failover rolled the counter
 -- back.
--- Time and counter are compared as digit strings, because converting them would be the slowest step.
+-- The time and the counter are compared as digit strings, because converting them to numbers would be the slowest step.
 local function next_token()
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)
@@ -32,7 +32,8 @@ local function enqueue(entry, ms)
     ticket = next_token()
     redis.call('ZADD', QUEUE, ticket, entry)
   else
-    -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
+    -- Write with PEXPIRE first. A server that is out of memory still allows it, and then allows the script's other
+    -- writes too.
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('HSET', WAITERS, entry, string.format('%.0f', math.floor(micros_now() / 1000) + ms))
@@ -46,8 +47,8 @@ local function leave(entry)
   return redis.call('ZREM', QUEUE, entry) == 1
 end
 
--- Returns whether a process is subscribed on this server. Check before publishing: PUBLISH doesn't count a subscriber
--- on a replica, but that process would get the message and believe that it holds the lock.
+-- Returns whether a process is subscribed on this server. Call this before publishing a grant. The result of PUBLISH
+-- omits a subscriber on a replica, but that process would get the message and believe that it holds the lock.
 local function listens(publish, channel)
   return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end

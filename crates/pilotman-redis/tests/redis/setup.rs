@@ -10,20 +10,20 @@ use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, Sentinels, Ser
 use crate::common::{LONG, SAFE_LEASE, assert_error, at, eventually, granted, locks, ms, replica_set, waiter};
 use crate::redlock::quorum::{TestNodes, quorum_locks, redlock};
 
-async fn refused(node: RedisNode) -> Error {
+async fn acquire_error(node: RedisNode) -> Error {
     locks(node).mutex("m").try_acquire().await.unwrap_err()
 }
 
 async fn assert_permanent_errors_are_misconfigured(version: ServerVersion) {
     let node = Node::start_version(version, &["--rename-command", "GETSET", ""]).unwrap();
     let assert_misconfigured = |error: &Error, words: &[&str]| assert_error(error, ErrorKind::Misconfigured, words);
-    assert_misconfigured(&refused(at(node.port()).database(99)).await, &["no database of this number"]);
-    assert_misconfigured(&refused(at(node.port())).await, &["command that locks need", "doctor"]);
+    assert_misconfigured(&acquire_error(at(node.port()).database(99)).await, &["no database of this number"]);
+    assert_misconfigured(&acquire_error(at(node.port())).await, &["command that locks need", "doctor"]);
     let cluster = RedisNode::cluster([format!("127.0.0.1:{}", node.port())]).unwrap();
-    assert_misconfigured(&refused(cluster).await, &["not part of a Redis Cluster", "redis://"]);
+    assert_misconfigured(&acquire_error(cluster).await, &["not part of a Redis Cluster", "redis://"]);
     node.cli(&["ACL", "SETUSER", "job", "on", ">job-secret", "~*", "&*", "+@all", "-time"]).unwrap();
     let user = at(node.port()).username("job").password("job-secret");
-    assert_misconfigured(&refused(user).await, &["lacks a permission", "doctor"]);
+    assert_misconfigured(&acquire_error(user).await, &["lacks a permission", "doctor"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,11 +42,11 @@ async fn a_newer_server_that_lacks_what_locks_need_is_misconfigured() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_or_a_sentinel_addressed_as_a_server_is_misconfigured() {
     let cluster = Cluster::start(&[]).unwrap();
-    let error = refused(at(cluster.nodes[0].port())).await;
+    let error = acquire_error(at(cluster.nodes[0].port())).await;
     assert_error(&error, ErrorKind::Misconfigured, &["part of a Redis Cluster", "redis-cluster://"]);
     drop(cluster);
     let sentinels = Sentinels::start(&[]).unwrap();
-    let error = refused(at(sentinels.sentinels[0].port())).await;
+    let error = acquire_error(at(sentinels.sentinels[0].port())).await;
     assert_error(&error, ErrorKind::Misconfigured, &["is a Sentinel", "redis-sentinel://"]);
 }
 
@@ -65,27 +65,27 @@ async fn a_password_that_changes_is_read_again_for_each_connection_to_a_cluster(
 }
 
 async fn assert_rotation_works(nodes: &[&Node], options: impl Fn() -> RedisNode + Send + Sync) {
-    let all = |command: &[&str]| {
+    let run_on_all_nodes = |command: &[&str]| {
         for node in nodes {
             node.cli(command).unwrap();
         }
     };
-    let set = |password: &str| {
-        all(&["ACL", "SETUSER", "job", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"]);
+    let set_password = |password: &str| {
+        run_on_all_nodes(&["ACL", "SETUSER", "job", "on", "resetpass", &format!(">{password}"), "~*", "&*", "+@all"]);
     };
     let password = Arc::new(Mutex::new("first-secret".to_owned()));
     let user = || {
         let password = password.clone();
         options().username("job").password_from(move || Ok(password.lock().unwrap().clone()))
     };
-    set("first-secret");
+    set_password("first-secret");
     let (ours, others) = (locks(user()), locks(user()));
     let guard = ours.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     let is_queued = || nodes.iter().any(|node| node.cli(&["KEYS", "*queue:mutex:*"]).unwrap().items().len() == 1);
     eventually("the waiter is queued", LONG, is_queued).await;
-    set("second-secret");
-    all(&["CLIENT", "KILL", "USER", "job"]);
+    set_password("second-secret");
+    run_on_all_nodes(&["CLIENT", "KILL", "USER", "job"]);
     // Simulate a delay before the new password is stored.
     tokio::time::sleep(ms(300)).await;
     "second-secret".clone_into(&mut password.lock().unwrap());
@@ -105,11 +105,11 @@ const CLUSTER_RIGHTS: &str = "+cluster|slots";
 async fn assert_all_primitives_work(node: impl Fn() -> RedisNode + Send + Sync) {
     let user = || locks(node().username("job").password("job-secret").key_format("app:{}").unwrap());
     let (ours, others) = (user(), user());
-    let all = |locks: &Locks| -> [Lock; 4] {
+    let all_primitives = |locks: &Locks| -> [Lock; 4] {
         let (rw, semaphore) = (locks.rw_lock("rw"), locks.semaphore("s", 1));
         [(*locks.mutex("m")).clone(), rw.reader().clone(), rw.writer().clone(), (*semaphore).clone()]
     };
-    for (lock, other) in all(&ours).into_iter().zip(all(&others)) {
+    for (lock, other) in all_primitives(&ours).into_iter().zip(all_primitives(&others)) {
         let guard = lock.acquire().await.unwrap();
         // This waits for `guard`, unless both are readers.
         let next = waiter(&other);
@@ -124,6 +124,7 @@ async fn assert_all_primitives_work(node: impl Fn() -> RedisNode + Send + Sync) 
     assert!(findings.iter().all(|found| found.about != "rights" || found.severity == Severity::Fine), "{findings:?}");
 }
 
+/// Creates the user `job` with these rights, and checks that the documentation lists each of them.
 fn allow(node: &Node, rights: &str) {
     let page = include_str!("../../redis.md");
     let mut rules = vec!["ACL", "SETUSER", "job", "on", ">job-secret", "~app:*", "&app:*"];
@@ -147,7 +148,7 @@ async fn documented_rights_suffice() {
 
 /// The `HELLO` reply shows whether a server is a replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
+async fn the_primary_of_a_replica_set_is_found_without_the_info_command() {
     let set = Replicated::start(1, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port()];
     [&set.primary, &set.replicas[0]].into_iter().for_each(|node| allow(node, RIGHTS));
@@ -158,7 +159,7 @@ async fn the_primary_of_a_set_is_found_without_the_right_to_info() {
 
 /// Without `INFO`, a client can't read the server's run id, and must not mistake that for a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_without_the_right_to_info_begins_no_quarantine() {
+async fn a_client_that_cannot_run_info_begins_no_quarantine() {
     let quorum = TestNodes::start_initialized(3).await;
     quorum.0.iter().for_each(|node| allow(node, RIGHTS));
     let user = |port| at(port).username("job").password("job-secret").key_format("app:{}").unwrap();

@@ -125,11 +125,11 @@ async fn permits_stay_exact_when_holders_die() {
 #[tokio::test(flavor = "multi_thread")]
 async fn force_release_notifies_all_holders() {
     let node = Node::start(&[]).unwrap();
-    let [one, other, breaker] = [(); 3].map(|()| locks_at(node.port()));
+    let [one, other, admin] = [(); 3].map(|()| locks_at(node.port()));
     let held = [one.rw_lock("rw").read().await.unwrap(), other.rw_lock("rw").read().await.unwrap()];
-    let write = waiter(breaker.rw_lock("rw").writer());
+    let write = waiter(admin.rw_lock("rw").writer());
     rw_queued(&node, 1).await;
-    assert_eq!(breaker.force_release("rw", Primitive::Read).await.unwrap().len(), 2);
+    assert_eq!(admin.force_release("rw", Primitive::Read).await.unwrap().len(), 2);
     for guard in &held {
         assert_eq!(within("the holder sees the loss", SHORT_TIMEOUT, guard.lost()).await, LossReason::Gone);
     }

@@ -1,4 +1,4 @@
--- Renews holds, and never recreates one. KEYS are the readers, the writer and the details of each lock.
+-- Renews holds, and never recreates one. KEYS has three keys for each lock: readers, writer and details.
 -- ARGV: lease in ms, then the member (the id) of each hold
 -- Returns the server's time in seconds and microseconds, then for each hold 1 (renewed) or 0 (gone).
 local time = redis.call('TIME')

@@ -1,4 +1,4 @@
--- `acquire_fast` for N mutexes; see ../batch.lua.
+-- Does what acquire_fast.lua does, but for N mutexes at once; see ../batch.lua.
 local call, prefix = redis.call, ARGV[1]
 if prefix == '' or call('EXISTS', unpack(KEYS, 1, 2 * N)) + call('EXISTS', unpack(KEYS, 4 * N + 2)) > 0 then return end
 -- The token counters, followed by the membership record.

@@ -1,6 +1,8 @@
 -- Releases a hold on this node, removes its queue entry, and hands the lock off.
 -- ARGV: PROPOSAL (the proposed next token), member (the hold's id), publish command, and optionally:
--- 1 to wake the next waiter without a hand-off; the queue entry or ''; period, shift and length for leave_free_if_due
+--   ARGV[4]: '1' to wake the next waiter without a hand-off
+--   ARGV[5]: the queue entry, or ''
+--   ARGV[6] to ARGV[8]: period, shift and length for leave_free_if_due
 -- Returns 1 if the member held the lock, otherwise 0.
 prune()
 local has_waiters = redis.call('EXISTS', QUEUE) == 1

@@ -31,7 +31,8 @@ local function token_of(member)
 end
 
 local function extend(member, ms)
-  -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
+  -- Write with PEXPIRE first. A server that is out of memory still allows it, and then allows the script's other
+  -- writes too.
   redis.call('PEXPIRE', LOCK, math.max(redis.call('PTTL', LOCK), ms))
   keep(DETAILS, ms)
   local ends = math.max(redis.call('ZSCORE', LOCK, member) + 0, NOW + ms)

@@ -29,7 +29,7 @@ async fn hung_node_does_not_delay_acquire_or_release() {
         let mut quorum = TestNodes::start_initialized(count).await;
         let locks = quorum.ready().await;
         let held = acquire_many(&locks, LONG, 3).await;
-        // The acquires returned at a majority, so wait until all nodes have the locks.
+        // An acquire returns once a majority has granted it, so wait until all nodes have the locks.
         for nth in 0..3 {
             quorum.held_on(&format!("m{nth}"), count).await;
         }
@@ -89,10 +89,10 @@ async fn five_with_one_hung() -> (TestNodes, Redlock) {
 #[ignore = "long: it starts five servers"]
 async fn new_client_never_waits_for_a_hung_node() {
     let (_quorum, options) = five_with_one_hung().await;
-    for (name, waits) in [("a", true), ("b", false)] {
+    for (name, should_wait) in [("a", true), ("b", false)] {
         let backend = RedlockBackend::new(options.clone()).unwrap();
         let locks = Locks::builder(backend).clock(Arc::new(NoTimeouts::default())).build();
-        let guard = match waits {
+        let guard = match should_wait {
             true => within("the acquire", LONG, locks.mutex(name).acquire()).await.unwrap(),
             false => within("the attempt", LONG, locks.mutex(name).try_acquire()).await.unwrap().unwrap(),
         };
@@ -156,7 +156,7 @@ async fn renewals_survive_a_hung_node() {
     let guards = acquire_many(&locks, SAFE_LEASE, 50).await;
     eventually("all are renewed", LONG, || guards.iter().all(|guard| guard.renewals() >= 1)).await;
     quorum.0[0].freeze().unwrap();
-    // A renewal may already be in flight.
+    // Wait for two more renewals, because the first may have begun before the node hung.
     let before: Vec<_> = guards.iter().map(Guard::renewals).collect();
     eventually("all are renewed again", LONG, || {
         guards.iter().for_each(|guard| guard.ensure_held().unwrap());
@@ -172,8 +172,8 @@ async fn hold_survives_node_hanging_right_after_acquire() {
         let mut quorum = TestNodes::start_initialized(3).await;
         let locks = quorum.ready().await;
         let guards = acquire_many(&locks, SAFE_LEASE, 10).await;
-        for at in 0..10 {
-            quorum.held_on(&format!("m{at}"), 3).await;
+        for index in 0..10 {
+            quorum.held_on(&format!("m{index}"), 3).await;
         }
         quorum.0[nth].freeze().unwrap();
         // The first renewal finds out which nodes have the hold.
@@ -182,7 +182,8 @@ async fn hold_survives_node_hanging_right_after_acquire() {
         guards.iter().filter(|guard| guard.ensure_held().is_err()).count()
     }))
     .await;
-    // If late grants didn't count, 20 holds would be lost. On a busy machine, one grant may come too late.
+    // Each acquire returns with the grants of two nodes. So if late grants didn't count, 20 of the 30 holds would be
+    // lost. The limit is not 0, because on a busy machine a grant can come too late.
     assert!(lost.iter().sum::<usize>() <= 5, "holds lost despite a majority, out of 10 for each hung node: {lost:?}");
 }
 

@@ -12,8 +12,9 @@ use crate::redlock::quorum::{TestNodes, queued};
 /// The time between two waiters' arrivals. It exceeds the error of a clock reading on a busy machine.
 const ARRIVAL_GAP: Duration = Duration::from_millis(100);
 
-/// Six clients get the lock in their order of arrival.
-async fn order_is_kept(count: usize, missing: usize, hung: bool) {
+/// Checks that six clients get the lock in their order of arrival. Of `count` nodes, the first `missing` are frozen if
+/// `should_hang` is set, and killed otherwise.
+async fn order_is_kept(count: usize, missing: usize, should_hang: bool) {
     let mut quorum = TestNodes::start_initialized(count).await;
     let holder = quorum.ready().await;
     let mut others = Vec::new();
@@ -27,7 +28,7 @@ async fn order_is_kept(count: usize, missing: usize, hung: bool) {
     }
     for nth in 0..missing {
         let node = &mut quorum.0[nth];
-        if hung {
+        if should_hang {
             node.freeze().unwrap();
         } else {
             node.kill().unwrap();
@@ -85,7 +86,8 @@ async fn fifo_order_over_5_nodes_with_two_missing() {
     order_is_kept(5, 2, false).await;
 }
 
-/// Simultaneous attempts on two, three and four nodes all get their turn, and none waits for a lease to expire.
+/// With two, three or four nodes, clients that acquire at the same time all get their turn, and none waits for a lease
+/// to expire.
 #[tokio::test(flavor = "multi_thread")]
 async fn tied_votes_are_resolved() {
     for count in [2, 3, 4] {
@@ -134,7 +136,7 @@ async fn tie_with_another_program_is_contention() {
     .await;
 }
 
-/// Redis expires keys late if there are many, so waiters use their own timers.
+/// Redis expires keys late if many keys have an expiry, so waiters use their own timers.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 300 000 keys"]
 async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
@@ -188,7 +190,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
     dead.abort();
 }
 
-/// All nodes grant the lock to a hung waiter, which blocks others for its initial lease.
+/// All nodes grant the lock to a hung waiter. That blocks other waiters until the grant's initial lease ends.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
 async fn hung_waiter_blocks_for_its_initial_lease_and_ignores_the_expired_grant() {
