@@ -15,7 +15,7 @@ use crate::tls;
 
 /// How long a connection is idle before TCP sends keepalives.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
-/// The largest packet that the driver sends and accepts. Unless this is set, the driver queries the server for it.
+/// The largest packet that the driver sends and accepts. If unset, the driver asks the server for the limit.
 const MAX_PACKET: usize = 16 << 20;
 
 /// How a connection is encrypted.
@@ -29,7 +29,7 @@ pub(crate) enum Transport {
 }
 
 impl Transport {
-    /// Returns whether a connection without TLS may avoid this error.
+    /// Returns whether TLS could have caused this error, so that an unencrypted connection might work.
     fn is_tls_failure(self, error: &mysql_async::Error) -> bool {
         match self {
             Self::Plain => false,
@@ -63,7 +63,7 @@ impl Connector {
         let is_unencrypted = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
         let first = if is_unencrypted { Transport::Plain } else { Transport::DriverTls };
         let (mut transport, mut tls_error) = (first, None);
-        let mut may_repeat = self.mysql.password.is_some();
+        let mut can_repeat_refused_login = self.mysql.password.is_some();
         loop {
             let error = match self.log_in_over(server, transport).await? {
                 Ok(conn) => {
@@ -80,9 +80,9 @@ impl Connector {
                 #[cfg(unix)]
                 (Transport::DriverTls, Some(address)) if failure::is_certificate(&error) => Transport::Tunnel(address),
                 // The driver drops a final zero byte from MariaDB's random `ed25519` challenge, so the server refuses
-                // one correct password in 256. The error doesn't name the login method.
-                _ if may_repeat && failure::is_access_denied(&error) => {
-                    may_repeat = false;
+                // one correct login in 256. The error doesn't name the login method, so repeat any refused login once.
+                _ if can_repeat_refused_login && failure::is_access_denied(&error) => {
+                    can_repeat_refused_login = false;
                     transport
                 }
                 // Fall back to an unencrypted connection, as other clients do: `Prefer` verifies nothing anyway.

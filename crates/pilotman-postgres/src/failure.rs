@@ -106,8 +106,8 @@ fn is_in_class(code: &SqlState, classes: &[&str]) -> bool {
     classes.iter().any(|class| code.code().starts_with(class))
 }
 
-/// Returns whether a refused login may succeed later. The classes cover failed connections, rollbacks, exhausted
-/// resources, a database that is being moved, shutdowns, and system and internal errors.
+/// Returns whether a refused login could succeed later. The SQLSTATE classes cover failed connections, rollbacks,
+/// exhausted resources, a database that is being moved, shutdowns, and system and internal errors.
 fn is_transient(code: &SqlState) -> bool {
     *code != SqlState::CANT_CHANGE_RUNTIME_PARAM && is_in_class(code, &["08", "40", "53", "55", "57", "58", "XX"])
 }
@@ -167,7 +167,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
     let is_pooler_error = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);
     // PgBouncer's errors mention one of these settings while the server is down.
     let is_outage = ["server_login_retry", "client_login_timeout"].into_iter().any(is_pooler_error);
-    let refuses_role =
+    let pooler_refuses_role =
         !is_outage && ["password", "no such user", "login", "authentication failed"].into_iter().any(is_pooler_error);
     // PgBouncer passes on the server's refusals without their SQLSTATE.
     let is_missing = |object: &str| is_pooler_error(&format!("{object} \"")) && is_pooler_error("does not exist");
@@ -177,7 +177,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
             .any(is_pooler_error);
     let error = if code == SqlState::INVALID_PASSWORD
         || code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
-        || refuses_role
+        || pooler_refuses_role
         || server_refuses_role
     {
         Error::misconfigured(with_cause(format!("{host} refuses the role {user:?}")))
@@ -186,7 +186,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         || message.starts_with("no such database")
         || is_missing("database")
     {
-        // PgBouncer doesn't use this SQLSTATE, so only its message identifies the error.
+        // PgBouncer doesn't use `INVALID_CATALOG_NAME`, so only the message identifies its error.
         Error::misconfigured(with_cause(format!("{host} has no such database"))).with_advice("set an existing database")
     } else if is_pooler_error("SSL required") {
         Error::misconfigured(with_cause(format!("the pooler at {host} requires TLS")))

@@ -23,7 +23,8 @@ use crate::{statements, waiting};
 /// Without a notification, a waiter polls after a random delay of 1 to 1.5 times this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Ends the session, because the server may have granted a permit before the error, and its number is unknown.
+/// Ends the session, because the server may have granted a permit before the error, and that permit's number is
+/// unknown.
 fn fail_session(session: &PostgresSession, error: tokio_postgres::Error) -> Error {
     session.mark_lost();
     failure::statement_error(error)

@@ -110,7 +110,7 @@ pilotman_core::url_options! {
 }
 
 impl RedisNode {
-    /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
+    /// Returns the options that a URL sets. [`URL_FORMAT`] lists the URL forms and options.
     ///
     /// # Errors
     ///
@@ -310,7 +310,7 @@ mod tests {
         RedisNode::from_url(text)
     }
 
-    /// Compares the `Debug` output of the parsed and the typed options.
+    /// Asserts that the options parsed from `text` have the same `Debug` output as `node`.
     #[track_caller]
     fn assert_parses(text: &str, node: Result<RedisNode>) {
         let (read, node) = (read(text).unwrap(), node.unwrap());

@@ -93,7 +93,7 @@ async fn findings_name_their_real_cause() {
     for flavour in flavours() {
         let server = Server::start(flavour, &["--server-id=7", "--innodb-flush-log-at-trx-commit=1"]).unwrap();
         let port = server.port();
-        // Only the thread that applies changes starts, so the replica connects to nothing.
+        // The test starts only the replica's SQL thread, so the replica never connects to this source.
         let replicate = match flavour {
             Flavour::MariaDb => format!("CHANGE MASTER TO MASTER_HOST='127.0.0.1', MASTER_PORT={port}"),
             Flavour::MySql => format!(
@@ -102,7 +102,7 @@ async fn findings_name_their_real_cause() {
             ),
         };
         server.sql(&replicate).unwrap();
-        let table = "CREATE TABLE locks.pilotman_fencing_token (name VARBINARY(256) PRIMARY KEY) ENGINE=MEMORY";
+        let create_table = "CREATE TABLE locks.pilotman_fencing_token (name VARBINARY(256) PRIMARY KEY) ENGINE=MEMORY";
         let mut steps = vec![
             ("START REPLICA SQL_THREAD", "primary", Severity::Warning, "replicates"),
             ("STOP REPLICA", "primary", Severity::Fine, "accepts writes"),
@@ -110,7 +110,7 @@ async fn findings_name_their_real_cause() {
             ("REVOKE SELECT ON locks.* FROM locker", "tokens", Severity::Note, "SELECT command denied"),
             ("GRANT SELECT ON locks.* TO locker", "tokens", Severity::Fine, "durable"),
             ("SET GLOBAL max_prepared_stmt_count=0", "tokens", Severity::Note, "can't check"),
-            (table, "tokens", Severity::Note, "Unknown column"),
+            (create_table, "tokens", Severity::Note, "Unknown column"),
             ("ALTER TABLE locks.pilotman_fencing_token ADD token BIGINT", "tokens", Severity::Note, "may lose"),
             ("ALTER TABLE locks.pilotman_fencing_token ENGINE=InnoDB", "tokens", Severity::Fine, "durable"),
             ("SELECT 1", "vanished clients", Severity::Note, "keepalive"),

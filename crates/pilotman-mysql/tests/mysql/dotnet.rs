@@ -82,7 +82,7 @@ async fn lock_abandonment_with_time_based_cleanup_run() {
     let (one, other, name) = (locks(port), locks(port), unique("abandoned"));
     drop(one.mutex(&name).acquire().await.unwrap());
     with_timeout("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
-    // The same if the `Locks` is dropped with the guard.
+    // The lock is also released if the `Locks` is dropped together with the guard.
     drop((one.mutex(&name).acquire().await.unwrap(), one));
     with_timeout("the lock is released", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Tests the MySQL backend while servers, networks and other sessions misbehave, and how the servers treat its names.
+//! Tests the MySQL backend while servers, networks and other sessions misbehave. Also tests how the servers treat its
+//! lock names.
 #![cfg(target_os = "linux")]
 
 mod bad_input;

@@ -26,8 +26,8 @@ fn other_authority(server: &Server) -> Certificates {
     Certificates::make(&directory).unwrap()
 }
 
-/// Gives the server this certificate and key. Also clears its password cache, so that the next login runs the full
-/// authentication exchange.
+/// Gives the server this certificate and key. Also clears the server's password cache, so that the next login runs the
+/// full authentication exchange.
 fn install_certificate(server: &Server, pem: &[u8]) {
     let files = server.certificates().unwrap();
     for file in [files.server, files.server_key] {
@@ -81,7 +81,7 @@ async fn server_certificate_can_be_pinned() {
     }
 }
 
-/// The certificates that MySQL generates at its first start have no alternative names either.
+/// Like the certificate in this test, those that MySQL generates at its first start have no alternative names.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn certificate_without_alternative_names_is_checked() {
@@ -162,7 +162,7 @@ async fn internal_error_alert_is_unavailable() {
     assert_error(&error, ErrorKind::Unavailable, "InternalError");
 }
 
-/// MySQL 5.7.20 needs an RSA key, and then offers only TLS versions that the backend refuses.
+/// MySQL 5.7.20 offers TLS only if it has an RSA key, and even then only in versions that the backend refuses.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn default_mode_connects_to_a_server_with_an_rsa_key() {

@@ -73,7 +73,7 @@ fn reserve_database(port: u16) -> (String, Admin) {
     panic!("more than {MAX_CONCURRENT_CASES} cases run at the same time");
 }
 
-/// Returns the suite for a server of the test kit, or `None` if its tests are skipped.
+/// Returns the suite for a server of the test kit, or `None` if that server's tests are skipped.
 pub(crate) fn server(name: &'static str, server: &'static str, rule: NameRule) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;

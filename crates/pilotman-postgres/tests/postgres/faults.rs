@@ -56,7 +56,7 @@ async fn frozen_server_is_reported_within_twice_the_heartbeat() {
     server.thaw().unwrap();
 }
 
-/// A batch of attempts has the time limit of one statement, so it must not need a round trip for each.
+/// A batch of attempts has the time limit of one statement, so it must not need a round trip per attempt.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_attempts_over_a_slow_link_lose_no_hold() {
     let (server, name) = (Server::get(), unique("far"));
@@ -115,9 +115,9 @@ fn pause_of_the_process_loses_nothing() {
 async fn cut_network_is_reported_and_its_session_ended() {
     let server = Cluster::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(server.port()).unwrap();
-    let (cut, other) =
+    let (behind_proxy, other) =
         (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
-    let guard = cut.mutex("m").acquire().await.unwrap();
+    let guard = behind_proxy.mutex("m").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
     assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
     let next = within("it is free", TIMEOUT, other.mutex("m").acquire()).await.unwrap();
@@ -186,7 +186,7 @@ async fn dropped_permit_waits_leave_nothing() {
     eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
 }
 
-/// The first waiter finds the permit of a killed session without a notification.
+/// A killed session sends no notification, so the first waiter must find the free permit by polling.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_gets_the_permit_of_a_killed_session() {
     let (server, name) = (Server::get(), unique("found"));
@@ -205,20 +205,20 @@ async fn waiter_gets_the_permit_of_a_killed_session() {
 async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     let (server, name) = (Server::get(), unique("numbers"));
     let locks = locks(server.options("numbers"));
-    let mut five = Vec::new();
+    let mut held_permits = Vec::new();
     for _ in 0..5 {
-        five.push(locks.semaphore(&name, 5).try_acquire().await.unwrap().expect("five are free"));
+        held_permits.push(locks.semaphore(&name, 5).try_acquire().await.unwrap().expect("five are free"));
     }
     assert!(locks.semaphore(&name, 5).try_acquire().await.unwrap().is_none());
     assert!(locks.semaphore(&name, 2).try_acquire().await.unwrap().is_none(), "five holders exceed a limit of two");
     for held in [4, 3, 2] {
-        five.remove(0).release().await.unwrap();
+        held_permits.remove(0).release().await.unwrap();
         let more = locks.semaphore(&name, 2).try_acquire().await.unwrap();
         assert!(more.is_none(), "{held} permits are held, which reaches a limit of two");
     }
-    five.remove(0).release().await.unwrap();
+    held_permits.remove(0).release().await.unwrap();
     locks.semaphore(&name, 2).try_acquire().await.unwrap().expect("only one is still held").release().await.unwrap();
-    for permit in five {
+    for permit in held_permits {
         permit.release().await.unwrap();
     }
     let two = [
@@ -317,10 +317,10 @@ async fn wait_ends_its_session_if_the_token_query_hangs() {
     let wait = tokio::spawn(async move { lock.acquire().await });
     let waiting = "select pid from pg_stat_activity where state='active' and query like 'do $pilotman$%'";
     eventually("the wait begins", || async { value(&admin, waiting).await.is_some() }).await;
-    let held = format!("select 1 from pg_locks where pid={}", value(&admin, waiting).await.unwrap());
+    let waiter_locks_query = format!("select 1 from pg_locks where pid={}", value(&admin, waiting).await.unwrap());
     // This transaction blocks `nextval`.
     blocker.batch_execute("begin;alter sequence pilotman_fencing_token cache 1").await.unwrap();
     guard.release().await.unwrap();
-    eventually("the session frees the lock", || async { value(&admin, &held).await.is_none() }).await;
+    eventually("the session frees the lock", || async { value(&admin, &waiter_locks_query).await.is_none() }).await;
     wait.abort();
 }

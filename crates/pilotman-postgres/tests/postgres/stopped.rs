@@ -21,7 +21,8 @@ fn spawn_acquire(locks: &Locks, kind: &'static str, name: &str) -> JoinHandle<Gu
     })
 }
 
-/// Starts a waiter behind its own proxy. Once it is queued, returns the proxy, its application name and its task.
+/// Starts a waiter behind its own proxy. Once the waiter is queued, returns the proxy, and the waiter's application
+/// name and task.
 async fn queue_waiter(
     server: &Server,
     kind: &'static str,
@@ -86,8 +87,8 @@ async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
     }
 }
 
-/// The server sends periodic notices during a wait. Unread, they would eventually fill the socket, and block the server
-/// process while it keeps its queue position.
+/// The server sends periodic notices during a wait. If nobody read them, they would eventually fill the socket. The
+/// server process would then block without giving up its queue position.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for twenty slices"]
 async fn stopped_waiter_leaves_the_queue_and_the_others_keep_their_order() {

@@ -30,8 +30,8 @@ const WAITS: [(&str, SpawnWait); 3] = [
     }),
 ];
 
-/// `CREATE INDEX CONCURRENTLY` waits for all older snapshots. If the holder runs it, a waiter's snapshot would block it
-/// forever.
+/// `CREATE INDEX CONCURRENTLY` waits for all older snapshots. If the holder ran that statement, a waiter's snapshot
+/// would block it forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn index_is_created_concurrently_while_others_wait() {
     let server = Cluster::start(&[]).unwrap();
@@ -79,14 +79,14 @@ async fn start_waits(server: &Server, name: &str, count: usize, pause: Duration)
     waits
 }
 
-/// After 900 ms, a waiter keeps its position with helper locks instead of the server's queue. When the lock is
-/// released, only some of the waiters have reached that point.
+/// After 900 ms, a waiter keeps its position with helper locks instead of the server's queue. When this test releases
+/// the lock, only some of the waiters have waited that long.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_waits_are_served_in_order() {
     let (server, name) = (Server::get(), unique("order"));
     let (admin, holder) = (server.admin().await, locks(server.options("holder")));
     let mut orders = Vec::new();
-    // A busy machine may delay a waiter before it joins the queue.
+    // Try three times, because a busy machine can delay a waiter before it joins the queue.
     for _ in 0..3 {
         let guard = holder.mutex(&name).acquire().await.unwrap();
         let waits = start_waits(&server, &name, 5, ms(300)).await;
@@ -113,8 +113,8 @@ async fn long_waits_are_served_in_order() {
     panic!("{orders:?}");
 }
 
-/// The server lets readers in as soon as the writer leaves the server's queue. A waiting writer does so within a
-/// second, to drop its snapshot.
+/// The server lets readers in as soon as the writer leaves the server's queue. A waiting writer leaves that queue
+/// within a second, to drop its snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_does_not_overtake_a_long_waiting_writer() {
     let server = Server::get();
@@ -162,7 +162,7 @@ async fn reader_does_not_overtake_a_long_waiting_writer() {
 
 /// The server cancels the statement, ends the session, or restarts.
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_continues_when_the_server_ends_it() {
+async fn wait_continues_after_the_server_interrupts_it() {
     let mut server = Cluster::start(&[]).unwrap();
     let mut admin = client(server.port()).await;
     let (holder, waiter) =
@@ -229,7 +229,8 @@ async fn batches_create_few_pg_stat_statements_entries() {
     assert!(entries <= 16, "{entries}");
 }
 
-/// `VACUUM FULL` would wait for a lock on a shared catalog, and all logins would wait for `VACUUM FULL`.
+/// If a hold locked a shared catalog, `VACUUM FULL` would wait for the hold, and all logins would wait for
+/// `VACUUM FULL`.
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_in_a_transaction_locks_no_shared_catalog() {
     let (server, application) = (Server::get(), unique("catalog"));
@@ -252,8 +253,8 @@ const SHIFTED_CLOCK: &str = "create table shift as select 0 as days;\
     create function pg_catalog.statement_timestamp() returns timestamptz language sql stable as \
     'select real_timestamp()+days*interval ''1 day'' from public.shift'";
 
-/// The start times of waits wrap around after 49.7 days. These waiters arrive 17 days apart, so at first each of them
-/// sees another one ahead of itself.
+/// The start times of waits wrap around after 49.7 days (2^32 ms). These waiters arrive 17 days apart, so the last one
+/// seems to be earlier than the first. Initially, each waiter therefore sees another one ahead of itself.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a wait checks the age of its place every 18 s"]
 async fn waiters_that_arrived_weeks_apart_all_get_the_lock() {
@@ -272,7 +273,7 @@ async fn waiters_that_arrived_weeks_apart_all_get_the_lock() {
         eventually("the waiter has a place", || async { value(&admin, marks).await == Some(waits.len().to_string()) })
             .await;
     }
-    // Wait until the first waiter's slice has ended, so that it sees the last one.
+    // Wait until the first waiter's slice has ended, so that this waiter sees the last waiter.
     tokio::time::sleep(ms(2000)).await;
     guard.release().await.unwrap();
     for wait in waits {

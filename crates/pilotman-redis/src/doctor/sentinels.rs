@@ -22,14 +22,14 @@ const MIN_SENTINELS: usize = 3;
 #[derive(Debug, Default)]
 struct SentinelView {
     /// The result of `CKQUORUM`; `None` if the command is not allowed.
-    quorum: Option<Result<(), String>>,
+    quorum_check: Option<Result<(), String>>,
     primary: Option<String>,
     /// The number of Sentinels, including this one.
     total: Option<usize>,
     /// The number of Sentinels that must agree that the primary is down.
     down_quorum: Option<usize>,
     /// This Sentinel considers the primary down.
-    down: bool,
+    is_primary_down: bool,
 }
 
 /// Checks the Sentinels. Other topologies have no findings here.
@@ -56,13 +56,13 @@ async fn ask(connection: &ServerConnection, service: &str) -> Result<SentinelVie
     if primary.as_ref().is_err_and(|error| error.detail().is_some_and(|detail| detail.starts_with("No such"))) {
         return Err(unknown_service(service));
     }
-    let mut view = SentinelView { quorum: parse_quorum_check(check.map(drop))?, ..SentinelView::default() };
+    let mut view = SentinelView { quorum_check: parse_quorum_check(check.map(drop))?, ..SentinelView::default() };
     let fields = unless_refused(primary)?.as_ref().map(pairs).unwrap_or_default();
     let number = |name: &str| fields.get(name).and_then(|digits| digits.parse::<usize>().ok());
     view.total = number("num-other-sentinels").map(|others| others + 1);
     view.down_quorum = number("quorum");
     view.primary = fields.get("ip").zip(fields.get("port")).map(|(ip, port)| format!("{ip}:{port}"));
-    view.down = fields.get("flags").is_some_and(|flags| flags.contains("down"));
+    view.is_primary_down = fields.get("flags").is_some_and(|flags| flags.contains("down"));
     Ok(view)
 }
 
@@ -95,7 +95,7 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
             }
         };
         reached += 1;
-        match &view.quorum {
+        match &view.quorum_check {
             Some(Ok(())) => {}
             Some(Err(why)) => findings.push(
                 Finding::problem("sentinel-quorum", format!("there would be no failover: {}", why.trim()))
@@ -106,7 +106,7 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
                 findings.push(Finding::note("sentinel-quorum", "this Sentinel refuses the quorum check").at(server))
             }
         }
-        if view.down {
+        if view.is_primary_down {
             let message = "this Sentinel considers the primary down, although it answers";
             findings.push(Finding::warning("sentinel", message).advice("check the network between them").at(server));
         }
@@ -152,11 +152,11 @@ mod tests {
 
     fn view(total: usize) -> SentinelView {
         SentinelView {
-            quorum: Some(Ok(())),
+            quorum_check: Some(Ok(())),
             primary: Some("10.0.0.1:6379".into()),
             total: Some(total),
             down_quorum: Some(2),
-            down: false,
+            is_primary_down: false,
         }
     }
 
@@ -180,9 +180,9 @@ mod tests {
             [("sentinel", Warning), ("sentinels", Fine)]
         );
         assert_eq!(severities(vec![unreachable()]), [("sentinel", Warning), ("sentinel", Problem)]);
-        let no_quorum = SentinelView { quorum: Some(Err("1 usable Sentinels".into())), ..view(3) };
-        let check_refused = SentinelView { quorum: None, ..view(3) };
-        let other = SentinelView { primary: Some("10.0.0.2:6379".into()), down: true, ..view(3) };
+        let no_quorum = SentinelView { quorum_check: Some(Err("1 usable Sentinels".into())), ..view(3) };
+        let check_refused = SentinelView { quorum_check: None, ..view(3) };
+        let other = SentinelView { primary: Some("10.0.0.2:6379".into()), is_primary_down: true, ..view(3) };
         assert_eq!(
             severities(vec![Ok(no_quorum), Ok(check_refused), Ok(other)]),
             [

@@ -20,7 +20,7 @@ pub(super) fn display_name(server_info: &ServerInfo) -> Option<String> {
     }
 }
 
-/// Returns the Redis version, or the version that another product is compatible with.
+/// Returns the Redis version. For a product such as Valkey, that is the Redis version it is compatible with.
 pub(super) fn number(server_info: &ServerInfo) -> Option<(u32, u32)> {
     let mut parts = server_info.info("redis_version")?.split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))

@@ -46,8 +46,8 @@ static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
     let scripts =
         Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW);
     Scripts {
-        // The first string has one character per key, the second one per argument. `n` means that each request has its
-        // own value, and `1` that the whole batch shares one.
+        // The first string has one character per key, and the second string has one per argument. `n` means that each
+        // request has its own value, and `1` that the whole batch shares one value.
         acquire: scripts.acquire.with_batch("nnnn1n", "1nn", &[lua!("acquire_batch")]),
         release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS = N\n", RELEASE_BATCH]),
         ..scripts

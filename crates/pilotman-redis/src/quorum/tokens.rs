@@ -2,8 +2,8 @@
 //!
 //! Each node returns a token larger than its earlier ones, usually the one that the client proposed. If the tokens
 //! differ, the largest wins, but a quorum of nodes must first store that token while they still have the hold. Any
-//! later quorum overlaps that one, and so gets a larger token. Without this step, the next holder might miss the only
-//! node that knows the token.
+//! later quorum shares a node with that quorum, and so gets a larger token. Without this step, the next holder might
+//! miss the only node that knows the token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,12 +104,12 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
         .collect();
     let mut node_tokens = Vec::new();
     let mut votes = vec![Vote::Open; quorum.members.len()];
-    let mut gone = 0;
+    let mut nodes_without_hold = 0;
     while let Some((index, token)) = pending.next().await {
         votes[index] = match token {
             // The node doesn't have the hold.
             Ok(0) => {
-                gone += 1;
+                nodes_without_hold += 1;
                 Vote::Conflicted
             }
             Ok(token) => {
@@ -124,7 +124,7 @@ pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duratio
     }
     drop(pending);
     if node_tokens.len() < lock.needed {
-        let lost = gone > quorum.members.len() - lock.needed;
+        let lost = nodes_without_hold > quorum.members.len() - lock.needed;
         let votes = quorum.votes(lock.needed, votes);
         return Err(if lost { Error::lost(LossReason::Gone) } else { no_quorum(votes) });
     }

@@ -1,7 +1,7 @@
 -- Takes the lock if it is free and no waiter is ahead. Otherwise joins the queue if an entry is given. During a free
 -- turn (a period in which `leave-free` suspends hand-offs), only single attempts, which don't wait, get the lock.
--- ARGV: id, owner, lease in ms, publish command, and to wait: queue entry, initial lease (what a hand-off grants) in
--- ms. The entry is empty for a single attempt, and absent for the first request of a wait.
+-- ARGV: id, owner, lease in ms, publish command. A waiter adds its queue entry and its initial lease (what a hand-off
+-- grants) in ms. The entry is empty for a single attempt, and absent for the first request of a wait.
 -- Returns a token, {token, ms left in the free turn}, or {ms the holder has left, position, holder, ticket}.
 -- The holder is 0 (pilotman), 1 (another program), 2 (data, not a lock) or 3 (none, during a free turn).
 local value = redis.call('GET', LOCK)
@@ -25,7 +25,7 @@ elseif not value then
   -- The waiters ahead are dead or not subscribed.
   if not value and not waits then return take() end
   if not value and redis.call('ZRANK', QUEUE, ARGV[5]) then
-    -- No waiter is subscribed, not even the caller. Grant it the lock anyway: this reply tells it so.
+    -- No waiter is subscribed, not even the caller. Grant the caller the lock anyway: it learns so from this reply.
     leave(ARGV[5])
     return take()
   end

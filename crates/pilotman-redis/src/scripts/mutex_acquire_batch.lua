@@ -1,5 +1,5 @@
--- `mutex_acquire_fast` for N mutexes; see batch.lua. They share a token, because tokens only order the holders of one
--- lock.
+-- Does what `mutex_acquire_fast` does, for N mutexes at once; see batch.lua. The mutexes share a token, because tokens
+-- only order the holders of one lock.
 local call = redis.call
 if call('EXISTS', unpack(KEYS, 1, 2 * N)) + call('EXISTS', unpack(KEYS, 3 * N + 2)) > 0 then return end
 local token = next_token()

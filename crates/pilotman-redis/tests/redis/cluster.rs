@@ -17,7 +17,7 @@ fn locks_of(cluster: &Cluster) -> Locks {
     locks(RedisNode::cluster(cluster.nodes.iter().map(|node| format!("127.0.0.1:{}", node.port()))).unwrap())
 }
 
-fn keys(cluster: &Cluster) -> Vec<String> {
+fn lock_keys(cluster: &Cluster) -> Vec<String> {
     let all = cluster.nodes.iter().map(|node| node.cli(&["KEYS", "*"]).unwrap());
     let all: Vec<String> =
         all.flat_map(|reply| reply.items().iter().map(Reply::to_string).collect::<Vec<_>>()).collect();
@@ -26,8 +26,8 @@ fn keys(cluster: &Cluster) -> Vec<String> {
 
 async fn nothing_left(cluster: &Cluster) {
     let start = Instant::now();
-    while !keys(cluster).is_empty() {
-        assert!(start.elapsed() < SHORT_TIMEOUT, "left behind: {:?}", keys(cluster));
+    while !lock_keys(cluster).is_empty() {
+        assert!(start.elapsed() < SHORT_TIMEOUT, "left behind: {:?}", lock_keys(cluster));
         tokio::time::sleep(ms(20)).await;
     }
 }
@@ -45,7 +45,7 @@ async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
     let held: Vec<Guard> =
         join_all(mutexes.iter().map(|mutex| mutex.acquire())).await.into_iter().map(Result::unwrap).collect();
     let mut waits: Vec<_> = names.iter().map(|name| waiter(&others.mutex(name).lease(LEASE))).collect();
-    let queues = || keys(&cluster).iter().filter(|key| key.contains("queue:mutex:")).count();
+    let queues = || lock_keys(&cluster).iter().filter(|key| key.contains("queue:mutex:")).count();
     eventually("all wait", LONG, || queues() == LOCK_COUNT).await;
 
     let slots: BTreeSet<u16> = names.iter().map(|name| cluster.slot(name).unwrap()).collect();
@@ -101,16 +101,17 @@ async fn locks_and_notifications_survive_slot_migration() {
         guard.ensure_held().unwrap();
     };
     let next = waiter(&others.mutex("m"));
-    eventually("the waiter is queued", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
+    eventually("the waiter is queued", LONG, || lock_keys(&cluster).iter().any(|key| key.contains("queue:mutex:")))
+        .await;
     cluster.begin_move(slot, from, to).unwrap();
     wait_for_renewal().await;
     cluster.finish_move(slot, from, to).unwrap();
-    // By then, the waiter has queried the new node too.
+    // By the next renewal, the waiter has queried the new node too.
     wait_for_renewal().await;
     assert!(!next.is_finished());
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let guard = granted("the waiter is served on the new node", SHORT_TIMEOUT, next).await;
-    // Notifications work again: polling couldn't be this fast.
+    // Check that notifications work again, by requiring a hand-off that is too fast for polling.
     let mut fastest = Duration::MAX;
     let mut guard = guard;
     for turn in 0..4 {
@@ -136,7 +137,8 @@ async fn holds_and_waiters_survive_shard_failover() {
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
-    eventually("the waiter is queued", LONG, || keys(&cluster).iter().any(|key| key.contains("queue:mutex:"))).await;
+    eventually("the waiter is queued", LONG, || lock_keys(&cluster).iter().any(|key| key.contains("queue:mutex:")))
+        .await;
     let cluster = tokio::task::spawn_blocking(move || {
         cluster.failover(replica).unwrap();
         cluster
@@ -186,13 +188,13 @@ async fn hold_survives_the_closing_of_idle_connections() {
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
-    let idle = || {
+    let is_idle_connection_closed = || {
         let lists =
             cluster.nodes.iter().map(|node| node.cli(&["CLIENT", "LIST", "TYPE", "normal"]).unwrap().to_string());
-        // Only waiters send periodic requests.
+        // Only the waiter sends periodic requests, so only its connection stays open.
         lists.map(|list| list.lines().filter(|line| line.contains("cmd=evalsha")).count()).sum::<usize>() <= 1
     };
-    eventually("the server closes the idle connection", LONG, idle).await;
+    eventually("the server closes the idle connection", LONG, is_idle_connection_closed).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let next = granted("the lock is handed off", LONG, next).await;
     assert_eq!(next.release().await.unwrap(), Release::Released);

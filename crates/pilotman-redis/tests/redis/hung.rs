@@ -10,7 +10,7 @@ use crate::common::{
     LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
 
-/// The allowance for a busy machine.
+/// The extra time that each time limit allows for a busy machine.
 const SLACK: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread")]

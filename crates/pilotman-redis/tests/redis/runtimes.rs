@@ -56,11 +56,13 @@ async fn borrow_connection(locks: &Locks) {
             poll
         })
         .await;
-        // Each of the 8 requests should return `Pending`. If one didn't, another thread delivered its reply.
+        // Each of the 8 requests (4 acquires and 4 releases) should return `Pending`. If one didn't, another thread
+        // delivered its reply.
         has_switched.fetch_or(waits < 8, Ordering::SeqCst);
     }
 }
 
+/// What happens to the borrower.
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     Blocked,
@@ -68,11 +70,11 @@ enum Fault {
     Gone,
 }
 
-fn holds_survive(fault: Fault) {
+fn assert_holds_survive(fault: Fault) {
     let node = Node::start(&[]).unwrap();
     let (locks, borrower, other) = (locks_at(node.port()), runtime(), runtime());
     let other_guard = other.block_on(locks.mutex("beside").lease(ms(6000)).acquire()).unwrap();
-    let ((send_guard, guard), (_stop_on_drop, stop)) = (mpsc::channel(), mpsc::channel::<()>());
+    let ((send_guard, receive_guard), (_stop_on_drop, stop)) = (mpsc::channel(), mpsc::channel::<()>());
     let borrower_locks = locks.clone();
     borrower.spawn(async move {
         let guard = borrower_locks.mutex("own").lease(ms(6000)).acquire().await.unwrap();
@@ -85,7 +87,7 @@ fn holds_survive(fault: Fault) {
             }
         }
     });
-    let borrower_guard = guard.recv().unwrap();
+    let borrower_guard = receive_guard.recv().unwrap();
     if fault == Fault::Gone {
         drop(borrower);
     }
@@ -97,17 +99,17 @@ fn holds_survive(fault: Fault) {
 
 #[test]
 fn holds_survive_a_blocked_borrower() {
-    holds_survive(Fault::Blocked);
+    assert_holds_survive(Fault::Blocked);
 }
 
 #[test]
 fn holds_survive_a_starved_borrower() {
-    holds_survive(Fault::Starved);
+    assert_holds_survive(Fault::Starved);
 }
 
 #[test]
 fn holds_survive_a_borrower_that_is_gone() {
-    holds_survive(Fault::Gone);
+    assert_holds_survive(Fault::Gone);
 }
 
 #[test]

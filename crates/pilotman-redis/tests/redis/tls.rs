@@ -77,7 +77,7 @@ async fn pinned_certificate_or_common_name_is_accepted() {
 async fn pinned_certificate_or_common_name_is_accepted_in_a_cluster() {
     let tls = tls_cluster().await;
     assert_certificate_rules(&tls, cluster_at(tls.node.port())).await;
-    // The certificate matches the seed's address, but not the one that the node announces.
+    // The certificate matches the configured host name, but not the address that the node announces.
     let ca = std::fs::read(tls.node.directory().join("self-signed")).unwrap();
     let by_name = RedisNode::cluster([format!("localhost:{}", tls.node.port())]).unwrap().ca(ca);
     assert_error(&lock_once(by_name).await.unwrap_err(), ErrorKind::Misconfigured, &["127.0.0.1", "server-name"]);
@@ -91,7 +91,7 @@ async fn missing_or_untrusted_client_certificate_is_misconfigured() {
     openssl(&node, "req -x509 -newkey ed25519 -nodes -keyout own.key -subj /CN=job -out own.crt");
     let anonymous = at(node.port()).ca(read(&certificates.ca));
     let untrusted = anonymous.clone().client_certificate(read("own.crt".as_ref()), read("own.key".as_ref()));
-    // The server's alert races with the reset of the connection.
+    // Repeat, because the server's alert races with the reset of the connection.
     for options in [&anonymous, &untrusted].repeat(10) {
         assert_error(&lock_once(options.clone()).await.unwrap_err(), ErrorKind::Misconfigured, &["cert-file"]);
     }
@@ -108,7 +108,7 @@ async fn close_during_the_handshake_is_unavailable() {
     assert_error(&error, ErrorKind::Unavailable, &["server runs"]);
 }
 
-/// A TLS proxy sends this alert while it has no certificate or no memory.
+/// A TLS proxy sends the alert `internal_error` while it has no certificate or no memory.
 #[tokio::test]
 async fn internal_error_alert_is_unavailable() {
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];

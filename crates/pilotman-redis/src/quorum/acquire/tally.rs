@@ -10,7 +10,7 @@ use crate::quorum::lock::{NodeSet, bit};
 /// The result of an attempt so far.
 pub(super) enum Progress {
     Won,
-    /// The attempt can't get a quorum now.
+    /// The attempt lost the vote: it can't get a quorum now. This is unrelated to a lost hold.
     Lost(Winner),
     /// Too few nodes can vote.
     NoQuorum,
@@ -18,7 +18,7 @@ pub(super) enum Progress {
     Pending,
 }
 
-/// The winner of a vote that this attempt lost.
+/// Who got the lock instead of this attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Winner {
     /// Another client has a quorum or is assumed to have one, or this attempt has no grant at all.
@@ -73,7 +73,8 @@ impl QuorumAcquire<'_> {
         if self.nodes.len() - unusable < needed {
             return Progress::NoQuorum;
         }
-        // If quarantines are about to rule out a quorum, wait for those replies instead of reporting contention.
+        // If pending replies from quarantined nodes are about to rule out a quorum, wait for them instead of reporting
+        // contention.
         if granted + pending >= needed || self.nodes.len() - unusable - pending_quarantined < needed {
             return Progress::Pending;
         }
@@ -83,7 +84,7 @@ impl QuorumAcquire<'_> {
         let is_unknown = |node: &&NodeState| node.vote.is_none() && node.refusal.is_none() && !node.is_offered();
         let unknown = self.nodes.iter().filter(is_unknown).count();
         let rival_has_at_least = |min_votes: usize| {
-            // A refusal names the holder by a hash, which is empty if there are several readers or permits.
+            // A refusal names the holder by a hash, which is empty if several readers or permits hold the lock.
             holders().any(|one| one.is_empty() || holders().filter(|other| *other == one).count() >= min_votes)
         };
         let awaits_reply = |node: &NodeState| is_unknown(&node) && node.in_flight.is_some();
@@ -118,6 +119,7 @@ impl QuorumAcquire<'_> {
         })
     }
 
+    /// Returns the current vote of each node, for an error report.
     pub(super) fn tally(&self) -> Votes {
         let counted = self.votes(self.quorum.now()).fold(0, |nodes, (index, _)| nodes | bit(index));
         self.quorum.votes(self.lock.needed, self.node_votes(counted))

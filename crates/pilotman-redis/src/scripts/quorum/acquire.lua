@@ -2,9 +2,10 @@
 -- While the lock is left free, only single attempts (those that don't wait) get it.
 -- ARGV: PREFIX (see check_membership.lua), PROPOSAL (the proposed token; '0' for none), member (the hold's id), owner,
 -- lease in ms, publish command, permits.
--- A waiter adds: entry, ticket, request number, and the node's time in ms until which its grant may be passed to an
--- earlier waiter. That limit keeps a delayed request from giving up what a newer request was granted.
--- A single attempt passes an empty entry. If it queues to resolve split votes, it instead passes a waiter's four
+-- A waiter adds: entry, ticket, request number, and a time in ms on the node's clock. Until that time, this request is
+-- allowed to pass the waiter's grant to an earlier waiter. That limit keeps a delayed request from giving up what a
+-- newer request was granted.
+-- A single attempt adds an empty entry. If the attempt queues to resolve split votes, it instead adds a waiter's four
 -- arguments, followed by 1.
 -- Returns one of:
 -- - {-1} if the membership record doesn't match
@@ -28,8 +29,8 @@ local first_waiter, first_ticket
 if redis.call('EXISTS', QUEUE) == 1 then
   first_waiter, first_ticket = hand_off(publish)
   if token and entry and tonumber(ARGV[11]) >= NOW and first_waiter and is_ahead_of_us(first_waiter, first_ticket) then
-    -- Pass our grant to the earlier waiter. Neither client has a quorum, or that waiter has one and is copying its hold
-    -- to this node (fill.lua).
+    -- Pass our grant to the earlier waiter. Either both clients lack a quorum, or that waiter has one and is copying
+    -- its hold to this node (fill.lua).
     release(member)
     place = enqueue(entry, ticket, ARGV[10], ms)
     hand_off(publish)

@@ -3,7 +3,8 @@
 -- A token counter expires this many ms after its last use. By then, every proposal is larger than the counter was.
 local COUNTER_TTL = 86400000
 
--- Returns whether this node is quarantined, or may be. Its membership record may have changed since the waiter read it.
+-- Returns whether this node is or might be quarantined. Reads the membership record, because it can have changed since
+-- the waiter read it.
 local function is_quarantined(in_cluster)
   local record = redis.call('GET', RECORD)
   -- The slots of a cluster have no record of their own.
@@ -34,7 +35,7 @@ local function next_token()
   return token
 end
 
--- Makes every later token of this node larger than this one.
+-- Makes every later token of this node larger than `token`.
 local function raise(token)
   local last = redis.call('GET', COUNTER)
   if not last or #last < #token or (#last == #token and last < token) then
@@ -71,7 +72,8 @@ local function listens(publish, channel)
   return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- Returns entry, ticket, place and initial lease of the first live waiter from position `at` on. Removes dead waiters.
+-- Returns entry, ticket, place and initial lease of the first live waiter at or after position `at`. Removes dead
+-- waiters.
 local function first_alive(at)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')
@@ -109,7 +111,7 @@ local function hand_off(publish)
       leave(entry)
       grant(member, owner, tonumber(ms), token)
     else
-      -- The waiter may be reconnecting, so it keeps its entry until that expires.
+      -- The waiter may be reconnecting, so let its entry expire instead of removing it.
       at = at + 1
     end
   end

@@ -9,9 +9,9 @@ function left_free()
   return math.max(redis.call('PTTL', TURN), 0)
 end
 
--- Leaves the lock free for `length` ms if a period has ended since the holder got its token. The client supplies the
--- time, so all nodes agree. `shift` differs between locks, so that they aren't all left free at once. All arguments but
--- the token are in ms.
+-- Leaves the lock free for `length` ms if a period has ended since the holder got its token. Tokens are timestamps, so
+-- PROPOSAL serves as the current time. It comes from the client, so all nodes agree. `shift` differs between locks, so
+-- that they aren't all left free at once. All arguments but the token are in ms.
 function leave_free_if_due(token, period, shift, length)
   local function periods(micros)
     return math.floor((micros / 1000 + shift) / period)
