@@ -31,7 +31,7 @@
 //! | `environment` | the engine's clock and randomness |
 //! | `setters`, `object_name` | shared option setters; table and sequence names |
 //! | `fence` | validation for fenced writes |
-//! | `panics` | turns a driver's panic into an error |
+//! | `panics` | turns a panic of a driver or the resolver into an error |
 //! | `source` | passwords, certificates and keys that may change |
 //! | `host` | parses hosts, and connects to the first that answers |
 //! | `stagger` | tries hosts and addresses without waiting for unresponsive ones |

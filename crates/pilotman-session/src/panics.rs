@@ -5,6 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::task::Poll;
 
+use pilotman_core::Error;
+
 /// Runs `work`, and turns a panic into an error by passing a message to `make_error`. Close the connection after such
 /// an error: its state is unknown.
 pub async fn catch_panic<T, E>(
@@ -17,4 +19,14 @@ pub async fn catch_panic<T, E>(
             .unwrap_or_else(|_| Poll::Ready(Err(make_error("the driver can't read the server's answer"))))
     })
     .await
+}
+
+/// Runs `connect`, and turns a panic into `Unavailable`. Tokio's resolver panics if the system refuses it a thread.
+pub(crate) async fn catch_connect_panic<T>(connect: impl Future<Output = Result<T, Error>> + Send) -> Result<T, Error> {
+    let make_error = |_| {
+        Error::unavailable("the driver or the resolver panicked while connecting")
+            .with_advice("check the process's limits on threads and open files")
+            .no_effect(true)
+    };
+    catch_panic(connect, make_error).await
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::next_pause;
 use pilotman_core::clock::{Sleep, Time};
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, ErrorKind, Primitive, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -17,14 +17,22 @@ use crate::connect_gate::ConnectGate;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::inline::allow_inline;
+use crate::panics::catch_connect_panic;
 use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
 use crate::task::Task;
 
 /// The poll interval of a waiter that has no session to wait on. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a caller waits for a session without holds to become available.
-const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bounds the tries of one operation if `max_sessions` is practically unlimited.
+const MAX_BROKEN_SESSIONS: usize = 1024;
+/// The advice of [`Pool::full_error`], which identifies that error.
+const FULL_ADVICE: &str = "raise max-sessions, or hold fewer locks at the same time";
+
+/// Returns whether the error only says that all sessions are in use.
+pub(crate) fn is_full_error(error: &Error) -> bool {
+    error.advice() == Some(FULL_ADVICE)
+}
 
 /// The sessions of one backend.
 pub(crate) struct Pool<D: Driver> {
@@ -77,7 +85,7 @@ impl<D: Driver> Drop for Reserved<D> {
 impl<D: Driver> Pool<D> {
     pub(crate) fn new(driver: D, options: SessionOptions) -> Self {
         Self {
-            waiting: Semaphore::new(options.max_waiting.min(options.max_sessions)),
+            waiting: Semaphore::new(options.max_waiting.min(options.max_sessions).min(Semaphore::MAX_PERMITS)),
             registry: Arc::new(Registry::new(options.warm)),
             driver,
             options,
@@ -144,9 +152,18 @@ impl<D: Driver> Pool<D> {
         candidates.min_by_key(|(order, _)| *order).map(|(_, handle)| handle.clone())
     }
 
-    /// Returns whether a session holds this lock, or is trying to.
-    pub(crate) fn is_held(&self, request: &<D::Session as Session>::Request) -> bool {
-        self.registry.handles().iter().any(|handle| handle.state().involves_key(request.key()))
+    /// Returns the primitives with which the sessions hold this lock, or are trying to.
+    pub(crate) fn held_as(&self, request: &<D::Session as Session>::Request) -> Vec<Primitive> {
+        let ids: Vec<_> =
+            self.registry.handles().iter().flat_map(|handle| handle.state().attempts_on(request.key())).collect();
+        let attempts = self.registry.attempts();
+        ids.iter().filter_map(|id| attempts.get(id)).map(|(_, primitive)| *primitive).collect()
+    }
+
+    /// Returns on how many sessions an operation may fail before it gives up. All existing sessions may be broken, so
+    /// this allows one try for each of them, and two more on new sessions.
+    pub(crate) fn max_tries(&self) -> usize {
+        self.options.max_sessions.min(MAX_BROKEN_SESSIONS) + 2
     }
 
     /// Reserves a session without holds.
@@ -187,7 +204,8 @@ impl<D: Driver> Pool<D> {
             if pool.is_full() {
                 return Ok(Opened::Full);
             }
-            let session = pool.driver.connect().await.inspect_err(|error| permit.record_failure(error))?;
+            let connected = catch_connect_panic(async { pool.driver.connect().await }).await;
+            let session = connected.inspect_err(|error| permit.record_failure(error))?;
             pool.add(session).map(|()| Opened::Added)
         });
         task.await
@@ -201,7 +219,7 @@ impl<D: Driver> Pool<D> {
 
     pub(crate) fn full_error(&self) -> Error {
         Error::unavailable(format!("all {} sessions are in use", self.options.max_sessions))
-            .with_advice("raise max-sessions, or hold fewer locks at the same time")
+            .with_advice(FULL_ADVICE)
             .no_effect(true)
     }
 
@@ -232,10 +250,10 @@ impl<D: Driver> Pool<D> {
         Ok(())
     }
 
-    /// Returns a session without holds, reserved for one wait or one `Sessions::visit` call.
-    pub(crate) async fn reserve(self: &Arc<Self>) -> Result<Reserved<D>> {
-        let clock = self.environment.get()?.clock.clone();
-        let mut timeout = pin!(Sleep::new(clock, FREE_SESSION_TIMEOUT));
+    /// Returns a session without holds, reserved for one wait or one `Sessions::visit` call. If all sessions are in
+    /// use, waits for one until `timeout` completes.
+    pub(crate) async fn reserve(self: &Arc<Self>, timeout: Sleep) -> Result<Reserved<D>> {
+        let mut timeout = pin!(timeout);
         loop {
             let mut freed = pin!(self.registry.freed.notified());
             freed.as_mut().enable();

@@ -3,17 +3,19 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use pilotman_core::LossReason;
 use pilotman_core::backend::{AttemptId, Environment};
+use pilotman_core::{LossReason, Primitive};
 use tokio::sync::Notify;
 
 use crate::driver::Session;
 use crate::session_handle::{SessionHandle, State};
 
+/// Maps each attempt that may hold a lock to its session and its primitive.
+type Attempts<S> = HashMap<AttemptId, (Arc<SessionHandle<S>>, Primitive)>;
+
 pub(crate) struct Registry<S: Session> {
     handles: Mutex<Vec<Arc<SessionHandle<S>>>>,
-    /// Maps each attempt that may hold a lock to its session.
-    attempts: Mutex<HashMap<AttemptId, Arc<SessionHandle<S>>>>,
+    attempts: Mutex<Attempts<S>>,
     /// Notified when a session has finished a command and may be free.
     pub(crate) freed: Notify,
     min_idle: usize,
@@ -28,14 +30,14 @@ impl<S: Session> Registry<S> {
         self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn attempts(&self) -> MutexGuard<'_, HashMap<AttemptId, Arc<SessionHandle<S>>>> {
+    pub(crate) fn attempts(&self) -> MutexGuard<'_, Attempts<S>> {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes a session that has ended.
     pub(crate) fn forget(&self, handle: &Arc<SessionHandle<S>>) {
         self.handles().retain(|other| !Arc::ptr_eq(other, handle));
-        self.attempts().retain(|_, other| !Arc::ptr_eq(other, handle));
+        self.attempts().retain(|_, (other, _)| !Arc::ptr_eq(other, handle));
         self.freed.notify_waiters();
     }
 

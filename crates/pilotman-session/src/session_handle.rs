@@ -153,9 +153,10 @@ impl<S: Session> State<S> {
         }
     }
 
-    /// Returns whether the session holds this lock, or is trying to.
-    pub(crate) fn involves_key(&self, key: &Key<S>) -> bool {
-        self.keys.contains_key(key) || self.pending.iter().any(|(_, pending)| pending.key() == key)
+    /// Returns the attempts that hold this lock in the session, or are trying to.
+    pub(crate) fn attempts_on(&self, key: &Key<S>) -> Vec<AttemptId> {
+        let pending = self.pending.iter().filter(|(_, pending)| pending.key() == key).map(|(id, _)| id);
+        self.keys.get(key).into_iter().flatten().chain(pending).copied().collect()
     }
 
     /// Returns whether the session's hold or pending attempt needs a session of its own.

@@ -11,7 +11,7 @@ use pilotman_core::backend::{
     Attempt, AttemptId, BoxFuture, DirectBackend, Environment, Grant, Holding, Outcome, Released,
 };
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, ErrorKind, LossReason, Result};
+use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
 
 use crate::SessionOptions;
@@ -26,6 +26,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long an attempt waits for a session if all are in use. The engine allows two seconds for the whole attempt.
 const POOL_FULL_TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// How long [`Sessions::visit`] waits for a session without holds to become available.
+const FREE_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
@@ -71,6 +74,16 @@ type SessionHolds<S> = (Arc<SessionHandle<S>>, Vec<usize>);
 /// `Misconfigured`.
 pub(crate) fn is_session_failure<S: Session>(error: &Error, handle: &SessionHandle<S>) -> bool {
     handle.is_over() && error.kind() != ErrorKind::Misconfigured
+}
+
+/// Returns whether these holds of a lock leave no room for the wanted one.
+fn excludes(held: &[Primitive], wanted: Primitive) -> bool {
+    match wanted {
+        Primitive::Mutex | Primitive::Write => !held.is_empty(),
+        Primitive::Read => held.iter().any(|other| matches!(other, Primitive::Mutex | Primitive::Write)),
+        Primitive::UpgradeableRead => held.iter().any(|other| *other != Primitive::Read),
+        Primitive::Permit(permits) => held.len() >= permits.get() as usize,
+    }
 }
 
 /// The reply of one session.
@@ -149,16 +162,19 @@ impl<D: Driver> Sessions<D> {
         // If each hold needs its own session, a caller that waits for a lock also waits briefly for a free session.
         let deadline =
             clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { POOL_FULL_TIMEOUT });
-        // All existing sessions may be broken, so allow one try for each of them, and two more on new sessions.
-        let (mut timeouts, max_tries) = (0, self.0.options.max_sessions + 2);
+        let (mut timeouts, max_tries) = (0, self.0.max_tries());
         loop {
             let freed = self.0.registry.freed.notified();
             let Some(handle) = self.0.choose(request, &tried) else {
                 let (wanted, already_tried) = (request.clone(), tried.clone());
                 if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &already_tried).map(drop)).await {
-                    // The pool is full, so no session can make the attempt. But if one of the sessions holds the lock
-                    // or is trying to acquire it, the lock is known to be contended.
-                    if self.0.is_full() && self.0.is_held(request) {
+                    // The pool is full, so no session can make the attempt. But the lock is known to be contended if
+                    // the sessions' own holds and attempts exclude this one. A caller that waits may also wait for a
+                    // hold that doesn't exclude it, because that hold's release makes a session suitable.
+                    let held = self.0.held_as(request);
+                    let is_blocked =
+                        excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty());
+                    if self.0.is_full() && is_blocked {
                         self.contended(attempt.id);
                         return Ok(Outcome::Contended { retry_after: None });
                     }
@@ -214,7 +230,7 @@ impl<D: Driver> Sessions<D> {
         let id = attempt.id;
         let shares_sessions = self.0.driver.shares_sessions();
         let reply = self
-            .send_command(handle, id, answer, |handle| {
+            .send_command(handle, attempt, answer, |handle| {
                 run_inline(|| handle.offer((id, request.clone()), shares_sessions, reply))
             })
             .await;
@@ -239,13 +255,13 @@ impl<D: Driver> Sessions<D> {
     pub(crate) async fn send_command<T>(
         &self,
         handle: &Arc<SessionHandle<D::Session>>,
-        id: AttemptId,
+        attempt: &Attempt,
         answer: oneshot::Receiver<Result<T>>,
         send: impl FnOnce(&SessionHandle<D::Session>) -> bool,
     ) -> SessionReply<T> {
-        self.0.registry.attempts().insert(id, handle.clone());
+        self.0.registry.attempts().insert(attempt.id, (handle.clone(), attempt.spec.target.primitive));
         if !send(handle) {
-            self.0.registry.attempts().remove(&id);
+            self.0.registry.attempts().remove(&attempt.id);
             return SessionReply::Gone;
         }
         answer.await.map_or(SessionReply::Gone, SessionReply::Answer)
@@ -267,7 +283,7 @@ impl<D: Driver> Sessions<D> {
     pub async fn abandon(&self, attempts: &[Attempt]) -> Vec<Result<()>> {
         let mut answers = Vec::with_capacity(attempts.len());
         for attempt in attempts {
-            let handle = self.0.registry.attempts().get(&attempt.id).cloned();
+            let handle = self.0.registry.attempts().get(&attempt.id).map(|(handle, _)| handle.clone());
             let (reply, answer) = oneshot::channel();
             answers
                 .push(handle.filter(|handle| handle.send(Command::Abandon { id: attempt.id, reply })).map(|_| answer));
@@ -472,7 +488,7 @@ impl<D: Driver> Sessions<D> {
             let sent = handle.send(command);
             match answer.await {
                 Ok(Ok(visited)) => return visited,
-                Ok(Err((unused_visit, _))) if skipped < self.0.options.max_sessions => {
+                Ok(Err((unused_visit, _))) if skipped < self.0.max_tries() => {
                     visit = unused_visit;
                     skipped += 1;
                 }
@@ -487,7 +503,7 @@ impl<D: Driver> Sessions<D> {
     /// Returns a session for [`Self::visit`], and whether that session is free of holds. Such a session is preferred,
     /// because its failure loses no locks.
     async fn session_to_visit(&self) -> Result<(Arc<SessionHandle<D::Session>>, bool)> {
-        match self.0.reserve().await {
+        match self.0.reserve(self.0.environment.sleep(FREE_SESSION_TIMEOUT)?).await {
             Ok(reserved) => Ok((reserved.transfer_to_task(), true)),
             Err(error) if self.0.driver.shares_sessions() && self.0.is_full() => {
                 let handles = self.0.registry.handles().clone();

@@ -9,6 +9,8 @@ use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::task::JoinSet;
 
+use crate::panics::catch_connect_panic;
+
 /// The advice in the error for a host that is a standby or replica. Such an error never hides the error of another
 /// host.
 pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
@@ -22,7 +24,7 @@ pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are s
 ///
 /// # Errors
 ///
-/// Returns the errors of `attempt`.
+/// Returns the errors of `attempt`. An attempt that panics counts as `Unavailable`.
 ///
 /// # Cancel safety
 ///
@@ -63,7 +65,7 @@ where
     let mut failures = BTreeMap::new();
     loop {
         if let Some((nth, item)) = items.next() {
-            let attempt = attempt(item);
+            let attempt = catch_connect_panic(attempt(item));
             running.spawn(async move { (nth, attempt.await) });
         }
         let pause = Sleep::new(clock.clone(), head_start);

@@ -1,5 +1,7 @@
 //! TLS configuration and server certificate verification, shared by several backends.
 
+use std::error::Error as _;
+use std::io;
 use std::sync::{Arc, OnceLock};
 
 use pilotman_core::{Error, Result};
@@ -22,6 +24,8 @@ use crate::certificate::Certificate;
 
 /// The first byte of a certificate in DER.
 const SEQUENCE: u8 = 0x30;
+/// `ENFILE` and `EMFILE` on Unix.
+const OUT_OF_DESCRIPTORS: [i32; 2] = [23, 24];
 
 /// How strictly a server's certificate is checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +59,7 @@ impl Certificates {
     /// # Errors
     ///
     /// `Misconfigured` if a certificate or key can't be read or used, or if the check needs an authority and there is
-    /// none.
+    /// none. `Unavailable` if no descriptor is left to read the system's authorities.
     pub fn config(
         &self,
         check: CertificateCheck,
@@ -73,8 +77,8 @@ impl Certificates {
         let Some(client) = &self.client else { return Ok(builder.with_no_client_auth()) };
         let (certificate, key) = client.read()?;
         let certificates = parse_certificates(&certificate, "the client's certificate")?;
-        let key =
-            PrivateKeyDer::from_pem_slice(&key).map_err(|_| config_error("the client's key is not in PEM format"))?;
+        let key = PrivateKeyDer::from_pem_slice(&plain_pem(&key))
+            .map_err(|_| config_error("the client's key is not in PEM format"))?;
         certified_key(certificates, key, &provider)
             .map(|key| builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))))
             .map_err(|error| config_error("the client's certificate and key can't be used").with_source(error))
@@ -84,9 +88,10 @@ impl Certificates {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if `authorities` can't be read, or no authority is usable.
+    /// `Misconfigured` if `authorities` can't be read, or no authority is usable. `Unavailable` if no descriptor is
+    /// left to read the system's authorities.
     pub fn trusted(&self) -> Result<Vec<CertificateDer<'static>>> {
-        match self.usable_authorities(self.configured_authorities()?) {
+        match self.usable_authorities(self.configured_authorities()?)? {
             usable if usable.is_empty() => Err(no_authority()),
             usable => Ok(usable),
         }
@@ -100,12 +105,15 @@ impl Certificates {
     }
 
     /// Keeps the certificates that the TLS library can read, and adds the system's if they are trusted.
-    fn usable_authorities(&self, mut certificates: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
+    fn usable_authorities(
+        &self,
+        mut certificates: Vec<CertificateDer<'static>>,
+    ) -> Result<Vec<CertificateDer<'static>>> {
         certificates.retain(is_usable);
         if self.with_system || self.authorities.is_none() {
-            certificates.extend_from_slice(system_authorities());
+            certificates.extend_from_slice(system_authorities()?);
         }
-        certificates
+        Ok(certificates)
     }
 
     fn verifier(&self, check: CertificateCheck, provider: &Arc<CryptoProvider>) -> Result<Verifier> {
@@ -115,7 +123,7 @@ impl Certificates {
         }
         let pins = self.configured_authorities()?;
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(self.usable_authorities(pins.clone()));
+        roots.add_parsable_certificates(self.usable_authorities(pins.clone())?);
         let authorities =
             match roots.is_empty() {
                 // Without a usable authority, a server can be accepted only by its pinned certificate.
@@ -154,14 +162,27 @@ pub fn install_crypto_provider() {
     }
 }
 
-/// Returns the system's authorities. They are read once, because that takes longer than the rest of a connect.
-fn system_authorities() -> &'static [CertificateDer<'static>] {
+/// Returns the system's authorities. They are read once, because that takes longer than the rest of a connect. An
+/// empty result is not kept, and neither is one that a lack of descriptors has cut short.
+fn system_authorities() -> Result<&'static [CertificateDer<'static>]> {
     static CERTIFICATES: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
-    CERTIFICATES.get_or_init(|| {
-        let mut certificates = rustls_native_certs::load_native_certs().certs;
-        certificates.retain(is_usable);
-        certificates
-    })
+    if let Some(certificates) = CERTIFICATES.get() {
+        return Ok(certificates);
+    }
+    let mut loaded = rustls_native_certs::load_native_certs();
+    if let Some(error) = loaded.errors.into_iter().find(is_out_of_descriptors) {
+        return Err(Error::unavailable("can't read the system's certificate authorities")
+            .with_advice("check the process's limit on open files")
+            .with_source(error)
+            .no_effect(true));
+    }
+    loaded.certs.retain(is_usable);
+    Ok(if loaded.certs.is_empty() { &[] } else { CERTIFICATES.get_or_init(|| loaded.certs) })
+}
+
+fn is_out_of_descriptors(error: &rustls_native_certs::Error) -> bool {
+    let code = error.source().and_then(|source| source.downcast_ref::<io::Error>()?.raw_os_error());
+    cfg!(unix) && code.is_some_and(|code| OUT_OF_DESCRIPTORS.contains(&code))
 }
 
 /// Returns whether the TLS library accepts the certificate as an authority.
@@ -171,11 +192,19 @@ fn is_usable(certificate: &CertificateDer<'static>) -> bool {
 
 /// Parses a PEM bundle or a single DER certificate.
 fn parse_certificates(file: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(&plain_pem(file)).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if file.first() == Some(&SEQUENCE) => Ok(vec![file.to_vec().into()]),
         _ => Err(config_error(format!("{what} is neither PEM nor DER"))),
     }
+}
+
+/// Undoes what editors, YAML files, environment variables and concatenation do to PEM.
+fn plain_pem(file: &[u8]) -> Vec<u8> {
+    // PEM is ASCII, so dropping all other bytes and the zeros removes byte-order marks and decodes UTF-16.
+    let text: String = file.iter().filter(|byte| matches!(byte, 1..=0x7F)).map(|byte| char::from(*byte)).collect();
+    let text = text.replace("\\r", "").replace("\\n", "\n").replace("----------BEGIN ", "-----\n-----BEGIN ");
+    text.lines().flat_map(|line| [line.trim(), "\n"]).collect::<String>().into_bytes()
 }
 
 fn no_authority() -> Error {

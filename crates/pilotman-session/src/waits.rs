@@ -8,7 +8,7 @@ use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{SemaphorePermit, oneshot};
 
 use crate::driver::{Attempted, Driver, Session};
-use crate::pool::RETRY_INTERVAL;
+use crate::pool::{RETRY_INTERVAL, is_full_error};
 use crate::session_handle::Command;
 use crate::sessions::{SessionReply, Sessions, grant, is_session_failure};
 
@@ -113,16 +113,16 @@ impl<D: Driver> Sessions<D> {
                 QueueResult::Permit(permit) => permit,
                 QueueResult::Granted(grant) => return Ok(grant),
             };
-            let reserved = match self.0.reserve().await {
+            let pause = self.0.pause().map_err(|error| WaitFailure { error, reached_server })?;
+            let reserved = match self.0.reserve(pause).await {
                 Ok(reserved) => reserved,
                 // All sessions have holds. They can't wait, but they can poll.
-                Err(_) if self.0.is_full() => {
-                    self.0.pause().map_err(|error| WaitFailure { error, reached_server })?.await;
+                Err(error) if is_full_error(&error) => {
                     match self.try_acquire(attempt, request).await {
                         Ok(Outcome::Granted(grant)) => return Ok(grant),
                         Ok(Outcome::Contended { .. }) => continue,
                         // A session may become free.
-                        Err(_) if self.0.is_full() => continue,
+                        Err(error) if is_full_error(&error) => continue,
                         Err(error) => return Err(WaitFailure { error, reached_server }),
                     }
                 }
@@ -132,7 +132,7 @@ impl<D: Driver> Sessions<D> {
             let (id, request) = (attempt.id, request.clone());
             let handle = reserved.handle.clone();
             let reply = self
-                .send_command(&handle, id, answer, |handle| {
+                .send_command(&handle, attempt, answer, |handle| {
                     let sent = handle.send(Command::Wait { id, request, reply });
                     if sent {
                         reserved.transfer_to_task();
@@ -146,7 +146,7 @@ impl<D: Driver> Sessions<D> {
                     self.0.registry.attempts().remove(&id);
                     reached_server = true;
                     // The session may have broken while it was idle. If so, wait on another one.
-                    if !is_session_failure(&error, &handle) || broken_sessions >= self.0.options.max_sessions + 2 {
+                    if !is_session_failure(&error, &handle) || broken_sessions >= self.0.max_tries() {
                         return Err(WaitFailure { error, reached_server });
                     }
                     broken_sessions += 1;
@@ -178,7 +178,7 @@ impl<D: Driver> Sessions<D> {
                 Ok(Outcome::Granted(grant)) => return Ok(QueueResult::Granted(grant)),
                 Ok(Outcome::Contended { .. }) => {}
                 // A session may become free.
-                Err(_) if self.0.is_full() => {}
+                Err(error) if is_full_error(&error) => {}
                 Err(error) => return Err(error),
             }
         }

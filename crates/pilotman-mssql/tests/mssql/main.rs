@@ -9,6 +9,7 @@ mod fence;
 mod loss;
 mod physical;
 mod rights;
+mod sessions;
 mod stopped;
 mod tls;
 mod upgrade;
