@@ -15,7 +15,7 @@ use crate::login::{Transport, log_out};
 use crate::options::MySql;
 use crate::statements::{is_on, number, text};
 
-/// The `wait_timeout` of sessions, in seconds. 24 days is the longest that the server accepts on all platforms.
+/// The `wait_timeout` of sessions, in seconds. About 24 days: the longest value that works on every platform.
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
 /// Overrides a server-wide limit on the rows of a result.
 pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=4294967295";
@@ -36,12 +36,12 @@ pub(crate) struct Connector {
     pub(crate) fallback: Mutex<Option<(Server, Transport)>>,
 }
 
-/// The state of the token table that all sessions share.
+/// What this process knows about the token table. All sessions share this state.
 #[derive(Debug, Default)]
 pub(crate) struct TokenHistory {
     /// The lock name and value of the greatest token that this process has received.
     last: Mutex<Option<(String, u64)>>,
-    /// Records whether the table has lost tokens of this process.
+    /// Records whether the table has lost tokens that this process received.
     pub(crate) gaps: Tokens,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Server {
 pub(crate) struct Identity {
     /// The connection id, which is unique until the server restarts.
     pub(crate) id: u64,
-    /// The client's host and port, if any. It distinguishes this session from a later one that reuses the id.
+    /// The client's host and port, if any. They distinguish this session from a later one that reuses the id.
     pub(crate) client: String,
     /// The start of the session, in seconds since 1970 by the server's clock.
     pub(crate) began_seconds: u64,
@@ -122,7 +122,8 @@ impl Connector {
             log_out(conn).await;
             return Err(failure::read_only_error(&host.to_string()));
         }
-        // The handshake contains only the low 32 bits of the connection id.
+        // Behind a proxy, the connection id differs from the id in the handshake. The handshake contains only the low
+        // 32 bits.
         if !self.mysql.trusts_proxy && (id & u64::from(u32::MAX)) != u64::from(conn.id()) {
             return Err(Error::misconfigured(format!(
                 "{host} is behind a proxy, which may give a session's locks to others"
@@ -149,7 +150,7 @@ impl Connector {
         );
         catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
         if self.mysql.trusts_proxy {
-            // A proxy may assign the session only when the client changes a setting.
+            // Read the identity again: a proxy might not assign a session until the client changes a setting.
             row = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
         }
         let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;

@@ -48,8 +48,8 @@ impl Driver for MySqlDriver {
 }
 
 impl MySqlSession {
-    /// Restores the long idle timeout that the wait had lowered. A grant counts only after this succeeds, because until
-    /// then the server may have ended the session.
+    /// Restores the long idle timeout, which was shortened for the wait. A grant counts only after this succeeds,
+    /// because until then the server may have ended the session.
     async fn finish_wait(&mut self, request: &MySqlRequest, granted: Result<bool>) -> Result<Option<Granted<()>>> {
         if !matches!(granted, Ok(true)) {
             self.release_if_held(self.physical_name(request)).await;
@@ -61,14 +61,14 @@ impl MySqlSession {
         if granted? { self.complete_grant(request).await.map(Some) } else { Ok(None) }
     }
 
-    /// Returns whether there is only one host, and no new session can be opened on it. That is the case while its name
-    /// points to a read-only server. Queries then stay on this session, so that users can still inspect and end the
-    /// remaining holds.
+    /// Returns whether there is only one host, and no new session can be opened on it. That is the case while the host
+    /// name points to a read-only server. Queries then stay on this session, so that users can still inspect and end
+    /// the remaining holds.
     async fn is_irreplaceable(&mut self) -> Result<bool> {
         if self.mysql().hosts.len() > 1 {
             return Ok(false);
         }
-        // The session's task allows one heartbeat for the whole query.
+        // The session's task allows one heartbeat for the whole query, so the probe gets half of that time.
         let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat / 2);
         let probe = async {
             Self::open(&self.connector).await?.end().await;
@@ -83,8 +83,8 @@ impl MySqlSession {
         Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
     }
 
-    /// Checks that no proxy has moved the connection to another session, and adds the requested fencing token. If
-    /// either fails, releases the hold.
+    /// Checks that no proxy has moved the connection to another session, and creates a fencing token if one was
+    /// requested. If either step fails, releases the hold.
     async fn complete_grant(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
         if let Err(error) = self.check_proxy().await {
             self.release_if_held(self.physical_name(request)).await;
@@ -124,7 +124,7 @@ impl Session for MySqlSession {
         match answer.as_deref() {
             Some("1") => self.complete_grant(request).await.map(Attempted::Granted),
             Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
-            // A new session reaches the primary, or reports the problem. This one keeps its holds.
+            // Retry in a new session, which reaches the primary or reports why it can't. This session keeps its holds.
             Some(READ_ONLY) => Ok(Attempted::Elsewhere),
             _ => {
                 self.is_lost = true;
@@ -134,7 +134,7 @@ impl Session for MySqlSession {
     }
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
-        // The session's task sets no time limit during a wait, so the steps around it need their own.
+        // The session's task sets no time limit during a wait, so the steps before and after need their own limit.
         let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat);
         // The server grants the lock even if this process is suspended. The short idle timeout then ends the session,
         // which has no other holds.
@@ -248,11 +248,11 @@ mod tests {
         let guard = holder.mutex("m").fenced().unwrap().acquire().await.unwrap();
         let lock = waiter.mutex("m").fenced().unwrap();
         let wait = tokio::spawn(async move { lock.acquire().await });
-        let sessions = "SELECT id FROM information_schema.processlist WHERE";
+        let select_id = "SELECT id FROM information_schema.processlist WHERE";
         let ended = async {
             let id = loop {
                 match admin
-                    .query_first::<u64, _>(format!("{sessions} state='User lock' AND time_ms>200"))
+                    .query_first::<u64, _>(format!("{select_id} state='User lock' AND time_ms>200"))
                     .await
                     .unwrap()
                 {
@@ -262,7 +262,7 @@ mod tests {
             };
             admin.query_drop("LOCK TABLES pilotman_fencing_token WRITE").await.unwrap();
             guard.release().await.unwrap();
-            while admin.query_first::<u64, _>(format!("{sessions} id={id}")).await.unwrap().is_some() {
+            while admin.query_first::<u64, _>(format!("{select_id} id={id}")).await.unwrap().is_some() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };

@@ -21,7 +21,7 @@ pub(crate) struct MySqlSession {
     pub(crate) server: Server,
     pub(crate) conn: Conn,
     pub(crate) identity: Identity,
-    /// Whether the session is unusable, for example because its holds are unknown.
+    /// Whether the session is unusable, for example because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
     /// Whether this session has created a fencing token.
     has_issued_token: bool,
@@ -93,7 +93,7 @@ impl MySqlSession {
         self.mark_lost_if_fatal(answer)
     }
 
-    /// Runs a statement, and returns its first column as text.
+    /// Runs a statement, and returns the first column of its first row as text.
     pub(crate) async fn query_value(&mut self, sql: &str) -> mysql_async::Result<Option<String>> {
         Ok(self.rows(sql).await?.first().and_then(|row| text(row, 0)))
     }
@@ -108,7 +108,7 @@ impl MySqlSession {
             LockStatement::Attempt => statements::attempt,
             LockStatement::Release => statements::release_one,
         };
-        // A proxy may recognize `GET_LOCK` only in unprepared statements.
+        // Don't prepare statements behind a proxy, which might recognize `GET_LOCK` only in unprepared ones.
         if !self.mysql().trusts_proxy && self.statements[kind as usize].is_due() {
             let prepared = catch_panic(self.conn.prep(sql(statements::NAME_PARAMETER))).await;
             match self.mark_lost_if_fatal(prepared) {
@@ -143,7 +143,7 @@ impl MySqlSession {
         answer.map(drop).map_err(failure::statement_error)
     }
 
-    /// Runs a wait, and ends it when `stop` is requested.
+    /// Runs a statement that waits for a lock, and ends the wait when `stop` is requested.
     async fn wait_unless_stopped(&mut self, sql: &str, stop: &mut Stop) -> WaitResult {
         let (connector, server, identity) = (self.connector.clone(), self.server.clone(), self.identity.clone());
         let (answer, was_cancelled) = {
@@ -157,7 +157,7 @@ impl MySqlSession {
                 answer = &mut work => (answer, false),
                 () = control::until_wait_is_broken(&connector, &server, &identity) => {
                     let error = "the waiting session doesn't respond";
-                    // This isn't a server error, so the session is closed.
+                    // This isn't a server error, so `mark_lost_if_fatal` below marks the session as lost.
                     (Err(mysql_async::Error::Other(error.into())), false)
                 }
                 control = control_after_stop => match control {
@@ -192,8 +192,8 @@ impl MySqlSession {
         }
     }
 
-    /// Waits for a lock. Returns whether it was granted before the wait was stopped. If not, call
-    /// [`Self::release_if_held`].
+    /// Waits for a lock. Returns whether it was granted before the wait was stopped. Unless the result is
+    /// `Ok(true)`, the caller must call [`Self::release_if_held`].
     pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
         let sql = statements::wait(name);
         loop {

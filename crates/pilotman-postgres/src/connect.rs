@@ -24,7 +24,7 @@ use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 /// Session settings that disable the server's timeouts and let it detect dead clients. Settings that need a newer
 /// server version follow below.
 ///
-/// TCP sends no keepalives while data is unacknowledged, such as a notice sent during a wait. `tcp_user_timeout`
+/// TCP sends no keepalives while data, such as a notice sent during a wait, is unacknowledged. `tcp_user_timeout`
 /// detects a dead client in that case.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice;\
@@ -51,7 +51,7 @@ pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
-    /// Whether the pooler has passed the test in [`Self::is_shared`], which then isn't repeated.
+    /// Whether [`Self::is_server_process_shared`] has returned `false`. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
 }
 
@@ -90,6 +90,7 @@ impl Drop for ConnectionTask {
 
 /// The server process of a session.
 pub(crate) struct Identity {
+    /// The process id.
     pub(crate) process: i32,
     /// The process start time, needed because the server reuses process ids.
     pub(crate) started: String,
@@ -98,7 +99,7 @@ pub(crate) struct Identity {
     pub(crate) version: i32,
     /// The key that cancels a statement of the session.
     pub(crate) key: Option<SessionKey>,
-    /// The address for cancel requests. The host name may resolve to several servers.
+    /// The address for cancel requests. The host name isn't enough, because it may resolve to several servers.
     pub(crate) address: Option<SocketAddr>,
 }
 
@@ -137,7 +138,7 @@ impl Connector {
                 let connected = wire::connect_with(&self.postgres, TlsMode::Disable, host, address).await?;
                 address = connected.address;
                 match self.log_in(host, connected).await {
-                    // Keep the first error: only it can mention a missing client certificate.
+                    // Report the TLS error, because only that one can mention a missing client certificate.
                     Err((plaintext_error, true)) => Err((tls_error.with_source(plaintext_error), true)),
                     logged_in => logged_in,
                 }
@@ -197,7 +198,7 @@ impl Connector {
     }
 
     /// Opens a second connection, and returns whether the server process `process` serves that one too.
-    async fn is_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
+    async fn is_server_process_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
         let other = async {
             let (other, ..) = self.dial(host, address).await.ok()?;
             let messages = other.client.simple_query("select pg_catalog.pg_backend_pid()").await.ok()?;
@@ -260,7 +261,9 @@ impl Connector {
             ));
         }
         if scope == Scope::Session && is_pooled {
-            if !self.is_pooler_checked.load(Ordering::Acquire) && self.is_shared(host, address, process).await? {
+            if !self.is_pooler_checked.load(Ordering::Acquire)
+                && self.is_server_process_shared(host, address, process).await?
+            {
                 return Err(failure::shared_session());
             }
             self.is_pooler_checked.store(true, Ordering::Release);

@@ -15,13 +15,13 @@ use crate::statements;
 /// The server's time in microseconds since 1970.
 pub(crate) const NOW_MICROS: &str = "(extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8";
 
-/// A `pg_sequence` condition: the values increase across sessions.
+/// A `pg_sequence` condition: each value is greater than all earlier ones, whichever session draws it.
 pub(crate) const IS_INCREASING: &str = "seqincrement>0 and seqcache=1 and not seqcycle and seqmin>=0";
-/// A `pg_sequence` condition: the maximum is high enough for clock-based tokens.
+/// A `pg_sequence` condition: the maximum is at least 2^53 - 1, which is high enough for clock-based tokens.
 pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
 
 /// How far a token may lag behind the server's clock. `pg_restore` sets the sequence back without ending a session, so
-/// only a comparison with the clock reveals it.
+/// only a comparison with the clock reveals a restore.
 const MAX_LAG_MICROS: i64 = 1_000_000;
 
 impl PostgresSession {
@@ -40,14 +40,14 @@ impl PostgresSession {
         PostgresKey::for_sequence(&self.sequence_name())
     }
 
-    /// Returns an expression that limits lock waits until the transaction ends.
+    /// Returns an expression that sets `lock_timeout` for the rest of the transaction.
     fn lock_timeout_sql(&self) -> String {
         format!("pg_catalog.set_config('lock_timeout','{}',true)", self.lock_timeout_millis())
     }
 
-    /// Returns an expression whose value is the next number and the server's time, separated by a space. It holds
-    /// [`Self::sequence_lock`] in shared mode until the transaction ends. A missing sequence gives the number -1,
-    /// because an error would abort the transaction.
+    /// Returns an expression whose value is the next number and the server's time, separated by a space. The
+    /// expression holds [`Self::sequence_lock`] in shared mode until the transaction ends. A missing sequence gives the
+    /// number -1, because an error would abort the transaction.
     pub(crate) fn next_number_sql(&self) -> String {
         // `case` forces the calls to run in this order.
         format!(
@@ -65,7 +65,7 @@ impl PostgresSession {
         self.sequence().tokens.floor(if is_unraisable { 0 } else { self.identity.began_micros })
     }
 
-    /// Checks once that the sequence exists and its numbers increase across sessions. Creates it if it is missing.
+    /// Checks once that the sequence exists and satisfies [`IS_INCREASING`]. Creates the sequence if it is missing.
     pub(crate) async fn ensure_sequence(&self) -> Result<()> {
         if self.sequence().is_validated.load(Ordering::Acquire) {
             return Ok(());
@@ -134,8 +134,8 @@ impl PostgresSession {
         };
         let (tokens, is_unraisable) = (&self.sequence().tokens, self.sequence().is_unraisable.load(Ordering::Acquire));
         match tokens.accept(number, floor) {
-            // A pooler may have changed the server behind this session since it began. So a pooled session raises the
-            // sequence for every token, if it can.
+            // A pooler may have moved this session to another server since the session began. So a pooled session
+            // raises the sequence for every token, unless the sequence can't be raised.
             Some(token) if is_unraisable || is_recent && !self.identity.is_pooled() => Ok(token),
             None if is_unraisable => Err(Error::misconfigured(format!(
                 "the sequence {} has gone back to {number}, and this role can't raise it",
@@ -150,7 +150,8 @@ impl PostgresSession {
         self.sequence().is_validated.store(false, Ordering::Release);
         match self.scope() {
             Scope::Session => self.ensure_sequence().await,
-            // Inside the hold's transaction, others would not see the sequence until the release.
+            // Use another session. If the hold's transaction created the sequence, other clients would not see it until
+            // the release.
             Scope::Transaction => {
                 let other = Self::open(&self.connector).await?;
                 let created = other.ensure_sequence().await;
@@ -164,7 +165,7 @@ impl PostgresSession {
     /// ahead, this only draws its next number.
     ///
     /// The exclusive lock keeps other sessions from drawing a number meanwhile. Otherwise, a delayed `setval` could set
-    /// the sequence back, and that number would be drawn again.
+    /// the sequence back, and a number that another session has drawn would be drawn again.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
         let sequence = self.sequence_name();
         let lock = self.sequence_lock().arguments();

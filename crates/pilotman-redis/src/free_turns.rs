@@ -16,7 +16,7 @@ pub(crate) struct LockTurns {
     /// The arguments of the Lua function `leave_free_if_due`, in ms: the period between turns, this lock's offset in
     /// that period, and the length of a turn. Empty unless `leave-free` is set.
     arguments: Vec<String>,
-    /// The last known end of the free turn, as a [`Time`].
+    /// The last known end of the free turn, as a [`Time`] in nanoseconds.
     free_until: AtomicU64,
 }
 
@@ -42,13 +42,14 @@ impl LockTurns {
         }
     }
 
+    /// Returns whether a free turn is known to be in progress.
     pub(crate) fn is_left_free(&self, now: Time) -> bool {
         now.as_nanos() < self.free_until.load(Ordering::Relaxed)
     }
 }
 
-/// Returns the error for a token request when a free turn is due. It makes the engine release the lock instead of
-/// handing it off locally.
+/// Returns the error with which a token request fails when a free turn is due. This error makes the engine release the
+/// lock instead of handing it off locally.
 pub(crate) fn free_turn_error() -> Error {
     Error::unavailable("the lock is left free for other programs")
 }

@@ -5,17 +5,18 @@
 //! | a mutex | `n`: a string, as in other lock libraries |
 //! | holders of a reader-writer lock | `pilotman:rw:{n}` |
 //! | holders of a semaphore | `pilotman:semaphore:{n}` |
-//! | holder details | the holders' key with `:details` |
+//! | each holder's token and owner | `pilotman:rw:details:{n}`, `pilotman:semaphore:details:{n}` |
 //! | the marker of a mutex's free turn (a period in which `leave-free` keeps it free) | `pilotman:free:{n}` |
 //! | election and job records | `pilotman:record:election:{n}`, `pilotman:record:job:{n}` |
-//! | waiters and their expiry | `pilotman:queue:{n}`, `pilotman:waiters:{n}`, with the primitive before `{` |
+//! | a mutex's waiters and their expiry | `pilotman:queue:mutex:{n}`, `pilotman:waiters:mutex:{n}` |
+//! | the same for other locks | as for a mutex, with `rw` or `semaphore` in place of `mutex` |
 //! | the token counter | `pilotman:token`; in a cluster one per slot: `pilotman:token:{1234}` |
 //! | a short-lived record of a release, in a cluster | `pilotman:token:{1234}:released:…` |
 //! | queues and counters on a quorum node | `pilotman:quorum:queue:…`, and so on |
 //! | the node's quorum membership | `pilotman:quorum` |
 //!
 //! All keys start with the prefix of the key format, so one ACL pattern covers them. The keys of one lock share a slot,
-//! whatever its name contains.
+//! whatever the lock's name contains.
 
 use std::fmt;
 
@@ -24,7 +25,7 @@ use pilotman_core::{Error, Primitive, Result, Target};
 
 use crate::slots;
 
-/// The prefix of internal keys. It follows the prefix of the key format.
+/// The prefix of internal keys. In a key, it comes after the prefix of the key format.
 const INTERNAL: &str = "pilotman:";
 
 /// How names become keys.
@@ -123,7 +124,8 @@ pub(crate) struct Keys {
     /// The hash with the expiry of each queue entry.
     pub(crate) waiters: String,
     pub(crate) counter: String,
-    /// The hash with each holder's token and owner. A mutex has none, and uses this field for its free-turn marker.
+    /// The hash with each holder's token and owner. A mutex has no such hash, and uses this field for the key of
+    /// its free-turn marker.
     pub(crate) details: String,
     /// The prefix of the per-process channels.
     pub(crate) channels: String,
@@ -298,7 +300,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn physical_name_has_the_keys_of_the_name(name in "[{}a:]{1,12}|\\PC{1,20}|pilotman:\\PC{0,5}", format in "(|x:|\\{t\\}:)\\{\\}(|:y|\\}|\\{z)") {
+        fn physical_and_ordinary_names_give_the_same_keys(
+            name in "[{}a:]{1,12}|\\PC{1,20}|pilotman:\\PC{0,5}",
+            format in "(|x:|\\{t\\}:)\\{\\}(|:y|\\}|\\{z)"
+        ) {
             let format = KeyFormat::parse(&format).unwrap();
             for primitive in PRIMITIVES {
                 let keys = |name| Keys::for_target(&format, true, false, &Target { name, primitive }).unwrap();

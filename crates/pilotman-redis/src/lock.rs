@@ -21,8 +21,8 @@ use crate::options::RedisNode;
 use crate::push::format_id;
 use crate::scripts::{self, BatchScript, Script, ScriptWords};
 
-/// The minimum *initial lease*, which leaves time to renew. The initial lease is what a hand-off grants: normally only
-/// a third of the lease, because the waiter may be hung.
+/// The minimum *initial lease*. The initial lease is what a hand-off grants: normally only a third of the lease,
+/// because the waiter may be hung. The minimum leaves the new holder time to renew.
 const MIN_INITIAL_LEASE: Duration = Duration::from_secs(3);
 
 /// One lock, as prepared for its scripts.
@@ -65,11 +65,12 @@ pub(crate) fn initial_lease(lease: Duration) -> Duration {
 pub(crate) enum Reply {
     Granted {
         token: u64,
-        /// The time left in the free turn during which this single attempt succeeded.
+        /// If a single attempt succeeded during a free turn, the time left in that turn. Otherwise zero.
         free: Duration,
     },
     Contended {
-        /// The holder's remaining lease, or `None` if the key has no expiry.
+        /// The holder's remaining lease, or `None` if the key has no expiry. If the holder is [`HolderKind::Nobody`],
+        /// the time left in the free turn.
         left: Option<Duration>,
         /// The number of waiters ahead of us.
         position: u64,
@@ -82,7 +83,7 @@ pub(crate) enum Reply {
 /// The kind of holder that blocks an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HolderKind {
-    /// A client that uses our queue.
+    /// A pilotman client, which hands the lock to the waiters in our queue.
     Queued,
     /// Another program.
     OtherProgram,
@@ -126,6 +127,7 @@ pub(crate) struct QueueEntry {
     pub(crate) initial_lease: Duration,
 }
 
+/// Returns the duration in whole milliseconds, but at least 1.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
@@ -195,8 +197,8 @@ impl RedisLock {
         }
     }
 
-    /// Tries to acquire a free mutex with plain commands, which cost the server far less than a script. The token is 0.
-    /// Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
+    /// Tries to acquire a free mutex with plain commands, which cost the server far less than a script. The token is
+    /// stored as 0. Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
@@ -225,7 +227,8 @@ impl RedisLock {
     async fn undo(&self, node: &Arc<Node>, id: AttemptId) -> Result<()> {
         let generation = node.live().await?.generation;
         self.release(node, id, None).await?;
-        // A copy of the release that is stuck in an old connection could end the next hold of this id.
+        // Fail if the connection was replaced meanwhile. A copy of the release request could be stuck in the old
+        // connection, and later end the next hold of this id.
         match node.generation() == Some(generation) {
             true => Ok(()),
             false => {
@@ -234,7 +237,7 @@ impl RedisLock {
         }
     }
 
-    /// Returns the token that the engine gets for a grant.
+    /// Returns the token to pass to the engine with a grant: `token`, or `None` if this lock needs no tokens.
     pub(crate) fn token(&self, token: u64) -> Option<u64> {
         self.needs_token.then_some(token)
     }
@@ -258,8 +261,8 @@ impl RedisLock {
         };
         let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
         let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &initial_lease, &permits];
-        // Omit unused arguments to save server time. The script tells `Once` from `First` by whether the entry is empty
-        // or absent.
+        // Omit unused arguments to save server time. The script can tell the modes apart, because the entry is empty
+        // for `Once` and absent for `First`.
         let arguments = match (self.kind, mode) {
             (Kind::Mutex, AcquireMode::First) => &arguments[..4],
             (Kind::Mutex, AcquireMode::Once) => &arguments[..5],
@@ -297,7 +300,7 @@ impl RedisLock {
         let answer = node.run_with_batch(script, self.batch_script(script), self.keys.slot, &keys, &arguments).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
-            // On a retry, the first request may have released the hold.
+            // The hold didn't exist. But if this was a retry, the first request may have released it.
             Value::Int(0 | 2) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
         }

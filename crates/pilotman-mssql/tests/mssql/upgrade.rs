@@ -58,7 +58,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
     let (one, other) = (locks(&server), locks(&server));
     // A tripwire: this fault stays pending unless the client sends a cancel request.
     server.fault_attention(Fault::CutAfter(0));
-    let mut upgraded = [0, 0];
+    let mut outcome_counts = [0, 0];
     for step in 0..40 {
         let reader = other.rw_lock("r").read().await.unwrap();
         let mut upgradeable = one.rw_lock("r").upgradeable_read().await.unwrap();
@@ -69,7 +69,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         });
         released.unwrap();
         let is_upgraded = tried.unwrap();
-        upgraded[usize::from(is_upgraded)] += 1;
+        outcome_counts[usize::from(is_upgraded)] += 1;
         upgradeable.ensure_held().unwrap();
         let rows: Vec<_> = server.locks().into_iter().filter(|row| row.granted && row.session == session).collect();
         let is_held = |row: &LockRow| match is_upgraded {
@@ -78,14 +78,14 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         };
         assert!(rows.iter().any(is_held), "{is_upgraded}: {rows:?}");
         if !is_upgraded {
-            // The hold can still be upgraded, even if the server has already granted the upgrade.
+            // A second upgrade succeeds, even if the server granted the one that timed out.
             with_timeout("the lock is upgraded", upgradeable.upgrade()).await.unwrap();
             assert!(other.rw_lock("r").try_read().await.unwrap().is_none());
         }
         assert_eq!(upgradeable.release().await.unwrap(), Release::Released);
         until("both the read and the upgrade are released", || server.locks().is_empty()).await;
     }
-    println!("not upgraded and upgraded: {upgraded:?}");
+    println!("not upgraded and upgraded: {outcome_counts:?}");
     assert_eq!(server.pending_faults(), 1, "no cancel request should have been sent");
     server.clear_faults();
     assert_no_locks(&server).await;
@@ -154,7 +154,7 @@ async fn upgrade_fails_if_its_session_is_killed() {
     assert_no_locks(&server).await;
 }
 
-/// With `dotnet_rw`, reader-writer locks share the resources of the .NET library's mutexes.
+/// With `dotnet_rw`, a reader-writer lock uses the same resource as a mutex of the same name, as in the .NET library.
 #[tokio::test]
 async fn dotnet_rw_locks_exclude_mutexes() {
     let server = server();

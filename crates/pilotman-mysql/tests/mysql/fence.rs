@@ -40,7 +40,7 @@ async fn repeated_and_maximum_tokens_pass_with_or_without_found_rows() {
     }
 }
 
-/// `innodb_snapshot_isolation` is the default since MariaDB 11.6.
+/// `innodb_snapshot_isolation` is on by default since MariaDB 11.6.
 #[tokio::test]
 async fn snapshot_conflict_asks_for_a_new_transaction() {
     let (mut slow, mut fast) = (connect(mariadb(), false).await, connect(mariadb(), false).await);

@@ -15,7 +15,7 @@ use crate::doctor::finding;
 
 /// Starts a proxy that passes each statement through `rewrite`, and returns options that connect to it.
 pub(crate) async fn start_rewriting_proxy<F>(
-    server: u16,
+    server_port: u16,
     rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static,
 ) -> MySql
 where
@@ -28,7 +28,7 @@ where
         loop {
             let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
             let (mut from_server, mut to_server) =
-                TcpStream::connect(("127.0.0.1", server)).await.unwrap().into_split();
+                TcpStream::connect(("127.0.0.1", server_port)).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
             let rewrite = rewrite.clone();
             tokio::spawn(async move {
@@ -65,7 +65,7 @@ async fn trusted_proxy_that_changes_the_session_is_detected() {
     with_timeout("the loss is reported", guard.lost()).await;
 }
 
-/// `init_connect` takes the lock at login, which simulates another client of the same session.
+/// `init_connect` takes the lock at login. This simulates a proxy that shares the session with another client.
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn wait_is_refused_if_its_session_already_has_the_lock() {
@@ -106,6 +106,7 @@ async fn force_release_spares_a_holder_that_arrives_after_its_check() {
         let state = state.clone();
         async move {
             let (sessions, checks, name) = &*state;
+            // The second check is part of the `KILL` statement. Change the holder just before the server gets it.
             if sql.contains("IS_USED_LOCK") && checks.fetch_add(1, Ordering::SeqCst) == 1 {
                 let mut sessions = sessions.lock().await;
                 sessions[0].value(&format!("SELECT RELEASE_LOCK('{name}')")).await;

@@ -124,7 +124,7 @@ async fn test_deadlock_detection() {
         let (client, own, other) = (&clients[index], keys[index], keys[1 - index]);
         async move {
             let locked = lock_on(client, other, Wait::For(Duration::from_secs(15))).await;
-            // The victim releases its lock, so that the other can continue.
+            // The deadlock victim releases its lock, so that the other client can continue.
             unlock_on(client, own).await.unwrap();
             locked
         }
@@ -220,7 +220,8 @@ async fn test_lock_on_disposed_transaction() {
     }
 }
 
-/// Also covers `PostgresBehaviorTest`: a savepoint lets a transaction continue after a cancelled wait.
+/// Also covers the .NET library's `PostgresBehaviorTest`: a savepoint lets a transaction continue after a cancelled
+/// wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_statement_timeout_after_a_cancellation() {
     let server = Server::get();
@@ -249,7 +250,7 @@ async fn test_statement_timeout_after_a_cancellation() {
     transaction.commit().await.unwrap();
 }
 
-/// A holder of all permits can wait for another one until its timeout, and can be cancelled.
+/// A holder of all permits can wait for one more permit. The wait lasts until its timeout, and can be cancelled.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_self_deadlock_waits_on_specified_time_and_respects_cancellation() {
     let (server, name) = (Server::get(), unique("self"));

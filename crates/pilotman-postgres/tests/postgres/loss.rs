@@ -92,7 +92,8 @@ async fn silent_network_is_reported_within_two_heartbeats() {
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-/// The server grants the lock to a waiter whose connection is open but silent. Others must not wait forever.
+/// The server grants the lock to a waiter whose connection is open but silent. Other waiters must not wait
+/// forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (server, name) = (Cluster::start(&[]).unwrap(), "silent");
@@ -100,15 +101,15 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
     let (silent, others) =
         (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let held = others.mutex(name).acquire().await.unwrap();
-    let wait = |locks: &pilotman_core::Locks| {
+    let spawn_waiter = |locks: &pilotman_core::Locks| {
         let mutex = locks.mutex(name);
         tokio::spawn(async move { mutex.acquire().await.unwrap().release().await.unwrap() })
     };
-    let waiting = wait(&silent);
+    let waiting = spawn_waiter(&silent);
     tokio::time::sleep(SECOND).await;
     proxy.stall_existing();
     held.release().await.unwrap();
-    let (next, start) = (wait(&locks(options_for_port(server.port()))), Instant::now());
+    let (next, start) = (spawn_waiter(&locks(options_for_port(server.port()))), Instant::now());
     for waiter in [waiting, next] {
         assert_eq!(within("the waiter gets the lock", TIMEOUT, waiter).await.unwrap(), Release::Released);
     }

@@ -1,5 +1,6 @@
--- Runs a command on a key, unless a newer holder of the lock has done so before.
--- KEYS: the record of the fence, the key of the command. ARGV: epoch, token, the command, its arguments after the key.
+-- Runs a command on a key, unless a newer holder of the lock has already run a fenced command.
+-- KEYS: the record of the newest fence seen, the key of the command.
+-- ARGV: epoch, token, the command's name, the command's arguments that follow its key.
 local record, key = unpack(KEYS)
 local epoch, token, command = unpack(ARGV)
 

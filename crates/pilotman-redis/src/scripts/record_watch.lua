@@ -1,4 +1,4 @@
--- Registers an observer for about 3 s, so that the next write of the record notifies it.
+-- Registers an observer for about 3 s, so that the next write of the record notifies that observer.
 -- record_read.lua is appended to this script.
 -- KEYS: record, observers. ARGV: the observer's id and channel, with a space between them
 local now = redis.call('TIME')[1]

@@ -1,10 +1,10 @@
 -- A reader-writer lock or a semaphore is a sorted set of <mode>:pm:<id>, scored by the server's time in ms at which the
 -- hold ends.
--- Modes: r(ead), w(rite), p(ermit). DETAILS has <token>:<owner> of each hold. An entry of the queue is
--- <member>|<initial lease in ms>|<channel>|<owner>|<permits>.
+-- Modes: r(ead), w(rite), p(ermit). The hash DETAILS maps each member of the set to <token>:<owner>.
+-- An entry of the queue is <member>|<initial lease in ms>|<channel>|<owner>|<permits>.
 
--- In the .NET layout, HOLDERS is the lock's plain name. A semaphore always has an expiry, so a key without one is
--- application data.
+-- In the .NET layout, HOLDERS is the lock's plain name. A semaphore's key always has an expiry, so a key without an
+-- expiry is application data.
 if string.find(DETAILS, 'pilotman:dotnet:', 1, true) and redis.call('PTTL', HOLDERS) == -1 then
   return redis.error_reply('WRONGTYPE a key without an expiry is not a lock')
 end
@@ -26,6 +26,7 @@ local function admits(mode, permits)
   return false
 end
 
+-- Records a hold that lasts `ms` from `now`.
 local function hold(member, owner, ms, now, token)
   redis.call('ZADD', HOLDERS, string.format('%.0f', now + ms), member)
   redis.call('HSET', DETAILS, member, token .. ':' .. owner)
@@ -33,7 +34,7 @@ local function hold(member, owner, ms, now, token)
   keep(DETAILS, ms)
 end
 
--- Admits waiters in order while they fit. Returns whether a subscribed waiter is still blocked.
+-- Admits waiters in order while the lock has room for them. Returns whether a subscribed waiter is still blocked.
 local function hand_off(publish, now)
   local at = 0
   while true do

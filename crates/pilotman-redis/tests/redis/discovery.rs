@@ -28,7 +28,7 @@ async fn assert_misconfigured(options: RedisNode, words: &str) {
 
 #[tokio::test]
 #[ignore = "long: it starts Sentinels"]
-async fn mistake_that_all_servers_report_is_misconfigured() {
+async fn mistake_reported_by_all_servers_is_a_misconfiguration() {
     let mut set = Sentinels::start(&[]).unwrap();
     let (sentinels, servers) = (ports(&set.sentinels), [set.primary().unwrap().port(), set.replica().unwrap().port()]);
     assert_misconfigured(replica_set(&servers).username("nobody").password("secret"), "password").await;
@@ -90,7 +90,8 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
     assert!(findings.iter().any(|finding| finding.what.contains("no service 'other'")), "{findings:?}");
 }
 
-/// The ACL user that the Sentinel manual suggests for clients has no permission to subscribe.
+/// The Sentinel manual suggests an ACL user for clients. That user has no permission to subscribe, so it gets no
+/// messages.
 #[tokio::test]
 #[ignore = "long: it starts Sentinels"]
 async fn new_primary_is_followed_without_a_message_from_the_sentinel() {

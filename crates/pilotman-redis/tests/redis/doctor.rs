@@ -13,7 +13,7 @@ use crate::redlock::quorum::{TestNodes, quorum_locks};
 
 use Severity::{Fine, Note, Problem, Warning};
 
-async fn diagnosed(node: RedisNode) -> Vec<Finding> {
+async fn checked_findings(node: RedisNode) -> Vec<Finding> {
     let findings = locks(node).diagnose().await.unwrap();
     for finding in &findings {
         println!("{finding}");
@@ -52,7 +52,7 @@ fn state(node: &Node) -> Vec<String> {
 async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).unwrap();
     let before = state(&node);
-    let findings = diagnosed(at(node.port())).await;
+    let findings = checked_findings(at(node.port())).await;
     assert_eq!(problems(&findings), ["eviction"]);
     let eviction = finding_by_code(&findings, "eviction");
     assert!(eviction.what.contains("volatile-lru") && eviction.what.contains("100 MiB"), "{eviction}");
@@ -65,7 +65,7 @@ async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
     {
         assert_eq!(finding_by_code(&findings, fine).severity, severity);
     }
-    // The server caches scripts, and a diagnosis runs two.
+    // The server caches scripts, and a diagnosis runs two scripts.
     let mut after = state(&node);
     let scripts: Vec<u32> = [&before, &after].map(|state| state[3].parse().unwrap()).to_vec();
     assert!(scripts[1] - scripts[0] <= 2, "{scripts:?}");
@@ -74,19 +74,19 @@ async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_keeps_everything_has_no_warning() {
+async fn server_that_syncs_every_write_has_no_warning() {
     let node = Node::start(&["--appendonly", "yes", "--appendfsync", "always"]).unwrap();
-    let findings = diagnosed(at(node.port())).await;
+    let findings = checked_findings(at(node.port())).await;
     assert!(findings.iter().all(|finding| finding.severity <= Note), "{findings:?}");
     assert_eq!(finding_by_code(&findings, "persistence").severity, Fine);
     // WAITAOF needs Redis 7.2.
-    let findings = diagnosed(at(node.port()).wait_on_disk(0, ms(1000))).await;
+    let findings = checked_findings(at(node.port()).wait_on_disk(0, ms(1000))).await;
     assert_eq!(finding_by_code(&findings, "persistence").severity, Fine);
-    let old = node.info("redis_version").unwrap().starts_with("7.0");
-    assert_eq!(problems(&findings), if old { &["version", "commands"][..] } else { &[] });
+    let is_redis_7_0 = node.info("redis_version").unwrap().starts_with("7.0");
+    assert_eq!(problems(&findings), if is_redis_7_0 { &["version", "commands"][..] } else { &[] });
 }
 
-/// Waits until the primary reports its replica online. The replica itself reports that earlier.
+/// Waits until the primary reports its replica online. The replica's own report comes too early.
 async fn wait_for_replica(primary: &Node) {
     let online = || primary.info("slave0").is_ok_and(|replica| replica.contains("state=online"));
     eventually("the replica is in sync", LONG, online).await;
@@ -97,30 +97,31 @@ async fn too_few_replicas_for_wait_replicas_are_a_problem() {
     let mut set = Replicated::start(1, &[]).unwrap();
     wait_for_replica(&set.primary).await;
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let findings = diagnosed(replica_set(&ports)).await;
+    let findings = checked_findings(replica_set(&ports)).await;
     assert_eq!(problems(&findings), [""; 0]);
     assert_eq!(
         (finding_by_code(&findings, "replicas").severity, finding_by_code(&findings, "role").severity),
         (Note, Fine)
     );
     assert_eq!(finding_by_code(&findings, "min-replicas").severity, Note);
-    assert_eq!(problems(&diagnosed(replica_set(&ports).wait_replicas(1, ms(1000))).await), [""; 0]);
+    assert_eq!(problems(&checked_findings(replica_set(&ports).wait_replicas(1, ms(1000))).await), [""; 0]);
 
-    let findings = diagnosed(at(ports[0]).wait_replicas(2, ms(1000))).await;
+    let findings = checked_findings(at(ports[0]).wait_replicas(2, ms(1000))).await;
     assert_eq!(problems(&findings), ["replicas"]);
     let replicas = finding_by_code(&findings, "replicas");
     assert!(replicas.what.contains("2 replicas, and 1 replica is connected"), "{replicas}");
 
     set.replicas[0].kill().unwrap();
     eventually("the primary notices", LONG, || set.primary.info("connected_slaves").unwrap() == "0").await;
-    let findings = diagnosed(replica_set(&ports).wait_replicas(1, ms(1000))).await;
+    let findings = checked_findings(replica_set(&ports).wait_replicas(1, ms(1000))).await;
     assert_eq!(problems(&findings), ["replicas"]);
     let answer = finding_by_code(&findings, "answer");
     assert_eq!((answer.severity, answer.node.as_deref()), (Warning, Some(&*format!("127.0.0.1:{}", ports[1]))));
-    let findings = diagnosed(replica_set(&ports)).await;
+    let findings = checked_findings(replica_set(&ports)).await;
     assert_eq!(finding_by_code(&findings, "replicas").severity, Warning);
 }
 
+/// Creates or resets the ACL user `job` with these rules, and returns options that log in as that user.
 fn user(node: &Node, rules: &[&str]) -> RedisNode {
     let all = [&["ACL", "SETUSER", "job", "reset", "resetchannels", "on", ">job-secret"], rules].concat();
     node.cli(&all).unwrap();
@@ -128,26 +129,26 @@ fn user(node: &Node, rules: &[&str]) -> RedisNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_to_internal_keys_alone_are_not_fine() {
+async fn access_to_only_the_internal_keys_is_a_note() {
     let node = Node::start(&[]).unwrap();
     let limited = user(&node, &["+@all", "&*", "~app:pilotman:*"]);
     let refused = locks(limited.clone()).mutex("m").try_acquire().await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Misconfigured);
-    let findings = diagnosed(limited).await;
+    let findings = checked_findings(limited).await;
     let rights = finding_by_code(&findings, "rights");
     assert_eq!(rights.severity, Note);
     assert!(rights.advice.as_ref().unwrap().ends_with("ACL SETUSER job ~app:*"), "{rights}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn too_few_replicas_are_a_problem_without_the_right_to_config() {
+async fn too_few_replicas_are_reported_even_if_config_is_forbidden() {
     let node = Node::start(&["--repl-diskless-sync-delay", "0", "--min-replicas-to-write", "2"]).unwrap();
     let _replica = Node::start(&["--replicaof", "127.0.0.1", &node.port().to_string()]).unwrap();
     eventually("the replica is in sync", LONG, || node.info("min_slaves_good_slaves").unwrap() == "1").await;
     let limited = user(&node, &["+@all", "-config", "&*", "~*"]);
-    assert_eq!(problems(&diagnosed(limited.clone()).await), ["min-replicas"]);
+    assert_eq!(problems(&checked_findings(limited.clone()).await), ["min-replicas"]);
     node.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]).unwrap();
-    assert_eq!(finding_by_code(&diagnosed(limited).await, "min-replicas").severity, Fine);
+    assert_eq!(finding_by_code(&checked_findings(limited).await, "min-replicas").severity, Fine);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,21 +164,21 @@ async fn list_fails_without_the_rights_to_inspect_a_held_lock() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_are_named_exactly() {
-    missing_rights(ServerVersion::Debian).await;
+    assert_missing_rights_are_named(ServerVersion::Debian).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the oldest and the newest servers"]
-async fn missing_rights_are_named_exactly_by_all_releases() {
+async fn missing_rights_are_named_exactly_on_all_server_versions() {
     for version in ServerVersion::available() {
         println!("{version:?}");
-        missing_rights(version).await;
+        assert_missing_rights_are_named(version).await;
     }
 }
 
-async fn missing_rights(version: ServerVersion) {
-    // Redis 6 can't forbid a subcommand, or check whether a write is permitted without running it. `doctor` then gives
-    // only a note.
+async fn assert_missing_rights_are_named(version: ServerVersion) {
+    // Redis 6 can't forbid a subcommand. It also has to run a write to check whether it is permitted, so `doctor` gives
+    // only a note there.
     let is_old = version == ServerVersion::OldestRedis;
     let is_supported = |rules: &[&str]| !is_old || !rules.iter().any(|rule| rule.contains('|') || *rule == "-getset");
     let node = Node::start_version(version, &[]).unwrap();
@@ -187,7 +188,7 @@ async fn missing_rights(version: ServerVersion) {
         let found = findings.iter().find(|finding| finding.about == "rights" && finding.severity == Problem);
         found.map(|finding| (finding.what.clone(), finding.advice.clone().unwrap()))
     };
-    assert_eq!(rights(&diagnosed(user_with(&[])).await), None);
+    assert_eq!(rights(&checked_findings(user_with(&[])).await), None);
     for (rules, lacks, advice) in [
         (&["-zadd", "-pubsub|numsub"][..], "run ZADD, PUBSUB NUMSUB", "+zadd +pubsub|numsub"),
         (&["-getset"], "run GETSET", "+getset"),
@@ -206,17 +207,17 @@ async fn missing_rights(version: ServerVersion) {
         if !is_supported(rules) {
             continue;
         }
-        let found = rights(&diagnosed(user_with(rules)).await);
+        let found = rights(&checked_findings(user_with(rules)).await);
         let expected = (format!("the user 'job' lacks permission to {lacks}"), format!("ACL SETUSER job {advice}"));
         assert_eq!(found, Some(expected), "{rules:?}");
     }
     let replicated = user_with(&["-wait"]).wait_replicas(1, ms(1000));
-    let (message, _) = rights(&diagnosed(replicated).await).unwrap();
+    let (message, _) = rights(&checked_findings(replicated).await).unwrap();
     assert!(message.ends_with("lacks permission to run WAIT"), "{message}");
     // A missing optional right is no problem.
     let optional = ["-scan", "-client|setname", "-script|load", "-client|kill"];
     if is_supported(&optional) {
-        let findings = diagnosed(user_with(&optional)).await;
+        let findings = checked_findings(user_with(&optional)).await;
         let note = finding_by_code(&findings, "rights");
         assert_eq!(note.severity, Note);
         for name in ["SCAN", "CLIENT SETNAME", "SCRIPT LOAD", "CLIENT KILL"] {
@@ -229,7 +230,7 @@ async fn missing_rights(version: ServerVersion) {
 #[tokio::test(flavor = "multi_thread")]
 async fn renamed_command_is_reported() {
     let node = Node::start(&["--rename-command", "ZREM", "", "--rename-command", "CONFIG", ""]).unwrap();
-    let findings = diagnosed(at(node.port())).await;
+    let findings = checked_findings(at(node.port())).await;
     assert_eq!(problems(&findings), ["commands"]);
     assert!(finding_by_code(&findings, "commands").what.contains("has no ZREM, or"), "{findings:?}");
     assert_eq!(finding_by_code(&findings, "config").severity, Note);
@@ -239,11 +240,11 @@ async fn renamed_command_is_reported() {
 async fn forbidden_checks_are_notes() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
     let base_rules = ["~app:*", "&app:*", "+@all"];
-    let findings = diagnosed(user(&node, &[&base_rules[..], &["-config"]].concat())).await;
+    let findings = checked_findings(user(&node, &[&base_rules[..], &["-config"]].concat())).await;
     assert_eq!(problems(&findings), ["eviction"], "INFO also shows the policy");
     assert_eq!(finding_by_code(&findings, "config").severity, Note);
     assert_eq!(finding_by_code(&findings, "persistence").severity, Warning);
-    let findings = diagnosed(user(&node, &[&base_rules[..], &["-config", "-info", "-acl"]].concat())).await;
+    let findings = checked_findings(user(&node, &[&base_rules[..], &["-config", "-info", "-acl"]].concat())).await;
     assert_eq!(problems(&findings), [""; 0]);
     let info = finding_by_code(&findings, "info");
     assert!(info.severity == Note && info.what.contains("eviction"), "{info}");
@@ -255,12 +256,12 @@ async fn diagnosis_uses_the_configured_user_and_tls() {
     let tls = Tls::start(&[]).unwrap();
     let ca = std::fs::read(&tls.certificates.ca).unwrap();
     let locker = at(tls.node.port()).ca(ca).username(LOCKER).password(LOCKER_PASSWORD).key_format("lock:{}").unwrap();
-    let findings = diagnosed(locker).await;
+    let findings = checked_findings(locker).await;
     assert_eq!(problems(&findings), [""; 0]);
     assert_eq!(finding_by_code(&findings, "config").severity, Note);
     assert!(findings.iter().all(|finding| !["tls", "default-user"].contains(&finding.about)), "{findings:?}");
     let open = Node::start(&["--bind", "127.0.0.1", "--protected-mode", "no"]).unwrap();
-    let findings = diagnosed(at(open.port())).await;
+    let findings = checked_findings(at(open.port())).await;
     assert!(
         findings.iter().all(|finding| finding.about != "default-user"),
         "only local clients can connect: {findings:?}"
@@ -274,12 +275,12 @@ async fn sentinels_must_have_a_quorum() {
         RedisNode::sentinel(sentinels.iter().map(|node| format!("127.0.0.1:{}", node.port())), SERVICE).unwrap()
     };
     wait_for_replica(set.primary().unwrap()).await;
-    let findings = diagnosed(options_for(&set.sentinels)).await;
+    let findings = checked_findings(options_for(&set.sentinels)).await;
     assert_eq!(problems(&findings), [""; 0]);
     let sentinels = finding_by_code(&findings, "sentinels");
     assert!(sentinels.severity == Fine && sentinels.what.contains("3 Sentinels, of which 2"), "{sentinels}");
     assert_eq!(finding_by_code(&findings, "replicas").severity, Note);
-    let few = diagnosed(options_for(&set.sentinels[..1])).await;
+    let few = checked_findings(options_for(&set.sentinels[..1])).await;
     assert!(few.iter().any(|finding| finding.what.contains("1 of 3 Sentinels")), "{few:?}");
 
     for sentinel in &mut set.sentinels[1..] {
@@ -288,7 +289,7 @@ async fn sentinels_must_have_a_quorum() {
     let check = ["SENTINEL", "CKQUORUM", SERVICE];
     let lost = || set.sentinels[0].cli(&check).is_err();
     eventually("the quorum is lost", LONG, lost).await;
-    let findings = diagnosed(options_for(&set.sentinels)).await;
+    let findings = checked_findings(options_for(&set.sentinels)).await;
     assert_eq!(problems(&findings), ["sentinel-quorum"]);
     let unreachable = findings.iter().filter(|finding| (finding.about, finding.severity) == ("sentinel", Warning));
     assert_eq!(unreachable.count(), 2, "{findings:?}");
@@ -297,7 +298,7 @@ async fn sentinels_must_have_a_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn advice_grants_only_the_keys_with_the_prefix() {
     let node = Node::start(&[]).unwrap();
-    let findings = diagnosed(user(&node, &["+@all", "&*"]).key_format("pilotman:{}").unwrap()).await;
+    let findings = checked_findings(user(&node, &["+@all", "&*"]).key_format("pilotman:{}").unwrap()).await;
     let rights = findings.iter().find(|finding| finding.severity == Problem).unwrap();
     assert!(rights.advice.as_ref().unwrap().ends_with(" ~pilotman:*"), "{rights}");
 }
@@ -308,7 +309,8 @@ async fn cluster_primary_that_is_down_is_a_problem() {
     let mut cluster = Cluster::start(&["--cluster-node-timeout", "120000"]).unwrap();
     let down = format!("127.0.0.1:{}", cluster.nodes[0].port());
     cluster.nodes[0].kill().unwrap();
-    let findings = diagnosed(RedisNode::cluster([format!("127.0.0.1:{}", cluster.nodes[1].port())]).unwrap()).await;
+    let findings =
+        checked_findings(RedisNode::cluster([format!("127.0.0.1:{}", cluster.nodes[1].port())]).unwrap()).await;
     assert_eq!(problems(&findings), ["answer"]);
     let about_it: Vec<_> = findings.iter().filter(|finding| finding.node.as_ref() == Some(&down)).collect();
     assert_eq!(about_it, [finding_by_code(&findings, "answer")]);
@@ -327,7 +329,7 @@ async fn every_cluster_primary_is_checked() {
     for setting in [["maxmemory", "50mb"], ["maxmemory-policy", "allkeys-lru"]] {
         evicting.cli(&[&["CONFIG", "SET"], &setting[..]].concat()).unwrap();
     }
-    let findings = diagnosed(options_for(&cluster)).await;
+    let findings = checked_findings(options_for(&cluster)).await;
     let evicts: Vec<_> = findings.iter().filter(|finding| finding.severity == Problem).collect();
     assert_eq!((evicts.len(), evicts[0].about), (1, "eviction"), "{findings:?}");
     assert_eq!(evicts[0].node.as_deref(), Some(&*format!("127.0.0.1:{}", evicting.port())));
@@ -348,7 +350,7 @@ async fn every_cluster_primary_is_checked() {
     // The change would take time to reach the other primaries, so apply it there too.
     cluster.nodes[0].cli(&["CLUSTER", "DELSLOTS", "16383"]).unwrap();
     cluster.nodes[1].cli(&["CLUSTER", "DELSLOTS", "16383"]).unwrap();
-    let findings = diagnosed(seed).await;
+    let findings = checked_findings(seed).await;
     assert!(problems(&findings).contains(&"cluster-slots"), "{findings:?}");
 }
 
@@ -356,13 +358,13 @@ async fn every_cluster_primary_is_checked() {
 async fn existing_clients_are_checked() {
     let node = Node::start(&[]).unwrap();
     let client = redis_client(&node);
-    let findings = diagnosed(RedisNode::client(client)).await;
+    let findings = checked_findings(RedisNode::client(client)).await;
     assert_eq!(problems(&findings), [""; 0]);
     assert_eq!(finding_by_code(&findings, "rights").severity, Fine);
     let cluster = Cluster::start(&[]).unwrap();
     let urls = cluster.nodes.iter().map(Node::url);
     let client = pilotman_redis::redis::cluster::ClusterClient::new(urls.collect::<Vec<_>>()).unwrap();
-    let findings = diagnosed(RedisNode::cluster_client(client)).await;
+    let findings = checked_findings(RedisNode::cluster_client(client)).await;
     assert_eq!(finding_by_code(&findings, "cluster").severity, Fine);
     assert_eq!(problems(&findings), [""; 0]);
 }
@@ -395,7 +397,7 @@ async fn a_replica_whose_clock_is_ahead_is_a_problem() {
     let primary = Node::start(&[]).unwrap();
     let replica = Node::start_with_clock(&["--replicaof", "127.0.0.1", &primary.port().to_string()]).unwrap();
     wait_for_replica(&primary).await;
-    let clock = async || finding_by_code(&diagnosed(at(primary.port())).await, "replica-clock").clone();
+    let clock = async || finding_by_code(&checked_findings(at(primary.port())).await, "replica-clock").clone();
     let fine = clock().await;
     assert_eq!((fine.severity, fine.node), (Fine, Some(format!("127.0.0.1:{}", replica.port()))));
     replica.step_clock(60).unwrap();
@@ -411,9 +413,9 @@ async fn wait_on_disk_needs_append_only_files_on_replicas() {
     let set = Replicated::start(1, &[]).unwrap();
     wait_for_replica(&set.primary).await;
     let options = at(set.primary.port()).wait_on_disk(1, ms(1000));
-    assert!(problems(&diagnosed(options.clone()).await).contains(&"replica-disk"));
+    assert!(problems(&checked_findings(options.clone()).await).contains(&"replica-disk"));
     set.replicas[0].cli(&["CONFIG", "SET", "appendonly", "yes"]).unwrap();
-    assert!(!problems(&diagnosed(options).await).contains(&"replica-disk"));
+    assert!(!problems(&checked_findings(options).await).contains(&"replica-disk"));
 }
 
 #[tokio::test]
@@ -421,14 +423,14 @@ async fn wait_on_disk_needs_append_only_files_on_replicas() {
 async fn skipped_syncs_during_rewrites_are_a_warning() {
     let node =
         Node::start(&["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "yes"]).unwrap();
-    assert_eq!(finding_by_code(&diagnosed(at(node.port())).await, "persistence").severity, Warning);
+    assert_eq!(finding_by_code(&checked_findings(at(node.port())).await, "persistence").severity, Warning);
 }
 
 #[tokio::test]
 #[ignore = "long: it starts a server"]
-async fn missing_replicas_are_a_problem_without_the_right_to_config() {
+async fn missing_replicas_are_reported_even_if_config_is_forbidden() {
     let node = Node::start(&["--min-replicas-to-write", "1"]).unwrap();
-    assert_eq!(problems(&diagnosed(user(&node, &["~*", "&*", "+@all", "-config"])).await), ["min-replicas"]);
+    assert_eq!(problems(&checked_findings(user(&node, &["~*", "&*", "+@all", "-config"])).await), ["min-replicas"]);
 }
 
 #[tokio::test]
@@ -461,21 +463,21 @@ async fn node_that_would_refuse_its_vote_is_reported() {
 /// replies.
 const FINDINGS: [(&str, &str, &str); 30] = [
     ("answer", "a listed replica is killed", "the replica is started"),
-    ("clock", "the server's clock is minutes off", "it agrees with this machine's"),
+    ("clock", "the server's clock is minutes off", "it agrees with this machine's clock"),
     ("clock-difference", "the clocks of two nodes differ", "they agree"),
     ("cluster", "CLUSTER INFO says fail; only two primaries", "it says ok; three primaries"),
     ("cluster-slots", "CLUSTER DELSLOTS", "all slots have a server"),
-    ("commands", "--rename-command", "without it"),
+    ("commands", "a needed command is renamed", "no --rename-command"),
     ("config", "a user with -config", "+@all"),
-    ("default-user", "a server on another machine, nopass", "a password; or only this machine can connect"),
+    ("default-user", "a server on another machine needs no password", "a password; or only this machine can connect"),
     ("eviction", "maxmemory with an eviction policy", "noeviction"),
     ("info", "a user with -info", "+@all"),
     ("keys", "ten keys without an expiry, and no prefix", "prefix=app:"),
     ("membership", "another list of nodes; a longer longest-lease; a quarantine", "the recorded settings"),
     ("memory", "nine tenths of maxmemory are used", "less memory is used"),
     ("min-replicas", "min-replicas-to-write 0 on a primary with a replica", "min-replicas-to-write 1"),
-    ("persistence", "no append-only file", "appendfsync always, or wait_on_disk with a file"),
-    ("quorum", "a node of three is missing", "all answer"),
+    ("persistence", "no append-only file", "appendfsync always, or wait_on_disk with an append-only file"),
+    ("quorum", "one of three nodes is missing", "all nodes answer"),
     ("replica-clock", "the clock of a replica is set forward", "it is set back"),
     ("replica-disk", "wait-on-disk with a replica that has no append-only file", "appendonly yes"),
     ("replica-lag", "a replica is silent for five seconds", "the replica reports again"),
@@ -484,10 +486,10 @@ const FINDINGS: [(&str, &str, &str); 30] = [
     ("same-machine", "nodes with the same IP address", "nodes with different addresses"),
     ("same-server", "two nodes with the same run id", "different run ids"),
     ("saving", "a snapshot that failed", "save \"\", or stop-writes-on-bgsave-error no"),
-    ("sentinel", "two Sentinels are killed", "all run"),
-    ("sentinel-quorum", "two Sentinels are killed", "all run"),
+    ("sentinel", "two Sentinels are killed", "all Sentinels run"),
+    ("sentinel-quorum", "two Sentinels are killed", "all Sentinels run"),
     ("sentinels", "only one of three Sentinels is listed", "all three are listed"),
-    ("tls", "plain text to another machine", "TLS, or this machine"),
+    ("tls", "an unencrypted connection to another machine", "TLS, or a server on this machine"),
     ("version", "wait_on_disk on Redis 7.0", "Redis 7.2"),
     ("versions", "nodes of two versions", "one version"),
 ];
@@ -514,6 +516,9 @@ async fn only_dotnet_rw_needs_set_commands() {
     node.cli(&["ACL", "SETUSER", "default", "-@set"]).unwrap();
     let server = || at(node.port());
     for (options, severity) in [(server().dotnet_semaphore(true), Fine), (server().dotnet_rw(true), Problem)] {
-        assert_eq!(diagnosed(options).await.iter().find(|found| found.about == "rights").unwrap().severity, severity);
+        assert_eq!(
+            checked_findings(options).await.iter().find(|found| found.about == "rights").unwrap().severity,
+            severity
+        );
     }
 }

@@ -25,7 +25,7 @@ async fn any_command_with_one_key_can_be_fenced() {
     assert_eq!(total, 2);
     let none: Option<String> = fence::query(&mut connection, &fence, redis::cmd("GET").arg("missing")).await.unwrap();
     assert_eq!(none, None);
-    // All keys that are written under the lock share one fence.
+    // One record of the newest fence protects all keys that are written under the lock.
     let late = fence::query::<i64>(&mut connection, &older, redis::cmd("DEL").arg("totals")).await.unwrap_err();
     assert_eq!(late.kind(), ErrorKind::Stale, "{late}");
     let late = fence::set(&mut connection, &older, "never written", 1).await.unwrap_err();
@@ -76,7 +76,7 @@ async fn error_names_the_rights_that_a_fenced_write_needs() {
 }
 
 #[tokio::test]
-async fn keys_in_a_cluster_have_the_slot_of_the_lock() {
+async fn keys_in_a_cluster_must_have_the_slot_of_the_lock() {
     let cluster = Cluster::start(&[]).unwrap();
     let nodes = cluster.nodes.iter().map(|node| format!("redis://127.0.0.1:{}", node.port()));
     let client = redis::cluster::ClusterClient::new(nodes).unwrap();

@@ -40,7 +40,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_set_without_a_primary_is_an_error_at_once_and_works_after_a_promotion() {
+async fn replica_set_without_a_primary_fails_at_once_and_works_after_a_promotion() {
     let mut set = Replicated::start(2, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port(), set.replicas[1].port()];
     let (used, unused) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
@@ -86,10 +86,10 @@ async fn client_leaves_a_demoted_primary() {
     let next = waiter(&others.mutex("m"));
     queued(&set.replicas[0], "m", 1).await;
     // Swap the roles while both servers run and all connections stay open.
-    let new = set.replicas[0].port().to_string();
+    let new_primary_port = set.replicas[0].port().to_string();
     set.promote(0).unwrap();
-    set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &new]).unwrap();
-    // A renewal may have been in flight.
+    set.replicas[0].cli(&["REPLICAOF", "127.0.0.1", &new_primary_port]).unwrap();
+    // Wait for two renewals, because one may have been in flight during the swap.
     let renewals_before = guard.renewals();
     eventually("the hold is renewed", LONG, || guard.renewals() >= renewals_before + 2).await;
     guard.ensure_held().unwrap();
@@ -97,7 +97,7 @@ async fn client_leaves_a_demoted_primary() {
     drop(granted("the lock is handed off at the new primary", SHORT_TIMEOUT, next).await);
 }
 
-/// Starts a primary and a replica that replicates through a proxy, so that it can be made to lag.
+/// Starts a primary and a replica. The replica replicates through a proxy, which lets a test make it lag.
 async fn start_with_proxied_replica() -> (Replicated, Proxy) {
     let set = Replicated::start(1, &[]).unwrap();
     let proxy = Proxy::in_front_of(set.primary.port()).unwrap();

@@ -1,5 +1,5 @@
 -- Force-releases the listed holds and notifies their holders.
--- ARGV: publish command, prefix of the holders' channels, then name and details of each hold
+-- ARGV: publish command, prefix of the holders' channels, then each hold's name and details (<token>:<owner>)
 -- Returns the names of the holds that still existed.
 local broken = {}
 for i = 3, #ARGV, 2 do

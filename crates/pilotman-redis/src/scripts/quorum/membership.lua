@@ -1,21 +1,27 @@
 -- Reads and updates the membership record of this node:
 -- <set>|<run id>|<end of the quarantine in ms>|<longest lease in ms>|<last use in ms>|<nonce>|<deviation>
+-- - The set identifies the group of nodes that this node belongs to.
 -- - The run id is '-' if the client lacks permission to read it. Such a client adopts the recorded one.
--- - The nonce is set during the quarantine of a node that was never used, and 0 otherwise.
--- - The deviation is the offset in ms of this node's clock from the median. A change means that the clock was stepped.
--- ARGV: set, run id, longest lease in ms, action, nonce, expected nonce, deviation and its margin in ms if known.
+-- - The nonce is a client's random number during the quarantine of a node that was never used, and 0 otherwise.
+-- - The deviation is the offset in ms of this node's clock from the median of the nodes' clocks. A large change means
+--   that the clock was stepped.
+-- ARGV: set, run id, longest lease in ms, action, nonce, expected nonce, deviation in ms, its margin of error in ms.
+-- The last two are empty if the deviation is unknown.
 -- Actions:
 -- - check: update the last use, and start a quarantine after a restart
 -- - open: create a missing record without a quarantine
 -- - enter: create a missing record with a quarantine, because the node may have lost locks
 -- - reset: start a quarantine, unless the node was never used
--- - claim: replace the expected nonce with ours
--- - lift: end the quarantine if the nonce is ours
+-- - claim: replace the expected nonce with the caller's
+-- - lift: end the quarantine if the recorded nonce is the caller's
 -- Returns {status, ms of quarantine left, longest lease in ms, seconds, microseconds, nonce, deviation, run id}.
 -- Statuses:
--- - ok, absent, reset (a quarantine started), changed (the nonce differs)
--- - other (the node belongs to another set; the second value says for how many more ms), longer (the client's longest
---   lease exceeds the recorded one)
+-- - ok: the record was written
+-- - absent: there is no record
+-- - reset: a quarantine has started
+-- - changed: the recorded nonce is not the expected one
+-- - other: the node belongs to another set; the second value says for how many more ms
+-- - longer: the client's longest lease exceeds the recorded one
 local set, run, longest, action = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -24,7 +30,8 @@ local record = redis.call('GET', KEYS[1])
 if record and not string.match(record, '^[^|]*|[^|]*|%d+|%d+|%d+|%x+|[^|]*$') then record = nil end
 local quarantine_end, status, nonce, recorded = 0, 'ok', '', ''
 local deviation, margin = tonumber(ARGV[7]), tonumber(ARGV[8])
--- A larger change of the deviation, in ms, is a clock step. Slewing and measurement errors can explain a smaller one.
+-- If the deviation changes by more than STEP ms, the clock was stepped. Slewing and measurement errors can explain a
+-- smaller change.
 local STEP = 250
 
 local function answer(result, ms, lease)
@@ -41,7 +48,7 @@ if record then
   if its_set ~= set and recently_used then return answer('other', last_use + its_longest + 1000 - now, its_longest) end
   if longest > its_longest and recently_used then return answer('longer', 0, its_longest) end
   if recently_used then longest = its_longest end
-  -- The clock may have been set back.
+  -- Limit the quarantine to the longest lease from now, because the clock may have been set back.
   if its_end > now then quarantine_end = math.min(its_end, now + longest) end
   -- Once its quarantine has ended, a node may have voted, so it loses its nonce.
   nonce = its_set == set and its_end > now and its_nonce or '0'

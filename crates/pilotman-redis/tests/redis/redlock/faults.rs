@@ -185,7 +185,7 @@ async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_rival_in() {
     a_clock_step_lets_no_rival_in(Rivals::Both).await;
 }
 
-/// No client saw the step, but the clock now differs from the others.
+/// No rival saw the step, but the node's clock now differs from those of the other nodes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn a_clock_stepped_forward_under_a_bare_majority_lets_no_newcomer_in() {
@@ -224,7 +224,7 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
             let (locks, history) = (quorum.ready().await, history.clone());
             clients.push(tokio::spawn(async move {
                 for round in 0..25 {
-                    // Use a long lease, because a request times out after an eighth of it.
+                    // Use a long lease, because a request times out after an eighth of the lease.
                     let mutex = locks.mutex("m").lease(SAFE_LEASE);
                     // Mix in single attempts, which block nobody.
                     if round % 5 == nth {
@@ -261,7 +261,7 @@ async fn one_of_three_nodes_hung_during_contended_rounds() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the same again with more nodes"]
-async fn one_of_three_or_five_nodes_hung_during_contended_rounds() {
+async fn one_hung_node_during_contended_rounds_with_three_and_five_nodes() {
     one_node_hung_during_contended_rounds(&[3, 5]).await;
 }
 
@@ -276,14 +276,14 @@ async fn renewed_or_lost(holds: &[(Guard, History, HoldTracker)]) {
         let settled = |(guard, _, tracker): &(Guard, _, HoldTracker), before| {
             !tracker.considers_held() || guard.renewals() > before
         };
-        // Check every hold each time, because the check records its history.
+        // Don't stop at the first unsettled hold: each check also extends that hold's interval in its history.
         holds.iter().zip(&before).filter(|(hold, before)| !settled(hold, **before)).count() == 0
     })
     .await;
 }
 
-/// Kills two of five nodes under many contended holds. Each hold survives, or is reported lost before a rival gets it.
-/// Returns the number that survive.
+/// Kills two of five nodes while many contended locks are held. Each hold survives, or is reported lost before a rival
+/// gets its lock. Returns the number of holds that survive.
 async fn survivors_of_losing_two_of_five_nodes(locks_held: usize, renewed_before: bool) -> usize {
     const LEASE: Duration = Duration::from_secs(6);
     let mut quorum = TestNodes::start_initialized(5).await;

@@ -40,7 +40,7 @@ async fn votes_name_only_the_restarted_nodes_as_quarantined() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_client_does_not_repeat_a_quarantine_that_has_ended() {
+async fn idle_client_does_not_restart_a_quarantine_that_has_ended() {
     const LONGEST_LEASE: Duration = Duration::from_secs(3);
     let mut quorum = TestNodes::start(3);
     let options = quorum.redlock().longest_lease(LONGEST_LEASE);
@@ -55,7 +55,7 @@ async fn idle_client_does_not_repeat_a_quarantine_that_has_ended() {
     let busy_watch = backend.watch();
     let _busy = checked(Locks::new(backend)).await;
     eventually("the quarantine ends", LONG, || busy_watch.status().voting() == 3).await;
-    // The nodes start a quarantine a little later than the client's estimate.
+    // On the nodes, a quarantine starts and ends a little later than the client estimates.
     tokio::time::sleep(ms(500)).await;
     checked(idle).await;
     assert!(watch.status().has_quorum(), "{}", watch.status());
@@ -113,7 +113,7 @@ fn late_vote_of_a_cluster_can_be_read_without_a_runtime() {
     runtime.block_on(quorum.initialize_with(options.clone()));
     cluster.nodes.iter_mut().for_each(|node| node.freeze().unwrap());
     let guard = blocking::Locks::from(quorum_locks(options)).mutex("m").acquire().unwrap();
-    // Let the follow-up renewal pass, so that only this thread polls the request.
+    // Wait until the follow-up renewal is over, so that only this thread polls the request.
     std::thread::sleep(ms(100));
     cluster.nodes.iter_mut().for_each(|node| node.thaw().unwrap());
     let start = Instant::now();
