@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Result, Target, Waiting};
-use pilotman_session::{Session, Sessions, holds_on_sessions};
+use pilotman_session::{Session, Sessions, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MsSqlDriver;
@@ -106,7 +106,7 @@ impl Backend for MsSqlBackend {
         self.connector.mssql.naming.resource(target).map(|resource| resource.name.to_string())
     }
 
-    holds_on_sessions!(MsSqlRequest);
+    delegate_to_sessions!(MsSqlRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { session.ping().await })))

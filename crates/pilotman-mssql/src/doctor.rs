@@ -68,7 +68,7 @@ pub(crate) async fn diagnose(
         false => Finding::fine("idle sessions", "sessions with locks are checked every half heartbeat"),
     });
     findings.push(match number(6) {
-        Some(max_connections) if max_connections < max_sessions as i64 => Finding::warning(
+        Some(max_connections) if max_connections < i64::try_from(max_sessions).unwrap_or(i64::MAX) => Finding::warning(
             "connections",
             format!("the server supports {max_connections} connections, but this client may open {max_sessions}"),
         )

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared, RecordStore};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, holds_on_sessions};
+use pilotman_session::{Sessions, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MySqlDriver;
@@ -123,7 +123,7 @@ impl Backend for MySqlBackend {
         self.name(target).map(|name| name.as_str().to_owned())
     }
 
-    holds_on_sessions!(MySqlRequest);
+    delegate_to_sessions!(MySqlRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))

@@ -57,7 +57,8 @@ pub(crate) fn is_bad_name(error: &ClientError) -> bool {
 /// Returns whether this error means that the session has ended.
 pub(crate) fn ends_session(error: &ClientError) -> bool {
     match code(error) {
-        // The server shuts down; the session was killed or idle for too long; packets can't be read or written.
+        // The server is shutting down, the session was killed or was idle for too long, or packets can't be read or
+        // written.
         Some(code) => [1053, 1079, 1080, 1927, 3169, 4031].contains(&code) || (1152..=1161).contains(&code),
         None => true,
     }
@@ -68,7 +69,7 @@ pub(crate) fn has_no_tls(error: &ClientError) -> bool {
     matches!(error, ClientError::Driver(DriverError::NoClientSslFlagFromServer))
 }
 
-/// Returns whether TLS failed: the server doesn't support it, or only in a way that the driver can't use.
+/// Returns whether TLS failed: the server doesn't support it, or supports it in a way that the driver can't use.
 pub(crate) fn is_tls(error: &ClientError) -> bool {
     matches!(error, ClientError::Io(IoError::Tls(_))) || tls_cause(error).is_some() || has_no_tls(error)
 }
@@ -89,17 +90,17 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
         }
         NO_DATABASE => Error::misconfigured(with_cause("no database is set"))
             .with_advice("set the database that contains the token and record tables"),
-        // A switchover may be in progress.
+        // This might be temporary, as during a switchover to another primary.
         1290 | 1836 => Error::unavailable(with_cause("the server is read-only")).with_advice("connect to the primary"),
         1792 => Error::misconfigured(with_cause("the transaction is read-only"))
             .with_advice("use a read-write transaction on the primary, and turn off transaction_read_only"),
-        // The database is missing; a column is missing, too small or required; the table is a read-only view; its
-        // engine can't be used.
+        // The database is missing; a column is missing, too small or required; the table is a read-only view; or
+        // the table's storage engine can't be used.
         UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1288 | 1471 | 1286 | 1665 | 3161 => {
             Error::misconfigured(with_cause("the table can't be used"))
                 .with_advice("compare the table's name and definition with the backend's documentation")
         }
-        // Galera clusters and other servers that speak the protocol may lack `GET_LOCK`.
+        // Galera clusters and other MySQL-compatible servers may lack `GET_LOCK`.
         code if matches!(code, 1064 | 1235 | 1305) || server_error.message.contains("pxc_strict_mode") => {
             Error::misconfigured(with_cause("the server doesn't support the statement"))
                 .with_advice("use a MySQL or MariaDB server that allows GET_LOCK")

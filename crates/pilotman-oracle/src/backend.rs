@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, holds_on_sessions};
+use pilotman_session::{Sessions, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::driver::Driver;
@@ -162,7 +162,7 @@ impl Backend for OracleBackend {
         self.request(target, false).map(|request| request.name.as_str().to_owned())
     }
 
-    holds_on_sessions!(OracleRequest);
+    delegate_to_sessions!(OracleRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared, RecordStore};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{EnvironmentCell, Sessions, holds_on_sessions};
+use pilotman_session::{EnvironmentCell, Sessions, delegate_to_sessions};
 
 use crate::connect::{Connector, Sequence};
 use crate::key::PostgresKey;
@@ -139,7 +139,7 @@ impl Backend for PostgresBackend {
         self.key(target).map(PostgresKey::decimal)
     }
 
-    holds_on_sessions!(PostgresRequest);
+    delegate_to_sessions!(PostgresRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))

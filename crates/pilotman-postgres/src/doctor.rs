@@ -119,7 +119,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let number = |index: usize| text(index).parse::<i64>().unwrap_or(0);
     let postgres = &session.connector.postgres;
     let mut findings = vec![pooler_finding(postgres.scope, session.identity.is_pooled())];
-    let (left, max_connections, max_sessions) = (number(0).max(0), number(1), postgres.sessions.max_sessions as i64);
+    let (left, max_connections) = (number(0).max(0), number(1));
+    let max_sessions = i64::try_from(postgres.sessions.max_sessions).unwrap_or(i64::MAX);
     findings.push(match left < max_sessions {
         true => Finding::warning(
             "connections",

@@ -26,8 +26,8 @@ const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
 const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
                       left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
                       where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// Precedes each query with [`JOINS`]. The planner expects a single row. So it would otherwise choose a nested loop,
-/// which counts all locks again for each row.
+/// Precedes each query with [`JOINS`]. Without it, the planner expects a single row and chooses a nested loop, which
+/// counts all locks again for each row.
 const AVOID_NESTED_LOOPS: &str = "set local enable_nestloop=off;";
 /// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
 /// them in order.
@@ -37,18 +37,18 @@ const WAITER: &str = "waiter";
 /// queue.
 pub(crate) struct Lock {
     kind: &'static str,
-    first: PostgresKey,
-    count: u32,
+    first_key: PostgresKey,
+    key_count: u32,
     queue_key: PostgresKey,
 }
 
 impl Lock {
     fn with_single_key(kind: &'static str, key: PostgresKey) -> Self {
-        Self { kind, first: key, count: 1, queue_key: key }
+        Self { kind, first_key: key, key_count: 1, queue_key: key }
     }
 
     fn is_semaphore(&self) -> bool {
-        self.queue_key != self.first
+        self.queue_key != self.first_key
     }
 
     /// Returns the condition for the rows of its holders.
@@ -56,7 +56,7 @@ impl Lock {
         // An attempt briefly locks some permits in shared mode, to check whether they are free. Those rows are not
         // holders.
         let mode = if self.is_semaphore() { " and mode='ExclusiveLock'" } else { "" };
-        format!("{}{mode}", self.first.pg_locks_condition(self.count))
+        format!("{}{mode}", self.first_key.pg_locks_condition(self.key_count))
     }
 
     /// Returns the condition for the rows of its waiters.
@@ -64,7 +64,7 @@ impl Lock {
         // Sessions in a long wait share a helper lock, the mark.
         let mark = WaitQueue::of(self.queue_key).mark.pg_locks_condition(1);
         let queue_rows = self.queue_key.pg_locks_condition(1);
-        // A semaphore's waiters queue at a separate key, the gate, which the first of them holds.
+        // A semaphore's waiters queue at a separate key, the gate. The first waiter holds the gate.
         let is_gate = self.is_semaphore();
         format!("({mark} and granted or {queue_rows} and (not granted or {is_gate} and mode='ExclusiveLock'))")
     }
@@ -73,7 +73,7 @@ impl Lock {
 /// Returns all locks that have the target's name: the mutex, the reader-writer lock and the semaphore.
 pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey>) -> Result<Vec<Lock>> {
     let permits =
-        |gate: PostgresKey| Lock { kind: "permit", first: gate.permit(0), count: PERMIT_KEYS, queue_key: gate };
+        |gate: PostgresKey| Lock { kind: "permit", first_key: gate.permit(0), key_count: PERMIT_KEYS, queue_key: gate };
     if target.name.is_physical() {
         let key = key(target)?;
         return Ok(vec![match target.primitive {
@@ -108,8 +108,8 @@ pub(crate) fn filter_by_primitive(locks: Vec<Lock>, primitive: Primitive) -> Vec
     locks.into_iter().filter(|lock| lock.kind == kind).collect()
 }
 
-/// Returns whether a session's `application_name` matches ours, ignoring any labels. The server replaces non-ASCII
-/// bytes with question marks, or with escapes from version 16 on.
+/// Returns whether `shown`, a session's `application_name`, is our `application`, ignoring any labels. The server
+/// replaces non-ASCII bytes with question marks, or with escapes from version 16 on.
 fn matches_application(application: &str, shown: &str) -> bool {
     [false, true].into_iter().any(|has_escapes| {
         let show = |byte| match byte {
@@ -156,7 +156,7 @@ impl LockRow {
             owner += &format!(", from {host}");
         }
         if !matches_application(application, name) {
-            // The server knows only the key, which other programs may use for something else.
+            // The server knows only the key, which other programs might use for something else.
             owner += ", perhaps for another lock with this number";
         }
         // The server doesn't show the scope of a lock. In this backend's sessions, an open transaction belongs to a
@@ -173,7 +173,7 @@ impl LockRow {
         }
     }
 
-    fn holds(&self) -> bool {
+    fn is_holder(&self) -> bool {
         self.granted && self.kind != WAITER
     }
 
@@ -211,7 +211,7 @@ pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Resul
 
 /// Counts the waiting sessions. One session may have several rows.
 fn count_waiters<'a>(found: impl Iterator<Item = &'a LockRow>) -> usize {
-    found.filter(|found| !found.holds()).map(|found| found.process).collect::<BTreeSet<_>>().len()
+    found.filter(|found| !found.is_holder()).map(|found| found.process).collect::<BTreeSet<_>>().len()
 }
 
 /// Summarizes the `pg_locks` rows of a lock name as holders and waiters.
@@ -219,7 +219,7 @@ pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = physical;
-    inspection.holders = found.iter().filter(|found| found.holds()).map(LockRow::holder).collect();
+    inspection.holders = found.iter().filter(|found| found.is_holder()).map(LockRow::holder).collect();
     inspection.waiters = Some(count_waiters(found.iter()));
     inspection
 }
@@ -260,7 +260,7 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
         let mut inspection = Inspection::default();
         inspection.name = key.short_name();
         inspection.physical = key.decimal();
-        inspection.holders = found.iter().filter(|found| found.holds()).map(LockRow::holder).collect();
+        inspection.holders = found.iter().filter(|found| found.is_holder()).map(LockRow::holder).collect();
         inspection.waiters = Some(count_waiters(found.iter()));
         inspection
     };
@@ -269,14 +269,14 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
 
 /// Ends the sessions that hold these locks, and reports how many other locks end with each. A single statement both
 /// finds and ends a lock's holders, so a session that acquires the lock afterwards is spared. If `shown` lists the
-/// holders of an earlier inspection, ends only those, and doesn't report their other locks.
+/// holders from an earlier inspection, ends only their sessions, and doesn't report their other locks.
 pub(crate) async fn end_holders(
     session: &mut PostgresSession,
     locks: &[Lock],
     shown: Option<Vec<Holder>>,
 ) -> Result<Vec<Holder>> {
     let mut found = find(session, locks).await?;
-    found.retain(|found| found.holds() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
+    found.retain(|found| found.is_holder() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
     let processes: Vec<_> = found.iter().filter_map(|found| Some(found.process?.to_string())).collect();
     if processes.is_empty() && !found.is_empty() {
         return Err(Error::unsupported("a prepared transaction holds the lock, so there is no session to end")

@@ -6,15 +6,16 @@
 //! snapshot. But at the end of each slice, the waiter loses its position in the server's queue.
 //!
 //! After its first slice, a waiter therefore takes a *place*: a helper lock whose key contains the start time of the
-//! wait. Only the waiter with the earliest place waits for the lock. Every other waiter waits for the place ahead of
-//! its own. All of them hold a shared lock, the *mark*, which makes newer waiters leave the server's queue and take
-//! places too.
+//! wait. Only the waiter with the earliest place waits for the lock. Each of the others waits for the place ahead of
+//! its own. All waiters with places hold a shared lock, the *mark*, which makes newer waiters leave the server's queue
+//! and take places too.
 //!
-//! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a lock
-//! that makes read attempts fail. A writer also takes its place before its first slice. If a reader gets the lock while
-//! a writer waits, the reader compares their start times, and releases the lock if the writer came first.
+//! Whenever a writer leaves the server's queue, readers could overtake it. So the first waiting writer holds a helper
+//! lock that makes read attempts fail. Unlike other waiters, a writer takes a place even before its first slice. If a
+//! reader gets the lock while a writer waits, the reader compares their start times, and releases the lock if the
+//! writer came first.
 //!
-//! The server also grants locks to stopped processes. So each wait is followed by a transaction with an idle timeout.
+//! The server grants a lock even if the client is stopped. So a transaction with an idle timeout follows each wait.
 //! The waiter *claims* the lock by committing that transaction. If the waiter doesn't commit in time, the server ends
 //! the session, which has no other holds.
 
@@ -53,11 +54,11 @@ const FIRST_SLICE_SETTING: &str = "pilotman.wait";
 /// The session setting that stores the wait's other statements, separated by semicolons.
 const STATEMENTS_SETTING: &str = "pilotman.line";
 
-/// The start time of the wait, as the lower 32 bits of a place's key.
+/// The start time of the wait in ms, cut to 32 bits. It forms the lower half of a place's key.
 const WAIT_START: &str = "((extract(epoch from pg_catalog.statement_timestamp())*1000)::int8&4294967295)";
 
-/// Start times wrap around, so they can only be compared if they are less than 24.8 days apart. So a waiter whose place
-/// is older than this (20 days) exchanges it for a place that is half as old as this limit.
+/// Start times wrap around, so they can only be compared if they are less than 2^31 ms (24.8 days) apart. A waiter
+/// whose place is more than 20 days old therefore exchanges it for a place that is 10 days old.
 const MAX_PLACE_AGE_MILLIS: u32 = 20 * 24 * 3600 * 1000;
 
 /// The helper locks that keep the waiters of one key in order.
@@ -93,7 +94,7 @@ impl WaitQueue {
     }
 }
 
-/// Waits for a lock in a session without holds. Returns `false` if `stop` ended the wait. If it returns `true`, the
+/// Waits for a lock, using a session that has no holds. Returns `false` if `stop` ended the wait. After `true`, the
 /// caller must still run [`CLAIM`] to keep the lock.
 pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: Mode, stop: &mut Stop) -> Result<bool> {
     if session.stored_wait != Some((key, mode)) {
@@ -188,6 +189,7 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     );
     let mark_is_free =
         format!("({check} or {check} or case when pg_catalog.pg_sleep(0.002) is null then false else {check} end)");
+    // `granted` is the result of a first slice that got the lock. Null means that `rw_ordering` must decide.
     let (rw_ordering, granted) = match mode {
         Mode::Shared => {
             let earlier_places = format!(
@@ -231,9 +233,8 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     format!("select {},{}", set(FIRST_SLICE_SETTING, &first_wait), set(STATEMENTS_SETTING, &other_statements.join(";")))
 }
 
-/// Returns the block that waits until the lock is granted. The first slice uses the server's queue, unless other
-/// waiters have places. Later slices use places. `check` is the PL/pgSQL that detects a session shared by a pooler, and
-/// may be empty.
+/// Returns the `DO` block that waits for the lock. The first slice uses the server's queue, unless other waiters have
+/// places. Later slices use places. `check` is empty, or the PL/pgSQL that detects a session shared by a pooler.
 ///
 /// The block is one statement, because readers could overtake a writer in the gap between two statements. The part for
 /// long waits is a nested block, which the server parses only when needed.
@@ -257,7 +258,7 @@ fn wait_block(check: &str, mode: Mode) -> String {
     )
 }
 
-/// Returns the block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still has its
+/// Returns the `DO` block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still has its
 /// helper locks.
 ///
 /// The block's variables:

@@ -4,7 +4,7 @@ use pilotman_core::backend::{Environment, host_name};
 use pilotman_core::random::{Random, SystemRandom};
 
 /// Stands in for `|` in the labels that describe this process, because `|` separates the fields of a queue entry.
-/// Labels are ASCII, so this is unambiguous.
+/// Labels are ASCII, so they never contain this character themselves.
 const PIPE_SUBSTITUTE: &str = "\u{a6}";
 
 /// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels are appended to the host, so that older

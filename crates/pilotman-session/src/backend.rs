@@ -6,7 +6,7 @@
 /// Invoke it in the `impl Backend` of a type that stores its [`Sessions`](crate::Sessions) in a `sessions` field.
 /// `$request` is the type that the backend's `prepare` returns.
 #[macro_export]
-macro_rules! holds_on_sessions {
+macro_rules! delegate_to_sessions {
     ($request:ty) => {
         fn ready(&self) -> Option<$crate::core::backend::BoxFuture<'_, $crate::core::Result<()>>> {
             self.sessions.ready()

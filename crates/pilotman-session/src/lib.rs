@@ -84,6 +84,6 @@ pub use tls::{CertificateCheck, Certificates, install_crypto_provider};
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 
-/// Used by [`holds_on_sessions`].
+/// Used by [`delegate_to_sessions`].
 #[doc(hidden)]
 pub use pilotman_core as core;

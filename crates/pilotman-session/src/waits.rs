@@ -55,11 +55,10 @@ impl<D: Driver> Sessions<D> {
         if let Some(ready) = self.ready() {
             ready.await?;
         }
-        // Make a non-waiting attempt first. Unlike a wait, it can run on a session that has holds.
-        if let Some(handle) = self.0.choose(request, &[])
-            && let SessionReply::Answer(Ok(Attempted::Granted(granted))) = self.try_on(&handle, attempt, request).await
-        {
-            return Ok(grant(&handle, granted));
+        // Make a non-waiting attempt first. Unlike a wait, it can run on a session that has holds. If it fails, the wait
+        // may still succeed.
+        if let Ok(Some(grant)) = self.try_on_open_session(attempt, request).await {
+            return Ok(grant);
         }
         let clock = self.0.environment.get()?.clock.clone();
         // When the first of a series of failures happened.
@@ -83,7 +82,25 @@ impl<D: Driver> Sessions<D> {
             tracing::debug!(error = %failure.error, "the server ended a wait; retrying");
             if !was_stable {
                 self.0.pause()?.await;
+            } else if let Some(grant) = self.try_on_open_session(attempt, request).await? {
+                // The wait may have got the lock and then failed, for example on a locked token table. The attempt
+                // then fails too, which keeps that error from looking like a long wait.
+                return Ok(grant);
             }
+        }
+    }
+
+    /// Makes one attempt. Returns `None` if the lock is held, or if no open session can make the attempt.
+    async fn try_on_open_session(
+        &self,
+        attempt: &Attempt,
+        request: &<D::Session as Session>::Request,
+    ) -> Result<Option<Grant>> {
+        let Some(handle) = self.0.choose(request, &[]) else { return Ok(None) };
+        match self.try_on(&handle, attempt, request).await {
+            SessionReply::Answer(Ok(Attempted::Granted(granted))) => Ok(Some(grant(&handle, granted))),
+            SessionReply::Answer(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
+            SessionReply::Answer(_) | SessionReply::Gone => Ok(None),
         }
     }
 

@@ -97,6 +97,8 @@ fn tokens_are_issued_on_request_and_increase() {
 fn force_release_ends_the_command() {
     for server in Server::all("broken") {
         let holder = server.start_holder();
+        let unconfirmed = server.run(&["release", "--force", &server.name]);
+        assert!(err(&unconfirmed).contains("all other locks of that session"), "{unconfirmed:?}");
         let broken = server.run(&["release", "--force", "--yes", &server.name]);
         assert_eq!(code(&broken), 0, "{broken:?}");
         assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");

@@ -1,5 +1,5 @@
-//! Tests fence validation. The stand-in has no tables, so the `pilotman` crate tests the writes themselves on a real
-//! server.
+//! Tests fence validation. The stand-in has no tables, so the tests of fenced writes need a real server. They are in
+//! the `pilotman` crate.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_mssql::fence;

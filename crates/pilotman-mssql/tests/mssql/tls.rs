@@ -45,7 +45,7 @@ async fn untrusted_certificates_are_refused() {
     assert!(server.sessions().is_empty());
 }
 
-/// A client trusts a server whose own certificate is configured as the CA.
+/// A client trusts a server if the server's own certificate is the client's CA.
 #[tokio::test]
 async fn server_certificate_can_be_pinned() {
     let server = server();
@@ -86,7 +86,7 @@ async fn ado_certificate_is_read_for_each_session() {
     let text = format!("{};ServerCertificate={}", server.ado(), server.ca_file().display());
     let mssql = MsSql::ado(text).unwrap();
     assert_can_lock(mssql.clone()).await;
-    // If the file is missing, its last content stays in use.
+    // If the file is missing, the client uses the content that it last read.
     std::fs::remove_file(server.ca_file()).unwrap();
     assert_can_lock(mssql.clone()).await;
     std::fs::write(server.ca_file(), "").unwrap();
@@ -96,7 +96,7 @@ async fn ado_certificate_is_read_for_each_session() {
 }
 
 #[tokio::test]
-async fn redirect_may_name_an_instance() {
+async fn redirect_to_a_named_instance_is_followed() {
     let (gateway, server) = (server(), server());
     gateway.route(Some((r"127.0.0.1\DB7".to_owned(), server.address().port())));
     let locks = locks_with(options(&gateway));
@@ -109,6 +109,7 @@ async fn redirect_may_name_an_instance() {
 async fn encryption_mismatch_is_a_misconfiguration() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+    // In the server's PRELOGIN reply, the setting 3 means that encryption is required, and 2 that it is unsupported.
     for (mode, setting, reason) in
         [(TlsMode::Disable, 3, "requires encryption"), (TlsMode::LoginOnly, 2, "does not encrypt")]
     {

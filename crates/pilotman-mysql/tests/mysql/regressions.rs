@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::common::{
-    SqlSession, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, with_timeout,
+    SqlSession, is_timeout, locks, locks_with, mariadb, mysql, options, server_ports, unique, until, with_timeout,
 };
 
 /// Regression: a session that was reserved for a dropped wait was never used again.
@@ -123,6 +123,24 @@ async fn locked_token_table_loses_no_hold() {
         fenced.acquire().await.unwrap().release().await.unwrap();
         held.release().await.unwrap();
     }
+}
+
+/// Regression: the waiter queued again after each failed token write, and its timeout reported the free lock as held.
+#[tokio::test]
+async fn locked_token_table_is_not_contention_for_a_waiter() {
+    let port = mariadb();
+    let (holder, name) = (locks(port), unique("waiter"));
+    let guard = holder.mutex(&name).fenced().unwrap().acquire().await.unwrap();
+    let mut sql_session = SqlSession::user(port).await;
+    sql_session.value("SET autocommit=0").await;
+    sql_session.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
+    let fenced = locks(port).mutex(&name).fenced().unwrap();
+    let waiter = tokio::spawn(async move { fenced.acquire_timeout(Duration::from_secs(25)).await.map(drop) });
+    let mut admin = SqlSession::admin(port).await;
+    until("the waiter is queued", async || admin.count_lock_rows(&name, "PENDING").await == 1).await;
+    guard.release().await.unwrap();
+    let error = waiter.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }
 
 /// Concurrent inserts of adjacent rows must not deadlock.

@@ -48,8 +48,8 @@ async fn frozen_server_is_reported_within_twice_the_heartbeat() {
     assert_eq!(reason, LossReason::SessionEnded);
     assert!(start.elapsed() >= HEARTBEAT, "the loss was reported too early: {:?}", start.elapsed());
     // Calls must not hang on the frozen server.
-    let start = Instant::now();
-    assert!(locks.mutex("n").try_acquire_for(ms(300)).await.is_err() || start.elapsed() < ms(1500));
+    let attempt = within("the attempt returns", ms(4000), locks.mutex("n").try_acquire_for(ms(300))).await;
+    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::Unavailable);
     let start = Instant::now();
     locks.close().await;
     assert!(start.elapsed() < ms(8000), "closing took {:?}", start.elapsed());

@@ -14,8 +14,8 @@ use crate::common::{
     unique, value, within,
 };
 
-/// When the pool chooses a session, it must treat unanswered attempts as holds, because the server grants a lock again
-/// to the same session.
+/// When the pool chooses a session, it must treat unanswered attempts as holds, because advisory locks are
+/// re-entrant: the server would grant both attempts of one session.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_attempts_exclude_each_other() {
     let server = Server::get();
@@ -26,7 +26,7 @@ async fn concurrent_attempts_exclude_each_other() {
         let rw = locks.rw_lock(&name);
         let (read, write) = tokio::join!(rw.try_read(), rw.try_write());
         assert!(!(read.unwrap().is_some() && write.unwrap().is_some()), "a reader and a writer both got the lock");
-        // Different options use different local queues.
+        // Locks with different options use different local queues, so both attempts reach the pool.
         let (unfenced, fenced) = (locks.mutex(&name), locks.mutex(&name).fenced().unwrap());
         let (one, two) = tokio::join!(unfenced.try_acquire(), fenced.try_acquire());
         assert!(!(one.unwrap().is_some() && two.unwrap().is_some()), "two holders");
@@ -38,7 +38,7 @@ async fn concurrent_attempts_exclude_each_other() {
     assert!(both.is_err(), "both waits were granted");
 }
 
-/// A failed inspection would abort the transaction of a hold, so it must use another session.
+/// A failed inspection would abort the transaction of a hold, so an inspection must use another session.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_inspection_loses_no_hold() {
     let server = Cluster::start(&[]).unwrap();
@@ -77,12 +77,12 @@ fn hold_is_lost_when_its_runtime_shuts_down() {
 }
 
 /// Starts a proxy that closes the connection right after it forwards a grant. Returns the proxy's port.
-async fn start_closing_proxy(server: u16) -> u16 {
+async fn start_closing_proxy(server_port: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let upstream = TcpStream::connect(("127.0.0.1", server)).await.unwrap();
+            let upstream = TcpStream::connect(("127.0.0.1", server_port)).await.unwrap();
             tokio::spawn(forward_until_granted(client, upstream));
         }
     });
@@ -148,7 +148,7 @@ impl Drop for StoppedProcess {
     }
 }
 
-/// Behind a pooler, the server process that a session started on may later serve another client.
+/// Behind a pooler, the server process that a session started on might later serve another client.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_session_behind_a_pooler_ends_no_other_session() {
     let server = Cluster::start(&[]).unwrap();
@@ -220,7 +220,7 @@ async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
     }
 }
 
-/// After one thread has chosen a session, another thread may take that session first.
+/// After one thread has chosen a session, another thread might take that session first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn holds_never_share_a_transaction_on_a_multi_threaded_runtime() {
     let server = Cluster::start(&[]).unwrap();
@@ -269,6 +269,7 @@ async fn force_release_of_a_prepared_transaction_names_the_remedy() {
     let server = Cluster::start(&["max_prepared_transactions=1"]).unwrap();
     let sql = "begin;select pg_advisory_xact_lock(10);prepare transaction 'p'";
     client(server.port()).await.batch_execute(sql).await.unwrap();
+    // This name is the key 10 in hexadecimal.
     let (locks, name) = (locks(options_for_port(server.port())), "000000000000000a");
     let shown = locks.inspect(name, Primitive::Mutex).await.unwrap().holders;
     let error = locks.force_release_of(name, Primitive::Mutex, &shown).await.unwrap_err();
@@ -284,6 +285,7 @@ async fn session_that_checks_a_permit_is_not_its_holder() {
     let (checker, locks) = (server.admin().await, locks(server.options("checked")));
     let permit = Primitive::Permit(std::num::NonZeroU32::MIN);
     let gate = locks.inspect(&name, permit).await.unwrap().physical;
+    // The keys of the permits follow the key of the gate, at which the semaphore's waiters queue.
     value(&checker, &format!("select pg_advisory_lock_shared('{gate}'::int8+2)")).await;
     assert_eq!(locks.inspect(&name, permit).await.unwrap().holders, []);
     assert_eq!(locks.force_release(&name, permit).await.unwrap(), []);

@@ -67,7 +67,7 @@ async fn dropped_or_reset_sequence_is_repaired() {
     }
 }
 
-/// An earlier version (commit 83581d7) required only `USAGE` on the sequence.
+/// An earlier version (commit 83581d7) required only `USAGE` on the sequence, so such a role must still get tokens.
 #[tokio::test(flavor = "multi_thread")]
 async fn role_with_only_usage_gets_tokens_until_the_sequence_goes_back() {
     let server = Cluster::start(&[]).unwrap();
@@ -85,7 +85,7 @@ async fn role_with_only_usage_gets_tokens_until_the_sequence_goes_back() {
     assert_eq!(left, None, "the lock is held without its token");
 }
 
-/// Tokens keep increasing when this version shares the sequence with an older one that only calls `nextval`.
+/// Tokens keep increasing when this version shares the sequence with an older version that only calls `nextval`.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_mixed_client_versions() {
     let server = Cluster::start(&[]).unwrap();
@@ -102,8 +102,8 @@ async fn tokens_increase_across_mixed_client_versions() {
     }
 }
 
-/// Replaces `setval` with a function that waits for the advisory lock with key 1. That function first moves the
-/// sequence close to the new value, as other clients would during a long stall.
+/// Replaces `setval` with a function that waits for the advisory lock with key 1. Before it waits, the function moves
+/// the sequence close to the new value, as other clients would during a long stall.
 const STALLING_SETVAL: &str = "alter function pg_catalog.setval(regclass,int8) rename to real_setval;\
     create function pg_catalog.setval(regclass,int8) returns int8 language sql as \
     'select real_setval($1,$2-1);select pg_advisory_xact_lock_shared(1);select real_setval($1,$2)'";

@@ -27,20 +27,20 @@ use crate::options::RedisNode;
 use crate::slots;
 
 /// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one
-/// task. If that task exhausts its cooperative budget, a suspended command can keep an internal lock that the driver
-/// needs after a slot migration.
+/// task. If that task exhausts its cooperative budget, a suspended command can go on holding an internal lock that the
+/// driver needs after a slot migration.
 const MAX_IN_FLIGHT: usize = 16;
-/// A command counts as in flight for this long at most, so that a hung node doesn't block commands to the others.
+/// A command counts as in flight for this long at most, so that a hung server doesn't block commands to the others.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Two connections to each node.
+/// Two connections to each server of a cluster. The whole cluster is one [`Node`].
 pub(super) struct Cluster {
     pub(super) commands: Router,
     /// The connection for subscriptions. It is separate because the server notifies subscribers when a slot moves, and
     /// the driver mistakes that notification for a reply. All later replies would then go to the wrong requests.
     pub(super) channels: Router,
     permits: Semaphore,
-    /// Each node's address, with the `CLIENT INFO` of our command connection to it.
+    /// Each server's address, with the `CLIENT INFO` of our command connection to it.
     clients: Mutex<Vec<(String, String)>>,
     is_replaced: watch::Sender<bool>,
 }
@@ -97,7 +97,7 @@ impl Cluster {
         }
     }
 
-    /// Records each connection's `CLIENT INFO` in advance, so that it can be killed once it stops responding.
+    /// Records each connection's `CLIENT INFO` in advance, so that the connection can be killed if it hangs.
     async fn record_client_info(&self, limit: Duration) {
         let all = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllNodes, None));
         match timeout(limit, self.commands.route(redis::cmd("CLIENT").arg("INFO"), all)).await {
@@ -108,7 +108,7 @@ impl Cluster {
         }
     }
 
-    /// Closes an old connection at its node, so that the node never runs the requests that are stuck in it.
+    /// Closes an old connection at its server, so that the server never runs the requests stuck in that connection.
     async fn kill(&self, node: &str, info: &str) {
         let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
         let address = node.rsplit_once(':').and_then(|(host, port)| Some((host.to_owned(), port.parse().ok()?)));
@@ -137,7 +137,8 @@ impl Node {
         answer
     }
 
-    /// Replaces the connections if they can't reach this slot but fresh ones can. Keeps them if its node is down.
+    /// Replaces the connections if they can't reach this slot but fresh ones can. Keeps them if the slot's server is
+    /// down.
     async fn check_slot(self: &Arc<Self>, live: &Live, slot: u16) {
         let Conn::Cluster(old) = &live.conn else { return };
         if *old.is_replaced.borrow() {
@@ -182,7 +183,7 @@ impl Node {
         let on_channel_push = move |push: PushInfo| {
             if let Some(node) = node.upgrade() {
                 match push.kind {
-                    // The server sends `SUnsubscribe` when a channel's slot moves to another node.
+                    // The server sends `SUnsubscribe` when a channel's slot moves to another server.
                     PushKind::Disconnection | PushKind::SUnsubscribe => node.resubscribe(),
                     _ => node.pushes.handle(&push),
                 }
@@ -206,8 +207,8 @@ impl Node {
             is_replaced: watch::Sender::new(false),
         };
         if let Some(error) = dialer.take_error() {
-            // Some nodes may be down. But the driver reports success even if no node is reachable at its announced
-            // address, so check that one answers.
+            // It is fine if some servers are down. But the driver reports success even if no server is reachable at its
+            // announced address, so check that one answers.
             let (ping, any) = (redis::cmd("PING"), RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random));
             match timeout(self.spec.connect_timeout / 4, cluster.commands.route(&ping, any)).await {
                 Ok(reply) if reply.as_ref().err().is_none_or(|refusal| refusal.code().is_some()) => {}
@@ -235,7 +236,8 @@ pub(super) fn slot_probe(spec: &RedisNode, slot: u16) -> Cmd {
     Cmd::exists(format!("{}token:{{{}}}", spec.key_format.internal_prefix(), slots::tag(slot)))
 }
 
-/// `MOVED` counts as unanswered: the driver falls back to another node when it can't reach the right one.
+/// Returns whether the right server failed to answer. That includes `MOVED`: when the driver can't reach the right
+/// server, it asks another one, which replies `MOVED`.
 pub(super) fn is_unanswered(error: &RedisError) -> bool {
     matches!(failure::code(error), None | Some("MOVED"))
 }

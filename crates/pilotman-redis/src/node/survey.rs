@@ -47,8 +47,8 @@ pub(crate) struct Login {
 }
 
 impl ServerConnection {
-    /// Fails if the server is a cluster node that can't be reached. Call this first: the driver would send commands
-    /// without a key to another node instead.
+    /// Fails if the server belongs to a cluster and can't be reached. Call this before [`Self::ask`], because the
+    /// driver would send keyless commands to another server instead.
     pub(crate) async fn ensure_reachable(&self, spec: &RedisNode) -> Result<()> {
         let Transport::Slot(_, slot) = self.transport else { return Ok(()) };
         match self.ask(&slot_probe(spec, slot)).await {
@@ -70,7 +70,7 @@ impl ServerConnection {
 }
 
 impl Node {
-    /// Returns the primary, or all primaries of a cluster that have slots.
+    /// Returns the primary or, for a cluster, each primary that serves slots.
     pub(crate) async fn primaries(self: &Arc<Self>) -> Result<Vec<Primary>> {
         if self.spec.is_clustered() {
             return self.primaries_of_cluster().await;
@@ -172,7 +172,7 @@ fn parse_slots(answer: &Value) -> Option<Vec<(String, u16)>> {
         let [host, Value::Int(port), ..] = &primary[..] else { return None };
         let host = match host {
             Value::BulkString(host) if !host.is_empty() => String::from_utf8_lossy(host).into_owned(),
-            // A missing host means the node that replied.
+            // A missing host stands for the host of the server that replied.
             _ => "this cluster".to_owned(),
         };
         let server = format!("{host}:{port}");

@@ -1,7 +1,7 @@
 //! Tracks which nodes count toward a hold's quorum.
 //!
 //! A *round* is one renewal on all nodes. A *fill* copies the hold to a node that lacks it. A node *yields* a grant by
-//! passing it to an earlier waiter. An attempt allows that while the votes are split.
+//! passing it to an earlier waiter. An attempt offers to yield its grants while the votes are split.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -30,10 +30,10 @@ pub(super) struct QuorumHold {
     needed: usize,
     /// The nodes that were sent an acquire request.
     reached: NodeSet,
-    /// When each node's unanswered offers to yield expire, in ms on that node's clock.
+    /// For each node: when the offers to yield that it hasn't answered expire, in ms on that node's clock.
     may_yield_until: Vec<u64>,
     state: Mutex<State>,
-    /// The acquire requests that were in flight at the grant.
+    /// The acquire requests that were still in flight when the quorum was reached.
     late: Mutex<Option<PendingReplies>>,
     registry: HoldRegistry,
 }
@@ -57,7 +57,7 @@ struct State {
     number: u64,
 }
 
-/// The state of an attempt at its grant.
+/// The state of an attempt when it reaches its quorum.
 pub(super) struct HoldStart {
     /// The nodes that voted for the hold.
     pub(super) counted: NodeSet,
@@ -84,7 +84,7 @@ pub(super) enum Found {
 pub(super) struct Round {
     held: NodeSet,
     gone: NodeSet,
-    /// The nodes on which a request in flight may still yield the grant.
+    /// The nodes on which a request in flight might still yield the grant.
     may_yield: NodeSet,
     succeeded: bool,
 }
@@ -181,14 +181,14 @@ impl QuorumHold {
     }
 
     /// Ends a round in which some counted nodes stayed silent. If no counted node has reported the hold gone, no other
-    /// client can have had a quorum. So the filled nodes may count in place of the silent ones.
+    /// client can have had a quorum. So the filled nodes count in place of the silent ones.
     pub(super) fn finish_round(&self, round: &mut Round) -> RoundResult {
         let mut state = self.state();
-        let ours = round.held & !round.may_yield;
-        if state.is_in_doubt || (ours.count_ones() as usize) < self.needed {
+        let confirmed = round.held & !round.may_yield;
+        if state.is_in_doubt || (confirmed.count_ones() as usize) < self.needed {
             return RoundResult::Open;
         }
-        state.counted |= ours;
+        state.counted |= confirmed;
         round.succeeded = true;
         RoundResult::Kept
     }
@@ -235,8 +235,8 @@ impl QuorumHold {
         state.counted | state.queued | (may_have_state & self.reached)
     }
 
-    /// Counts the acquire replies that arrived after the grant. A late grant is a full vote, because no other client
-    /// can have had a quorum in between.
+    /// Counts the acquire replies that arrived after the quorum was reached. A late grant is a full vote, because no
+    /// other client can have had a quorum in between.
     pub(super) fn count_late_replies(&self) {
         let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
         // Polling may call the user's callbacks, so it happens outside the mutex.
@@ -290,7 +290,7 @@ impl QuorumHold {
         self.count_late_replies();
         let state = self.state();
         let vote = |(index, vote): (usize, &Vote)| match vote {
-            // The node has the hold, but no quorum has confirmed it yet.
+            // The node has the hold, but doesn't count until it confirms the hold in the same round as a quorum.
             Vote::Granted if state.counted & bit(index) == 0 => Vote::SetAside,
             vote => vote.clone(),
         };
@@ -304,7 +304,7 @@ impl QuorumHold {
         {
             (true, true) => Vote::Granted,
             (true, false) => Vote::SetAside,
-            // The node's last grant was in another round; it hasn't confirmed this one.
+            // The node's `Granted` vote is from another round. It hasn't confirmed the hold in this round.
             (false, _) if matches!(last, Vote::Granted) => Vote::Open,
             (false, _) => last.clone(),
         };
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn node_counts_once_renewed_with_a_quorum() {
+    fn node_counts_after_it_renews_together_with_a_quorum() {
         let hold = hold(&[0, 1], 3);
         let granted = || hold.votes(["a", "b", "c"].into_iter().map(str::to_owned)).granted();
         let mut round = Round::default();

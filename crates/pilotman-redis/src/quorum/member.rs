@@ -14,7 +14,7 @@ use redis::Value;
 use super::status::NodeStatus;
 use crate::node::{Live, Node};
 
-/// How long a clock reading or check stays valid. Both expire because the clock may be stepped afterwards.
+/// How long a clock reading or check stays valid. Both expire because the clock can be stepped (jump) later.
 const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
 /// The minimum interval between updates of the membership record's last-use time.
 const LAST_USE_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ pub(super) struct Member {
 #[derive(Default)]
 struct State {
     quarantine_end: Time,
-    /// The end of the quarantine of a node that was never used. A client may lift it early.
+    /// The end of the quarantine of a node that was never used. A client can lift it early.
     initial_quarantine_end: Time,
     clock: Option<Reading>,
     error: Option<Error>,
@@ -45,14 +45,14 @@ struct State {
     /// When the last connection ended, unless there is a new one.
     disconnected_at: Option<Time>,
     /// The last connect error, the time of the next retry, and the next back-off delay.
-    down: Option<(Error, Time, Duration)>,
+    connect_failure: Option<(Error, Time, Duration)>,
     /// The generation of the last connection that passed the membership check; 0 if none has.
-    admitted: u64,
+    admitted_generation: u64,
     /// The generation of the last connection that passed the duplicate check.
-    distinct: u64,
+    distinct_generation: u64,
     run_id: String,
     record_prefix: Arc<str>,
-    clock_checked: Option<Time>,
+    clock_checked_at: Option<Time>,
     recorded_deviation: Option<i128>,
     /// How many times this process has read the membership record.
     record_reads: u64,
@@ -105,14 +105,14 @@ impl Member {
     /// Returns the error of the last connection attempt, unless it is time to try again.
     pub(super) fn recent_connect_error(&self, now: Time) -> Option<Error> {
         let state = self.state();
-        state.down.as_ref().filter(|(_, until, _)| now < *until).map(|(error, ..)| error.clone())
+        state.connect_failure.as_ref().filter(|(_, until, _)| now < *until).map(|(error, ..)| error.clone())
     }
 
     /// Records the result of a connection attempt.
     pub(super) fn set_connect_error(&self, now: Time, error: Option<&Error>) {
         let mut state = self.state();
-        let pause = state.down.as_ref().map_or(INITIAL_RETRY_DELAY, |(.., pause)| *pause);
-        state.down = error.map(|error| (error.clone(), now.after(pause), (pause * 2).min(MAX_RETRY_DELAY)));
+        let pause = state.connect_failure.as_ref().map_or(INITIAL_RETRY_DELAY, |(.., pause)| *pause);
+        state.connect_failure = error.map(|error| (error.clone(), now.after(pause), (pause * 2).min(MAX_RETRY_DELAY)));
     }
 
     /// Records the result of a request. Returns whether the node started or stopped failing.
@@ -167,31 +167,33 @@ impl Member {
     pub(super) fn is_ready(&self, now: Time) -> bool {
         let Some(generation) = self.node.generation() else { return false };
         let state = self.state();
-        state.admitted == generation && state.distinct == generation && self.has_checked_clock(&state, now)
+        state.admitted_generation == generation
+            && state.distinct_generation == generation
+            && self.has_checked_clock(&state, now)
     }
 
     pub(super) fn is_admitted(&self, live: &Live) -> bool {
-        self.state().admitted == live.generation
+        self.state().admitted_generation == live.generation
     }
 
-    /// Returns whether any connection to the node was admitted. If none was, this process has sent it no acquire.
+    /// Returns whether any connection to the node was admitted. If not, this process never sent an acquire there.
     pub(super) fn was_ever_admitted(&self) -> bool {
-        self.state().admitted != 0
+        self.state().admitted_generation != 0
     }
 
     pub(super) fn set_admitted(&self, live: &Live) {
         let mut state = self.state();
-        state.admitted = live.generation;
-        state.clock_checked = None;
+        state.admitted_generation = live.generation;
+        state.clock_checked_at = None;
     }
 
     pub(super) fn is_distinct(&self, live: &Live) -> bool {
-        self.state().distinct == live.generation
+        self.state().distinct_generation == live.generation
     }
 
     /// Records the connection that passed the duplicate check. Pass `None` to force another check.
     pub(super) fn set_distinct(&self, live: Option<&Live>) {
-        self.state().distinct = live.map_or(0, |live| live.generation);
+        self.state().distinct_generation = live.map_or(0, |live| live.generation);
     }
 
     pub(super) fn set_run_id(&self, run_id: &str) {
@@ -218,11 +220,11 @@ impl Member {
     }
 
     fn has_checked_clock(&self, state: &State, now: Time) -> bool {
-        self.node.spec.is_clustered() || state.clock_checked.is_some_and(|at| now.since(at) <= CLOCK_VALIDITY)
+        self.node.spec.is_clustered() || state.clock_checked_at.is_some_and(|at| now.since(at) <= CLOCK_VALIDITY)
     }
 
     pub(super) fn set_clock_checked(&self, now: Time) {
-        self.state().clock_checked = Some(now);
+        self.state().clock_checked_at = Some(now);
     }
 
     /// Remembers the contents of the membership record.
@@ -235,11 +237,13 @@ impl Member {
         state.record_reads += 1;
     }
 
-    /// Returns the expected prefix of the membership record. It is empty for a cluster, whose slots have no record.
+    /// Returns the prefix that the membership record should have. It is empty for a cluster, whose slots have no
+    /// record.
     pub(super) fn record_prefix(&self) -> Arc<str> {
         self.state().record_prefix.clone()
     }
 
+    /// Returns how many times this process has read the membership record.
     pub(super) fn record_reads(&self) -> u64 {
         self.state().record_reads
     }

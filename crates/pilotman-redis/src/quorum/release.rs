@@ -24,7 +24,7 @@ use crate::waiting::within;
 /// The pause after a failed release. It doubles up to [`MAX_RETRY_PAUSE`].
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// If a slow node is unlikely to change the outcome, a release waits this long for it.
+/// If a slow node is unlikely to change the outcome, a release waits only this long for it.
 const SLOW_NODE_GRACE: Duration = Duration::from_millis(50);
 
 /// The state shared by a release's per-node requests.
@@ -86,7 +86,7 @@ impl QuorumRelease {
         }
     }
 
-    /// Releases on one node, and retries until the lease has ended.
+    /// Releases on one node. Retries transient failures for the length of one lease.
     async fn send_until_done(self: Arc<Self>, index: usize) {
         let (member, lease) = (&self.quorum.members[index], lease(&self.attempt));
         let until = self.quorum.now().after(lease);
@@ -115,8 +115,8 @@ pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Node
 
 /// Releases on all nodes, and returns when enough have replied. Retries continue in the background.
 ///
-/// As in a renewal, only the nodes that count toward the hold can report it gone. A silent node proves nothing, and
-/// neither does one that never had the hold.
+/// As in a renewal, only the nodes that count toward the quorum can report the hold gone. A silent node proves nothing,
+/// and neither does one that never had the hold.
 pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Option<&QuorumHold>) -> Result<Released> {
     let (counted, touched, queued) =
         hold.map_or((0, NodeSet::MAX, NodeSet::MAX), |hold| (hold.counted(), hold.touched(), hold.end()));
@@ -127,14 +127,15 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         async move { (index, release.send(index).await) }
     };
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
-    let (mut held, mut replied) = (0, 0);
+    let (mut held_count, mut reply_count) = (0, 0);
+    // The nodes that replied that they don't have the hold.
     let mut missing: NodeSet = 0;
     let mut votes = vec![Vote::Open; quorum.members.len()];
     let all_nodes = NodeSet::MAX >> (NodeSet::BITS as usize - votes.len());
     let mut unfinished = touched & all_nodes;
     let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
     loop {
-        let next = match held < needed {
+        let next = match held_count < needed {
             true => {
                 poll_fn(|cx| match pending.poll_next_unpin(cx) {
                     Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
@@ -152,15 +153,15 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         }
         votes[index] = match result {
             Ok(was_held) => {
-                replied += 1;
-                held += usize::from(was_held);
+                reply_count += 1;
+                held_count += usize::from(was_held);
                 missing |= if was_held { 0 } else { bit(index) };
                 if was_held { Vote::Granted } else { Vote::Conflicted }
             }
             Err(error) => Vote::Failed(error),
         };
-        let is_likely_decided = counted & missing == 0 || replied - held > votes.len() - needed;
-        if held < needed && replied >= needed && is_likely_decided {
+        let is_likely_decided = counted & missing == 0 || reply_count - held_count > votes.len() - needed;
+        if held_count < needed && reply_count >= needed && is_likely_decided {
             let until = timer.deadline().min(quorum.now().after(SLOW_NODE_GRACE));
             timer.set(Sleep::until(quorum.clock()?, until));
         }
@@ -180,11 +181,11 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
             join_all(release.quorum.indices(unfinished).map(|index| release.clone().send_until_done(index))).await;
         }));
     }
-    if held >= needed || replied >= needed && (counted & !missing).count_ones() as usize >= needed {
-        // The nodes have already handed the lock off.
+    if held_count >= needed || reply_count >= needed && (counted & !missing).count_ones() as usize >= needed {
+        // The nodes have already handed the lock to any waiter, so the engine need not give way to other processes.
         return Ok(Released::Free { others_wait: false });
     }
-    if replied >= needed {
+    if reply_count >= needed {
         return Ok(Released::Gone(LossReason::Gone));
     }
     Err(not_released(no_quorum(quorum.votes(needed, votes)), lease(attempt)))

@@ -1,5 +1,5 @@
--- The fast path, which runs before the costlier setup. It applies if the lock has no holder and no waiters, and
--- `leave-free` isn't keeping it free. It inlines `next_token` and the grant of `mutex_acquire`.
+-- The fast path, which runs before the script's costly function definitions. It applies if the lock has no holder and
+-- no waiters, and `leave-free` isn't keeping the lock free. It inlines `next_token`, and `take` from mutex_acquire.lua.
 if redis.call('EXISTS', KEYS[1], KEYS[2], KEYS[5]) == 0 then
   local time = redis.call('TIME')
   local token = time[1] .. string.sub('00000' .. time[2], -6)

@@ -1,5 +1,6 @@
--- The fast path, which runs before the costlier setup. It applies if there are no waiters and the caller passed neither
--- a queue entry nor a DONE key. See mutex_release.lua for the arguments and return values.
+-- The fast path, which runs before the script's costly function definitions. It applies if there are no waiters and the
+-- caller passed neither a queue entry nor a DONE key. See mutex_release.lua for the arguments and return values.
+-- The lock's value starts with the holder's id, which is 35 characters long.
 if (ARGV[3] or '') == '' and not KEYS[6] and redis.call('EXISTS', KEYS[2]) == 0 then
   local value = redis.call('GET', KEYS[1])
   if not value then return 0 end

@@ -1,5 +1,6 @@
 -- Acquires a read lock, a write lock or a permit, or joins the queue. See mutex_acquire.lua for the reply.
--- ARGV: member, owner, lease in ms, publish command, entry ('' to not wait), initial lease in ms, permits
+-- ARGV: member (the hold's id), owner, lease in ms, publish command, queue entry ('' for a single attempt), initial
+-- lease in ms, permits
 local member, owner, lease, entry = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[5]
 local now = math.floor(micros_now() / 1000)
 prune(now)

@@ -75,7 +75,7 @@ async fn tls_and_plain_text_are_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn error_names_the_missing_right() {
+async fn error_names_the_missing_permission() {
     let node = Node::start(&[]).unwrap();
     let rules = ["on", ">user-secret", "~mine:*", "&mine:*", "+@all"];
     node.cli(&[&["ACL", "SETUSER", "narrow"], &rules[..]].concat()).unwrap();
@@ -173,7 +173,7 @@ async fn unreachable_server_is_unavailable_at_once() {
 async fn a_key_of_another_kind_is_left_alone() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    // Redisson uses this layout.
+    // The Java library Redisson stores a lock as such a hash.
     node.cli(&["HSET", "m", "uuid:1", "1"]).unwrap();
     node.cli(&["SET", "pilotman:rw:{rw}", "text"]).unwrap();
     node.cli(&["HSET", "pilotman:semaphore:{s}", "field", "1"]).unwrap();
@@ -218,7 +218,7 @@ async fn a_lease_out_of_bounds_reaches_no_server() {
     }
     let connected = node.info("total_connections_received").unwrap();
     let connection_count: u32 = connected.parse().unwrap();
-    // The test kit's own requests count too.
+    // The limit leaves room for the test kit's own connections.
     assert!(connection_count <= 10, "{connection_count}");
     for lease in [RedisBackend::SHORTEST_LEASE, RedisBackend::LONGEST_LEASE] {
         let guard = granted("a lease within bounds", LONG, retrying_waiter(&locks.mutex("m").lease(lease))).await;

@@ -18,7 +18,7 @@ async fn shortest_lease_is_renewed_and_handed_off() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
-    // On a busy machine, such a lease may really expire. The loss must then be reported before the next grant, and the
+    // On a busy machine, such a short lease can really expire. The loss must then be reported before the next grant, and the
     // test retries.
     let (mut expired, start) = (0, Instant::now());
     loop {
@@ -62,7 +62,7 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     proxy.requests(Flow::Drop);
     let died = Instant::now();
     for (guard, next) in held.iter().zip(waits) {
-        // Redis's active expiry would take minutes to reach this key.
+        // Redis's background scan for expired keys would take minutes to reach the lock's key.
         let limit = (LEASE * 5).saturating_sub(died.elapsed());
         let next = granted("the waiter gets the dead holder's lock", limit, next).await;
         assert!(!considers_held(&guard.held()), "{} has two holders", guard.name());

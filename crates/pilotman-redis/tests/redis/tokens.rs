@@ -1,4 +1,4 @@
-//! Tests that fencing tokens strictly increase even after data loss, and tests locks without tokens.
+//! Tests that fencing tokens strictly increase even after data loss. Also tests locks without tokens.
 
 use futures_util::FutureExt;
 use pilotman_core::{ErrorKind, Locks, Release};
@@ -21,7 +21,7 @@ async fn assert_tokens_increase(locks: &Locks, last: &mut u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
+async fn tokens_increase_across_a_flush_and_a_restart_without_persistence() {
     let mut node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let mut last = 0;
@@ -34,7 +34,7 @@ async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
         node.restart().unwrap();
     }
     assert_tokens_increase(&locks, &mut last).await;
-    // Put the counter ahead of the clock, as if the clock had been set back.
+    // Put the counter an hour ahead of the clock, as if the clock had been set back.
     let ahead = last + 3_600_000_000;
     node.cli(&["SET", "pilotman:token", &ahead.to_string()]).unwrap();
     last = ahead;
@@ -42,7 +42,7 @@ async fn tokens_increase_over_a_flush_and_a_restart_without_persistence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_over_a_failover_that_loses_the_last_ones() {
+async fn tokens_increase_across_a_failover_that_loses_the_latest_tokens() {
     let mut set = Replicated::start(1, &[]).unwrap();
     let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     let mut last = 0;
@@ -89,7 +89,7 @@ async fn mutex_without_token_overtakes_no_waiter() {
 }
 
 #[tokio::test]
-async fn mutex_without_token_respects_data_and_free_turns() {
+async fn mutex_without_token_respects_application_data_and_leave_free() {
     let node = Node::start(&[]).unwrap();
     let ours = locks_at(node.port());
     node.cli(&["SET", "data", "text"]).unwrap();

@@ -1,5 +1,5 @@
 -- Makes a new token for a local hand-off.
--- ARGV: member
+-- ARGV: member (the hold's id)
 -- Returns the token, or 0 if the hold is gone.
 if not is_held(ARGV[1]) then return 0 end
 local token = next_token()

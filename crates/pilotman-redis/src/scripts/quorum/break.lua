@@ -1,4 +1,4 @@
--- Ends the named holds on this node, and hands the lock off.
+-- Ends the holds listed in ARGV on this node, and hands the lock off.
 -- ARGV: PROPOSAL (the proposed next token), publish command, prefix of the holders' channels, then the name of each
 -- hold
 -- Returns the names of the holds that still existed.

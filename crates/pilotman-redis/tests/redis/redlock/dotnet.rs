@@ -32,7 +32,7 @@ fn run_as_dotnet(quorum: &TestNodes, script: &str) -> bool {
 }
 
 /// Returns the number of nodes on which a writer has marked itself as waiting.
-fn marks(quorum: &TestNodes) -> usize {
+fn count_marks(quorum: &TestNodes) -> usize {
     quorum.0.iter().filter_map(|node| get(node, "c.writer")).filter(|id| id.ends_with("_WRITERWAITING")).count()
 }
 
@@ -44,20 +44,20 @@ async fn start() -> (TestNodes, Locks) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
+async fn our_writer_waits_for_a_dotnet_reader_and_keeps_new_readers_out() {
     let (quorum, locks) = start().await;
     let lock = locks.rw_lock("c");
     assert!(run_as_dotnet(&quorum, READ));
     assert!(lock.try_write().await.unwrap().is_none());
-    assert_eq!(marks(&quorum), 0, "a single attempt leaves no mark");
+    assert_eq!(count_marks(&quorum), 0, "a single attempt leaves no mark");
     lock.try_read().await.unwrap().expect("readers share the lock").release().await.unwrap();
     let waiting = waiter(lock.writer());
-    eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
+    eventually("the writer leaves its mark", LONG, || count_marks(&quorum) == 3).await;
     assert!(lock.try_read().await.unwrap().is_none());
     waiting.abort();
-    eventually("cancelling removes the mark", SAFE_LEASE / 2, || marks(&quorum) == 0).await;
+    eventually("cancelling removes the mark", SAFE_LEASE / 2, || count_marks(&quorum) == 0).await;
     let waiting = waiter(lock.writer());
-    eventually("the writer leaves its mark", LONG, || marks(&quorum) == 3).await;
+    eventually("the writer leaves its mark", LONG, || count_marks(&quorum) == 3).await;
     // The failed attempt also releases the earlier .NET read lock, which has the same id.
     assert!(!run_as_dotnet(&quorum, READ));
     let write = within("the writer gets the lock", LONG, waiting).await.unwrap().unwrap();
@@ -67,7 +67,7 @@ async fn our_writer_waits_for_their_reader_and_keeps_new_ones_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn their_writer_waits_for_our_reader_and_keeps_new_ones_out() {
+async fn dotnet_writer_waits_for_our_reader_and_keeps_new_readers_out() {
     let (quorum, locks) = start().await;
     let lock = locks.rw_lock("c");
     let read = lock.read().await.unwrap();

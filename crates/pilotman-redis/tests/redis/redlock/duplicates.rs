@@ -1,4 +1,4 @@
-//! Tests that a server listed under two addresses gets only one vote, even without permission to read its run id.
+//! Tests that a server listed under two addresses gets only one vote, even if the user can't read its run id.
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Locks};
@@ -17,6 +17,7 @@ fn servers(count: usize) -> TestNodes {
     quorum
 }
 
+/// Returns a node that logs in as the user who can't run `INFO`.
 fn without_info(port: u16) -> RedisNode {
     at(port).username("job").password("secret")
 }

@@ -16,12 +16,13 @@ use crate::common::{LONG, at, eventually, ms};
 /// longer.
 pub(crate) const FAST_LIMIT: Duration = Duration::from_secs(1);
 
-/// Nodes that a test may break.
+/// Nodes that belong to one test, which is free to break them.
 pub(crate) struct TestNodes(pub(crate) Vec<Node>);
 
 /// Proxies between one client and the nodes.
 pub(crate) struct Proxies(pub(crate) Vec<Proxy>);
 
+/// Starts `count` nodes in parallel.
 pub(crate) fn start(count: usize, start_node: impl Fn(usize) -> Node + Send + Sync) -> Vec<Node> {
     let start_node = &start_node;
     thread::scope(|scope| {
@@ -185,7 +186,7 @@ impl Proxies {
     }
 }
 
-/// Returns all keys except the permanent ones.
+/// Returns all keys except those that outlive a lock, such as the membership record and the token counters.
 pub(crate) fn lock_keys(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
     let is_permanent = |key: &str| {
