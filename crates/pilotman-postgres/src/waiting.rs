@@ -258,8 +258,8 @@ fn wait_block(check: &str, mode: Mode) -> String {
     )
 }
 
-/// Returns the `DO` block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still has its
-/// helper locks.
+/// Returns the `DO` block that holds a place while it waits, for at most [`MAX_SLICES`] slices. A resumed wait still
+/// has its helper locks.
 ///
 /// The block's variables:
 /// - `ahead`: the place just ahead of this waiter's

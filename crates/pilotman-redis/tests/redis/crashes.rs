@@ -18,8 +18,8 @@ async fn shortest_lease_is_renewed_and_handed_off() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
-    // On a busy machine, such a short lease can really expire. The loss must then be reported before the next grant, and the
-    // test retries.
+    // On a busy machine, such a short lease can really expire. The loss must then be reported before the next grant,
+    // and the test retries.
     let (mut expired, start) = (0, Instant::now());
     loop {
         let guard = granted("ours", LONG, retrying_waiter(&lock(&ours))).await;
