@@ -88,8 +88,8 @@ impl Backend for MySqlBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
-        // The server normally notices a disconnect at once, but checks only once a second while that session is
-        // waiting.
+        // The server normally notices a disconnect at once, but while a session waits for a lock, the server checks its
+        // connection only once a second.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
         capabilities.force_release = true;

@@ -48,8 +48,8 @@ async fn describe_holder(session: &mut MySqlSession, id: u64) -> Result<Holder> 
         // This user may lack permission to see the sessions of others.
         _ => format!("connection {id}"),
     };
-    // The holder's labels are a connection attribute. Only the performance schema keeps those, and MariaDB turns it off
-    // by default.
+    // The holder's labels are a connection attribute. Only the performance schema keeps such attributes, and on MariaDB
+    // that schema is off by default.
     let sql = format!(
         "SELECT ATTR_VALUE FROM performance_schema.session_account_connect_attrs \
          WHERE PROCESSLIST_ID={id} AND ATTR_NAME='{LABELS_ATTRIBUTE}'"
@@ -69,7 +69,7 @@ async fn describe_holder(session: &mut MySqlSession, id: u64) -> Result<Holder> 
 async fn count_waiters_and_locks(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
     // MySQL shows names in lower case, and ignores case when it compares them.
     let name = if session.is_mariadb() { literal(name) } else { format!("LOWER({})", literal(name)) };
-    // The column's collation ignores accents, case and trailing spaces, which distinguish locks.
+    // Compare bytes: the column's collation ignores accents, case and trailing spaces, but these can distinguish locks.
     let has_name = format!("HEX(l.OBJECT_NAME)=HEX({name})");
     let sql = format!(
         "SELECT CAST(SUM({has_name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
@@ -79,7 +79,7 @@ async fn count_waiters_and_locks(session: &mut MySqlSession, name: &str, id: u64
     );
     let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?, is_on(row, 2)));
     match session.rows(&sql).await.ok().and_then(|rows| parse_counts(rows.first()?)) {
-        // The column truncates long names. If it doesn't list this one, the waiters are unknown.
+        // The column truncates long names. If no row has this lock's full name, the number of waiters is unknown.
         Some((waiters, held, is_listed)) if held > 0 => {
             (is_listed.then(|| usize::try_from(waiters).unwrap_or(usize::MAX)), Some(held))
         }

@@ -24,13 +24,13 @@ pub enum TlsMode {
     /// Encrypts if the server supports it, and accepts any certificate.
     #[default]
     Prefer,
-    /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks the certificate as
-    /// [`Self::VerifyFull`] does.
+    /// Requires encryption. If a certificate authority is set, checks the certificate as [`Self::VerifyFull`] does.
+    /// Otherwise accepts any certificate.
     Require,
     /// Requires encryption, and a certificate issued by a trusted authority for this host or [`MySql::tls_name`].
     VerifyFull,
-    /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, the certificate may be
-    /// for any host.
+    /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, the host name in the
+    /// certificate is not checked.
     VerifyCa,
 }
 
@@ -130,8 +130,8 @@ impl MySql {
         /// server. Default: none.
         database,
         /// Sets the name that the server shows for the sessions (`program_name` in
-        /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see it only on connections without
-        /// TLS, because the driver sends it too late on encrypted connections.
+        /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see the name only on connections
+        /// without TLS, because the driver sends it too late on encrypted connections.
         application_name,
         /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
         tls,
@@ -173,8 +173,8 @@ impl MySql {
         self
     }
 
-    /// Sets whether to accept a proxy. It must give each connection its own server session, always on the same server.
-    /// By default, a proxy is rejected if it is detected.
+    /// Sets whether to accept a proxy. The proxy must give each connection its own server session, always on the same
+    /// server. By default, a proxy is rejected if it is detected.
     pub fn trust_proxy(mut self, trust: bool) -> Self {
         self.trusts_proxy = trust;
         self

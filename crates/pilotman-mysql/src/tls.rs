@@ -12,7 +12,8 @@ pub(crate) fn certificate_check(mysql: &MySql) -> Result<CertificateCheck> {
         (TlsMode::Disable | TlsMode::Prefer, _) | (TlsMode::Require, false) => Ok(CertificateCheck::Nothing),
         (TlsMode::VerifyFull, _) | (TlsMode::Require, true) => Ok(CertificateCheck::AuthorityAndName),
         (TlsMode::VerifyCa, true) => Ok(CertificateCheck::Authority),
-        // Anybody can get a certificate from the system's authorities, so they prove nothing without a host name check.
+        // Anybody can get a certificate from the system's authorities, so such a certificate proves nothing without a
+        // host name check.
         (TlsMode::VerifyCa, false) => Err(Error::misconfigured("ssl-mode=verify-ca needs a certificate authority")
             .with_advice("set ca-file, or use ssl-mode=verify-identity")
             .no_effect(true)),

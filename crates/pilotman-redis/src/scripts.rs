@@ -99,7 +99,8 @@ const MUTEX_HAND_OFF: &str = include_str!("scripts/mutex_hand_off.lua");
 const SHARED_KEYS: &str = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
 const SHARED_HAND_OFF: &str = include_str!("scripts/shared_hand_off.lua");
 
-/// Defines the mutex scripts. `after` names a fast path that runs first, and `with` adds helper code.
+/// Defines the mutex scripts. `after` names a fast path that runs first, `with` adds helper code, and `batch` lists the
+/// parts of the batch script's fast path.
 macro_rules! mutex {
     ($($name:ident = $file:literal $(after $fast:literal)? $(with $more:ident)? $(, batch $batch:expr)?;)*) => {$(
         #[doc = concat!("`", $file, ".lua`.")]

@@ -29,8 +29,8 @@ async fn queue(server: &StandIn, tls: TlsMode) -> (Proxy, JoinHandle<Guard>) {
     (proxy, wait)
 }
 
-/// After three missed turns, the waiter assumes that early replies can't reach it, and requests a grant that doesn't
-/// expire.
+/// After three missed turns, the waiter assumes that the server's announcements don't reach it in time, and requests a
+/// grant that doesn't expire.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for four turns to expire"]
 async fn stopped_waiter_loses_its_turn_and_queues_again() {

@@ -1,4 +1,4 @@
-//! Tests how the two servers treat names.
+//! Tests how MariaDB and MySQL treat names.
 
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 
@@ -87,8 +87,8 @@ async fn inspect_shows_waiters_and_other_locks_of_the_session() {
     assert!(found.holders[0].owner.contains("user locker"), "{found:?}");
     // The application user can't see waiters.
     assert_eq!(app.inspect(&name, Primitive::Mutex).await.unwrap().waiters, None);
-    let broken = admin.force_release(&name, Primitive::Mutex).await.unwrap();
-    assert!(broken[0].owner.contains("1 other lock that"), "{broken:?}");
+    let ended = admin.force_release(&name, Primitive::Mutex).await.unwrap();
+    assert!(ended[0].owner.contains("1 other lock that"), "{ended:?}");
     crate::common::with_timeout("the loss is reported", first.lost()).await;
     crate::common::with_timeout("the loss is reported", second.lost()).await;
 }
@@ -110,7 +110,7 @@ async fn inspect_counts_only_waiters_for_the_same_name() {
         assert_eq!(waiters(&plain).await, Some(0));
         wait.abort();
         if port == mariadb() {
-            // The server lists only the first 64 characters.
+            // The server lists only the first 64 characters of a name, so the number of waiters is unknown.
             let long = unique(&"x".repeat(100));
             let _guard = admin.mutex(&long).acquire().await.unwrap();
             assert_eq!(waiters(&long).await, None);

@@ -84,6 +84,7 @@ async fn writers_that_acquire_many_names_deadlock() {
         done = one => vec![done.unwrap().0],
         done = two => vec![done.unwrap().0],
     };
+    // MariaDB reports a deadlock as 1213, and MySQL as 3058.
     let is_deadlock = |code| code == 1213 || code == 3058;
     assert!(
         results.iter().any(|result| matches!(result,

@@ -31,13 +31,15 @@ async fn waiter_with_an_at_sign_in_its_user_name_keeps_its_session() {
     }
 }
 
-/// A restarted server reuses connection ids, and shows all clients of its socket as `localhost`.
+/// A restarted server reuses connection ids, and shows all clients of its socket as `localhost`. So another client's
+/// session can look like the backend's old one.
 #[tokio::test]
 #[ignore = "long: restarts its own server"]
 async fn session_with_a_reused_id_is_not_killed() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let socket = server.socket().to_str().unwrap().to_owned();
-    // Withhold the password, so that the backend can't send `KILL` until another client has its old connection id.
+    // Withhold the password, so that the backend can't log in and send `KILL` until another client has been given the
+    // backend's old connection id.
     let (allow_login, is_allowed) = watch::channel(true);
     let (password_read, mut password_was_read) = watch::channel(());
     let locks = locks_with(MySql::host(&socket).unwrap().user(LOCKER).password_from(move || {
@@ -132,8 +134,8 @@ async fn wait_on_a_unix_socket_is_cancelled_with_kill() {
     }
 }
 
-/// A replica may reject the login. While the primary is down, that error must be retryable, so that callers keep
-/// trying.
+/// A replica might reject a login that the primary would accept. So while the primary is down, that error must be
+/// retryable, to keep callers trying.
 #[tokio::test]
 async fn refused_login_is_retryable_while_an_earlier_host_is_down() {
     for port in server_ports() {

@@ -46,7 +46,7 @@ async fn cancelled_wait_leaves_no_lock() {
         }
         guard.release().await.unwrap();
         assert_eq!(admin.count_lock_rows(&name, "GRANTED").await, 0);
-        // The session is still usable, and the request that ended the wait affects no later statement.
+        // The session is still usable, and the `KILL` that ended the wait affects no later statement.
         for _ in 0..20 {
             other.mutex(&name).try_acquire().await.unwrap().expect("it is free").release().await.unwrap();
         }
@@ -155,7 +155,7 @@ async fn wait_continues_after_a_kill() {
 
 /// MariaDB logs a warning for each connection that closes without a logout.
 #[tokio::test]
-async fn short_connections_log_out() {
+async fn short_lived_connections_log_out() {
     async fn status(admin: &mut SqlSession, name: &str) -> u64 {
         let sql = format!("SELECT VARIABLE_VALUE FROM information_schema.GLOBAL_STATUS WHERE VARIABLE_NAME='{name}'");
         admin.number(&sql).await

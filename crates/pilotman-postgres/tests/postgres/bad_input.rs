@@ -72,7 +72,7 @@ async fn certificate_check_follows_the_tls_mode() {
     }
     let error = locks(by_name().tls(TlsMode::VerifyFull).ca("no PEM")).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["PEM"]);
-    // Both the lock and the cancel request use TLS.
+    // The wait times out and is cancelled, so the cancel request must work over TLS too.
     let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&trusted_ca)), locks(by_name().ca(&trusted_ca)));
     let guard = one.mutex("m").acquire().await.unwrap();
     two.check().await.unwrap();
@@ -86,7 +86,7 @@ async fn standby_is_refused_or_skipped() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
     let error = locks(options_for_port(standby.port())).mutex("m").acquire().await.unwrap_err();
-    // The standby may be promoted soon.
+    // The error is retryable, because the standby might be promoted soon.
     assert_error(&error, ErrorKind::Unavailable, &["standby", "primary"]);
     assert!(error.is_retryable());
     let hosts = [standby.port(), primary.port()].map(|port| format!("127.0.0.1:{port}"));
@@ -203,6 +203,7 @@ async fn names_are_case_sensitive_unless_they_are_keys() {
     lower.release().await.unwrap();
     guard.release().await.unwrap();
     let user = client(server.port()).await;
+    // This name is 123456789 in hexadecimal.
     let guard = one.mutex("00000000075bcd15").acquire().await.unwrap();
     let acquired = crate::common::value(&user, "select pg_try_advisory_lock(123456789)").await;
     assert_eq!(acquired.as_deref(), Some("f"));

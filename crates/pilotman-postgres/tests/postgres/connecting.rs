@@ -82,6 +82,8 @@ async fn unusual_server_certificates_are_accepted_or_refused_as_documented() {
     openssl(&directory, "req -x509 -key key -subj /CN=elsewhere -days 2 -out authority");
     openssl(&directory, "x509 -req -in request -CA ca -CAkey cakey -CAcreateserial -extfile leaf -days 2 -out unnamed");
     let read = |name: &str| std::fs::read(directory.join(name)).unwrap();
+    // "version1" is a self-signed X.509 version 1 certificate. "authority" is self-signed, marked as a CA, and for
+    // another host. "unnamed" is issued by "ca" and has no alternative names.
     // Each case: the server's certificate, the trusted certificate, and whether verification should succeed.
     for (certificate, trusted, is_accepted) in [
         ("version1", "version1", true),
@@ -163,7 +165,7 @@ async fn error_mentions_missing_client_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn server_limits_retransmissions_to_a_vanished_client() {
     let server = Cluster::start(&[]).unwrap();
-    // The trigger runs in the backend's session when it creates the sequence.
+    // The first fenced acquire creates the token sequence. That fires this trigger in pilotman's own session.
     let sql = "create table seen(setting text);\
                create function note() returns event_trigger language plpgsql as \
                $$begin insert into seen values(current_setting('tcp_user_timeout'));end$$;\
@@ -233,7 +235,7 @@ fn host_option_may_be_a_list() {
     assert_eq!(parsed("postgres:///db?host=a,::1&port=6"), parsed("postgres://a:6,[::1]:6/db"));
 }
 
-/// With TLS 1.3, the server's alert arrives after the handshake.
+/// With TLS 1.3, the alert that rejects the client's certificate arrives after the handshake.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: starts its own server"]
 async fn rejected_client_certificate_is_a_misconfiguration() {
@@ -250,7 +252,8 @@ async fn rejected_client_certificate_is_a_misconfiguration() {
     locks(options).check().await.expect("the client should fall back to plaintext, as libpq does");
 }
 
-/// `localhost` often has an IPv6 address on which nothing listens. That error must not hide a refused login.
+/// `localhost` often has an IPv6 address on which nothing listens. The error from that address must not hide a refused
+/// login at another address.
 #[tokio::test]
 async fn address_without_a_listener_does_not_make_a_refused_login_retryable() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());

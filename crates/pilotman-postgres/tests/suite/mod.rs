@@ -11,7 +11,7 @@ use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{Shared, is_skipped, shared};
 use tokio::runtime::Runtime;
 
-/// The maximum number of concurrent runs. Each has its own database.
+/// The maximum number of cases that run at once. Each run has its own database.
 const MAX_RUNS: i64 = 64;
 
 /// Where a run keeps its locks: `<server or pooler port>/<database>/<server port>`.
@@ -23,7 +23,8 @@ struct Namespace<'a> {
 
 impl<'a> Namespace<'a> {
     fn parse(namespace: &'a str) -> Self {
-        // Before it starts a server, the suite only reads the backend's capabilities, so dummy values are enough.
+        // Until a server has started, there is no real namespace. The suite then only reads the backend's capabilities,
+        // so dummy values are enough.
         match *namespace.split('/').collect::<Vec<_>>() {
             [port, database, server] => Self { port, database, server: server.parse().unwrap_or(1) },
             _ => Self { port: "1", database: DATABASE, server: 1 },

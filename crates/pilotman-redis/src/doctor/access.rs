@@ -35,16 +35,17 @@ fn is_open(user: &Value) -> Option<bool> {
     Some(has_flag("on") && has_flag("nopass") && !denies_all)
 }
 
+/// Reports an unencrypted connection, and a default user that needs no password. A `None` argument means unknown.
 pub(super) fn check(
-    tls: Option<bool>,
+    uses_tls: Option<bool>,
     login: Option<&Login>,
     server_info: &ServerInfo,
     default_open: Option<bool>,
     ips: &[IpAddr],
 ) -> Vec<Finding> {
-    let local = ips.iter().all(IpAddr::is_loopback) && !ips.is_empty();
+    let is_local = ips.iter().all(IpAddr::is_loopback) && !ips.is_empty();
     let mut findings = Vec::new();
-    if !local && tls == Some(false) {
+    if !is_local && uses_tls == Some(false) {
         findings.push(
             Finding::note(
                 "tls",
@@ -56,7 +57,7 @@ pub(super) fn check(
     // If this client needed no password, others need none either.
     let anonymous = login.map(|login| !login.password && login.user.as_deref().is_none_or(|user| user == "default"));
     let open = default_open.or(anonymous.filter(|anonymous| *anonymous));
-    if open == Some(true) && (!local || accepts_remote_clients(server_info)) {
+    if open == Some(true) && (!is_local || accepts_remote_clients(server_info)) {
         findings.push(
             Finding::warning(
                 "default-user",
@@ -74,8 +75,9 @@ fn accepts_remote_clients(server_info: &ServerInfo) -> bool {
     let (Some(bind), Some("no")) = (server_info.setting("bind"), server_info.setting("protected-mode")) else {
         return false;
     };
-    let local = |address: &str| address.trim_start_matches('-').parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    !bind.split_whitespace().all(local) || bind.trim().is_empty()
+    let is_loopback =
+        |address: &str| address.trim_start_matches('-').parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    !bind.split_whitespace().all(is_loopback) || bind.trim().is_empty()
 }
 
 #[cfg(test)]
@@ -106,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_server_may_be_open_to_others() {
+    fn bind_and_protected_mode_decide_whether_remote_clients_are_accepted() {
         for (bind, protected, reachable) in [
             ("127.0.0.1 -::1", "no", false),
             ("* -::*", "no", true),

@@ -104,6 +104,7 @@ fn clocks(nodes: &[(String, Facts)]) -> Option<Finding> {
     for (at, (name, one)) in offsets.iter().enumerate() {
         for (other_name, other) in offsets[at + 1..].iter().filter(|(other_name, _)| other_name != name) {
             let apart = one.ahead.saturating_sub(other.ahead).saturating_abs();
+            // The clocks differ by at least this much, even if both measurements are off by their whole margin.
             let min_offset = apart.saturating_sub(one.margin.saturating_add(other.margin)).max(0);
             let (ahead, behind) = if one.ahead >= other.ahead { (*name, *other_name) } else { (*other_name, *name) };
             if largest.is_none_or(|(largest, ..)| min_offset > largest) {
@@ -186,7 +187,7 @@ mod tests {
             facts.servers[0].ips.push("fd00::1".parse().unwrap());
         }
         assert_eq!(found(&dual_stack), [("same-machine", Warning), ("clock-difference", Fine)]);
-        // The primaries of one cluster have one vote, so they may share a machine.
+        // The primaries of one cluster have one vote between them, so sharing a machine is not reported.
         let mut cluster = node("a", "10.0.0.1", "1", "7", 0);
         cluster.1.servers.extend(node("", "10.0.0.1", "2", "7", 0).1.servers);
         assert_eq!(found(&[cluster]), []);

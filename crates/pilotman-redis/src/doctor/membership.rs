@@ -24,7 +24,7 @@ pub(super) struct Record {
     text: String,
     /// The time on the server's clock, since the epoch.
     now: Duration,
-    /// The server's current run id, if the user may read it.
+    /// The server's current run id, if the user has permission to read it.
     run_id: Option<String>,
 }
 
@@ -45,7 +45,8 @@ impl Record {
         }))
     }
 
-    /// Returns whether the node may have voted. Until then, its record is missing or has a nonce.
+    /// Returns whether the node might have voted. A node that was never used has no record, or a record whose nonce
+    /// (the sixth field) is not 0.
     fn was_used(&self) -> bool {
         self.text.split('|').nth(5) == Some("0")
     }
@@ -62,7 +63,7 @@ impl Membership<'_> {
         records.iter().filter_map(|(name, record)| Some(check(record)?.at(*name))).collect()
     }
 
-    /// Returns the warning for a loss of locks that no client has noticed yet.
+    /// Returns a warning that the node might have lost locks, and that no client has quarantined it yet.
     fn pending_quarantine(&self, cause: &str) -> Option<Finding> {
         self.quarantine.then(|| {
             let message = format!("this node {cause}, so the next client will quarantine it for the longest lease");
@@ -72,6 +73,7 @@ impl Membership<'_> {
     }
 
     fn report(&self, record: &Record) -> Option<Finding> {
+        // The fields start with: set, run id, end of the quarantine, longest lease, last use.
         let (fields, now): (Vec<_>, _) = (record.text.split('|').collect(), record.now);
         let time = |at: usize| fields.get(at)?.parse().ok().map(Duration::from_millis);
         let (quarantine_left, longest, last_use) = (time(2)?.saturating_sub(now), time(3)?, time(4)?);
@@ -85,7 +87,7 @@ impl Membership<'_> {
             let message = format!("this node is in use with a longest lease of {longest:?}, so it won't vote");
             return Some(Finding::problem("membership", message).advice("give all programs the same longest-lease"));
         }
-        // A client that may not read the run id records `-`.
+        // The record has `-` if the client that wrote it lacked permission to read the run id.
         let has_other_run_id = fields[1] != "-" && record.run_id.as_ref().is_some_and(|run_id| run_id != fields[1]);
         if fields[0] == self.set && has_other_run_id {
             return self.pending_quarantine("was restarted or promoted");

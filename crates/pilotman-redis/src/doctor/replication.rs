@@ -8,7 +8,7 @@ use crate::failure::code;
 use crate::node::ServerConnection;
 
 /// How long a replica may go without reporting its offset. A healthy one reports every second.
-const SILENT_SECONDS: u64 = 5;
+const SILENCE_LIMIT_SECONDS: u64 = 5;
 const LARGE_LAG_BYTES: u64 = 1024 * 1024;
 
 /// One replica, as its primary sees it.
@@ -34,8 +34,9 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> 
     findings
 }
 
-/// Verifies a fine `min-replicas` finding by a write that changes nothing. `INFO` tells how many replicas are in sync,
-/// but only `CONFIG GET` tells how many the server requires.
+/// If the `min-replicas` finding is `Fine`, tests it with a write that changes nothing. The finding can be wrong:
+/// `INFO` tells how many replicas are in sync, but only `CONFIG GET`, which can be refused, tells how many are
+/// required.
 pub(super) async fn verify_min_replicas(setup: Setup<'_>, connection: &ServerConnection, findings: &mut [Finding]) {
     let Some(finding) =
         findings.iter_mut().find(|found| (found.about, found.severity) == ("min-replicas", Severity::Fine))
@@ -81,7 +82,7 @@ fn replicas(server_info: &ServerInfo) -> Vec<Replica> {
 /// Reports whether `wait-replicas` can be met, and what a failover loses.
 fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
     let wanted = usize::try_from(setup.replicas()).unwrap_or(usize::MAX);
-    let number = count(online, "replica");
+    let online_text = count(online, "replica");
     if online < wanted {
         return Finding::problem(
             "replicas",
@@ -97,13 +98,13 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
         return match online - wanted {
             0 => Finding::note(
                 "replicas",
-                format!("each lock waits for all {number}: if one fails, no lock can be acquired"),
+                format!("each lock waits for all {online_text}: if one fails, no lock can be acquired"),
             )
             .advice("another replica keeps locks available, but a failover to it can lose them"),
             others => Finding::note(
                 "replicas",
                 format!(
-                    "{number} are connected and each lock waits for {wanted}: a failover to {} can lose \
+                    "{online_text} are connected and each lock waits for {wanted}: a failover to {} can lose \
                      the most recent locks",
                     if others == 1 { "the other one".to_owned() } else { format!("one of the {others} others") }
                 ),
@@ -149,7 +150,7 @@ fn lagging(replica: &Replica) -> Option<Finding> {
     let Replica { server, online, silent_seconds, lag_bytes } = replica;
     let message = match () {
         () if !online => format!("the replica {server} is connected, but not in sync yet"),
-        () if *silent_seconds >= SILENT_SECONDS => {
+        () if *silent_seconds >= SILENCE_LIMIT_SECONDS => {
             format!("the replica {server} has been silent for {silent_seconds} s")
         }
         () if *lag_bytes >= LARGE_LAG_BYTES => format!("the replica {server} is {} behind", memory::size(*lag_bytes)),

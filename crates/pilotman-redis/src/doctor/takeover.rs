@@ -59,6 +59,7 @@ fn unreadable_clock(why: &str) -> Finding {
 
 fn compare_with_primary(primary: Offset, replica: Offset) -> Finding {
     let replica_ahead = replica.ahead.saturating_sub(primary.ahead);
+    // The clocks differ by at least this much, even if both measurements are off by their whole margin.
     let min_offset =
         replica_ahead.saturating_abs().saturating_sub(primary.margin.saturating_add(replica.margin)).max(0);
     let (direction, harm) = match replica_ahead {

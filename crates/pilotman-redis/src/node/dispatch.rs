@@ -41,7 +41,7 @@ impl Dispatcher {
         self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD && !self.lender.as_ref().is_some_and(Lender::is_lent)
     }
 
-    /// Sends a command after all earlier ones for the same lock.
+    /// Sends a command. It never overtakes an earlier command for the same lock.
     pub(super) async fn send(&self, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
         self.notify_lender();
         let _pending = batch.map(|_| self.count_pending());
@@ -51,7 +51,7 @@ impl Dispatcher {
         exchange(&self.connection, cmd).await
     }
 
-    /// Sends a pipeline. It may overtake queued requests, so it must be the first request of its attempt.
+    /// Sends a pipeline. It can overtake queued requests, so it must be the first request of its attempt.
     pub(super) async fn pipeline(&self, commands: &Pipeline) -> RedisResult<Vec<Value>> {
         self.notify_lender();
         self.connection.clone().send_packed_commands(commands, 0, commands.len()).await

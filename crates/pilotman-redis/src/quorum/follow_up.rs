@@ -11,8 +11,8 @@ use super::lock::{NodeSet, bit};
 use super::nodes::Quorum;
 use super::renew;
 
-/// The maximum number of follow-up rounds. One round fills a node and the next confirms it. Regular renewals do the
-/// rest.
+/// The maximum number of follow-up rounds. A node needs two: one to fill it, and one to confirm that it has the hold.
+/// After the last round, regular renewals fill any remaining nodes.
 const MAX_ROUNDS: u8 = 3;
 
 /// Schedules a follow-up, which only runs if the hold still exists after [`BATCH_DELAY`].
@@ -43,18 +43,18 @@ async fn start_due_follow_ups(quorum: &Arc<Quorum>) -> bool {
     drop(new_holds);
     let add_if_connected =
         |all: NodeSet, index: usize| if quorum.members[index].node.is_connected() { all | bit(index) } else { all };
-    let nodes = (0..quorum.members.len()).fold(0, add_if_connected);
+    let connected = (0..quorum.members.len()).fold(0, add_if_connected);
     let due = due.into_iter().filter_map(|new| Some((new.hold.upgrade()?, new.rounds)));
-    let due: Vec<_> = due.filter(|(hold, _)| !hold.is_complete(nodes)).collect();
+    let due: Vec<_> = due.filter(|(hold, _)| !hold.is_complete(connected)).collect();
     if !due.is_empty() {
         let task_quorum = quorum.clone();
-        // A hung node must not delay later holds.
-        quorum.background.run(async move { fill_all(&task_quorum, due, nodes).await });
+        // Use a separate task, so that a hung node doesn't delay the follow-ups of later holds.
+        quorum.background.run(async move { fill_all(&task_quorum, due, connected).await });
     }
     has_more
 }
 
-async fn fill_all(quorum: &Arc<Quorum>, due: Vec<(Arc<QuorumHold>, u8)>, nodes: NodeSet) {
+async fn fill_all(quorum: &Arc<Quorum>, due: Vec<(Arc<QuorumHold>, u8)>, connected: NodeSet) {
     let holds: Vec<_> = due.iter().map(|(hold, _)| hold.clone()).collect();
     for (hold, renewed) in holds.iter().zip(renew::renew(quorum, &holds).await) {
         if matches!(renewed, Ok(Renewal::Gone(_))) {
@@ -62,7 +62,7 @@ async fn fill_all(quorum: &Arc<Quorum>, due: Vec<(Arc<QuorumHold>, u8)>, nodes: 
         }
     }
     let now = quorum.now();
-    let unfinished = due.into_iter().filter(|(hold, rounds)| rounds + 1 < MAX_ROUNDS && !hold.is_complete(nodes));
+    let unfinished = due.into_iter().filter(|(hold, rounds)| rounds + 1 < MAX_ROUNDS && !hold.is_complete(connected));
     schedule_all(
         quorum,
         unfinished.map(|(hold, rounds)| NewHold { hold: Arc::downgrade(&hold), since: now, rounds: rounds + 1 }),

@@ -28,8 +28,8 @@ struct NodeView {
 }
 
 /// Runs a script on all nodes. Returns their replies, or an error with the votes if no majority replied.
-/// Once a majority has replied, `is_decided` gets those replies and the number of pending ones, and returns whether the
-/// outcome is certain.
+/// Once a majority has replied, `is_decided` is called with the replies so far and the number of pending ones. It
+/// returns whether the outcome is certain.
 async fn run_on_all_nodes(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
@@ -101,20 +101,20 @@ fn parse_view(kind: Kind, value: &Value) -> Option<NodeView> {
 }
 
 /// Returns the holds that at least `needed` nodes have, each with its largest token and earliest start.
-fn holds_with_quorum(needed: usize, view: impl IntoIterator<Item = (String, Holder)>) -> Vec<(String, Holder)> {
+fn holds_with_quorum(needed: usize, holds: impl IntoIterator<Item = (String, Holder)>) -> Vec<(String, Holder)> {
     let mut holders: BTreeMap<String, Vec<Holder>> = BTreeMap::new();
-    for (name, holder) in view {
+    for (name, holder) in holds {
         holders.entry(name).or_default().push(holder);
     }
     let mut found = Vec::new();
     for (name, mut copies) in holders.into_iter().filter(|(_, copies)| copies.len() >= needed) {
-        let mut left: Vec<_> = copies.iter().filter_map(|holder| holder.remaining).collect();
-        // The hold lasts as long as a quorum of its grants.
-        left.sort_unstable_by(|a, b| b.cmp(a));
+        let mut times_left: Vec<_> = copies.iter().filter_map(|holder| holder.remaining).collect();
+        // The hold lasts until fewer than `needed` grants remain, so the `needed`-th longest time is the hold's.
+        times_left.sort_unstable_by(|a, b| b.cmp(a));
         let token = copies.iter().filter_map(|holder| holder.token).max();
         let since = copies.iter().filter_map(|holder| holder.since).min();
         let Some(mut holder) = copies.pop() else { continue };
-        holder.remaining = left.get(needed - 1).copied();
+        holder.remaining = times_left.get(needed - 1).copied();
         holder.token = token;
         holder.since = since;
         found.push((name, holder));
@@ -171,11 +171,11 @@ pub(super) async fn force_release(
     if holders.is_empty() {
         return Ok(Vec::new());
     }
-    let proposed = quorum.median_time().to_string();
+    let proposed_token = quorum.median_time().to_string();
     let arguments = |index: usize| {
         let publish = quorum.members[index].node.publish_command().to_owned();
         let names = holders.iter().map(|(name, _)| name.clone());
-        [proposed.clone(), publish, lock.keys[index].channels.clone()].into_iter().chain(names).collect()
+        [proposed_token.clone(), publish, lock.keys[index].channels.clone()].into_iter().chain(names).collect()
     };
     let values = run_on_all_nodes(quorum, lock, &lock.scripts().force_release, arguments, |_, _| true).await?;
     if let Some(unexpected) = values.iter().find(|value| !matches!(value, Value::Array(_))) {

@@ -10,7 +10,7 @@ for i = 1, #KEYS / 2 do
   local holders, member = KEYS[2 * i - 1], ARGV[i + 1]
   local expires_at = redis.pcall('ZSCORE', holders, member)
   if type(expires_at) == 'string' and expires_at + 0 > now then
-    -- A server that is out of memory still allows PEXPIRE, and after one write it allows all others in the script.
+    -- A server that is out of memory still allows PEXPIRE, and after that write it allows the script's other writes.
     for _, key in ipairs({holders, KEYS[2 * i]}) do
       redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), lease))
     end

@@ -1,6 +1,6 @@
 -- Returns the value of a mutex for display. Another program's value may be private data or the secret that releases its
--- lock, so only its kind ('lock' or 'data') and part of its hash are shown. It counts as a lock if it expires or looks
--- like a random token.
+-- lock, so only its kind ('lock' or 'data') and part of its hash are shown. Such a value counts as a lock if it
+-- expires or looks like a random id. `left` is the key's PTTL.
 local function shown(value, left)
   if string.match(value, '^pm:%x+:%d+:%d+:') or string.match(value, '^pq:%x+:%d+:') then return value end
   local four = '%x%x%x%x'

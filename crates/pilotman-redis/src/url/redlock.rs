@@ -169,7 +169,7 @@ mod tests {
         Ok(quorum)
     }
 
-    /// Compares the `Debug` output of the parsed and the typed options.
+    /// Asserts that the URL `text` sets the same options as `quorum`, by comparing their `Debug` output.
     #[track_caller]
     fn assert_parses(text: &str, quorum: Redlock) {
         assert_eq!(format!("{:?}", read(text).unwrap()), format!("{quorum:?}"), "{text}");

@@ -36,7 +36,7 @@ async fn cancelled_acquire_leaves_nothing() {
     let mutex = locks.mutex("m");
     let attempt = tokio::spawn(async move { mutex.acquire_timeout(ms(500)).await });
     eventually("the server has granted the lock", LONG, || get(&node, "m").is_some()).await;
-    // Hold back the release too.
+    // Also hold back the release that the client sends when the attempt times out.
     proxy.requests(Flow::Hold);
     assert!(attempt.await.unwrap().is_err());
     assert!(get(&node, "m").is_some());

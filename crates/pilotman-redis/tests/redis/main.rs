@@ -1,4 +1,5 @@
-//! Tests the Redis backend with faulty servers, networks and other programs. Each test has its own server.
+//! Tests the Redis backend with faulty servers, faulty networks, and other programs that use the same keys. Each test
+//! has its own server.
 #![cfg(target_os = "linux")]
 
 mod common;

@@ -15,7 +15,7 @@ use crate::node::Live;
 use crate::waiting::within;
 
 impl Quorum {
-    /// Fails if another node is the same server. A success is cached for the life of the connection.
+    /// Fails if another node is the same server as node `index`. A success is cached for the life of the connection.
     pub(in crate::quorum) async fn ensure_distinct(&self, index: usize, live: &Live) -> Result<()> {
         let member = &self.members[index];
         if member.is_distinct(live) {
@@ -49,6 +49,8 @@ impl Quorum {
         node.command(redis::cmd("SUBSCRIBE").arg(channel(index))).await?;
         let counts = node.command(redis::cmd("PUBSUB").arg("NUMSUB").arg(channels)).await?;
         let subscribed = first_subscribed(&counts).ok_or_else(|| unexpected_reply("PUBSUB NUMSUB", &counts))?;
+        // Another node is the same server if its channel has a subscriber here. An equal run id counts too, if that
+        // node is listed earlier or is connected.
         let is_same = |&(nth, other): &(usize, usize)| {
             let member = &self.members[other];
             subscribed == Some(nth) || member.has_run_id(&live.run_id) && (other < index || member.node.is_connected())

@@ -1,6 +1,6 @@
 -- The reader-writer lock of the .NET library DistributedLock. READERS is a set of ids. WRITER is the id of the writer,
 -- with a suffix (the *mark*) while it waits for the readers. Our ids are <mode>:pm:<id>, or <mode>:pq:<id> on a quorum.
--- DETAILS has <token>:<owner> for each of them.
+-- DETAILS maps each of our ids to <token>:<owner>.
 
 -- Both libraries always set an expiry, so a key without one is application data, not a lock.
 if redis.call('PTTL', READERS) == -1 or redis.call('PTTL', WRITER) == -1 then

@@ -1,4 +1,4 @@
--- The layout of .NET's reader-writer lock (see dotnet/rw.lua). Our queue exists beside it, and .NET ignores that queue.
+-- The layout of .NET's reader-writer lock (see dotnet/rw.lua), plus our own queue, which .NET ignores.
 local function is_ours(id) return string.find(id, '^[rw]:pq:') end
 
 local function key_of(member) return is_reader(member) and READERS or WRITER end
@@ -10,7 +10,7 @@ local function blocking_writer()
   if writer and not (is_ours(writer) and is_waiting_writer(writer)) then return writer end
 end
 
--- A waiting writer keeps new .NET readers out. Its mark expires if it dies.
+-- A waiting writer keeps new .NET readers out. If the writer dies, its mark expires.
 function on_wait(member, ms)
   if is_reader(member) then return end
   local writer = redis.call('GET', WRITER)

@@ -1,5 +1,5 @@
--- Grants the lock on one more node to a holder that has a quorum. If another client holds the lock on this node, the
--- holder waits at the front of the queue until that client gives up its grant.
+-- Grants the lock on this node to a caller that already holds it on a quorum of nodes. If this node has granted the
+-- lock to another client, the caller waits at the front of the queue until that client gives up its grant.
 -- ARGV: the first seven arguments of acquire.lua, then queue entry, token, request number
 -- Returns {-1} if the membership record doesn't match, {1} if granted, {0} if queued.
 local member, lease, entry = ARGV[3], tonumber(ARGV[5]), ARGV[8]

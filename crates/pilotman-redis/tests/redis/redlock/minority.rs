@@ -12,7 +12,7 @@ use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, queued};
 
 const LEASE: Duration = Duration::from_secs(6);
-/// A longer stall of this process may let a lease expire.
+/// If this process stalls for longer than this, a lease might expire.
 const MAX_STALL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy)]
@@ -41,10 +41,10 @@ async fn trial(nth: u64) -> Option<String> {
     let is_contended = nth.is_multiple_of(2);
     let mutex = locks.mutex("m").lease(LEASE);
     let guard = if is_contended {
-        let before = others.mutex("m").acquire().await.unwrap();
+        let previous_guard = others.mutex("m").acquire().await.unwrap();
         let next = waiter(&mutex);
         queued(&quorum.0[0], "m", 1).await;
-        before.release().await.unwrap();
+        previous_guard.release().await.unwrap();
         granted("the lock is handed off", LONG, next).await
     } else {
         mutex.acquire().await.unwrap()
@@ -95,14 +95,14 @@ async fn trials(all: std::ops::Range<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_that_fails_at_any_moment_costs_no_hold() {
+async fn hold_survives_when_a_minority_fails_at_any_moment() {
     trials(0..4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 200 trials with five nodes each"]
-async fn a_minority_that_fails_at_any_moment_costs_no_hold_in_200_trials() {
-    if !run_isolated(module_path!(), "a_minority_that_fails_at_any_moment_costs_no_hold_in_200_trials") {
+async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials() {
+    if !run_isolated(module_path!(), "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials") {
         return;
     }
     for batch in 0..40 {
