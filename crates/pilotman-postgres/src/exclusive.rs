@@ -1,4 +1,4 @@
-//! The fast path for exclusive locks: one statement for a single lock or for a batch, prepared once it is used often.
+//! The fast path for exclusive locks: one statement for a single lock or for a batch. Frequent statements are prepared.
 
 use pilotman_session::CachedStatement;
 use tokio_postgres::types::ToSql;
@@ -24,7 +24,7 @@ impl KeyFunction {
         Self { name, for_big_key, for_key_pair, for_batch }
     }
 
-    /// Returns the statement that calls the function for each key, with one row for each.
+    /// Returns the statement that calls the function for each key. Its result has one row per key.
     pub(crate) fn sql(&self, keys: &[PostgresKey]) -> String {
         if let [key] = keys {
             return format!("select {}({})", self.name, key.arguments());

@@ -38,8 +38,8 @@
 //!
 //! # Rows that hold the token themselves
 //!
-//! A row that is only written under one lock doesn't need `pilotman_fence`. Add two columns to the row's own table
-//! instead:
+//! A row that is always written under the same lock doesn't need `pilotman_fence`. Add two columns to the row's own
+//! table instead:
 //!
 //! ```sql
 //! ALTER TABLE invoices
@@ -86,8 +86,8 @@ CREATE TABLE IF NOT EXISTS pilotman_fence (
 /// Stores a fence, unless a newer one is stored. Run it first in the transaction.
 ///
 /// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and
-/// [`token`](Fence::token) as `bigint`. It affects one row if the transaction may write, and none if it must be rolled
-/// back.
+/// [`token`](Fence::token) as `bigint`. The statement affects one row if the transaction is allowed to write, and none
+/// if the transaction must be rolled back.
 pub const ADMIT: &str = "\
 INSERT INTO pilotman_fence AS seen (lock_name, source, epoch, token) VALUES ($1, $2, $3, $4)
 ON CONFLICT (lock_name, source) DO UPDATE SET epoch = excluded.epoch, token = excluded.token
@@ -125,8 +125,9 @@ pub async fn create_table(client: &Client) -> Result<()> {
 /// Lets this transaction write, unless a newer holder of the lock has written in this database before. Call it first in
 /// the transaction, before the reads that the write depends on.
 ///
-/// It waits for open transactions that are fenced by the same lock. A process that is paused in the middle of its
-/// transaction blocks the others. Set `idle_in_transaction_session_timeout` for the writers to limit that.
+/// This function waits for open transactions that are fenced by the same lock. So a process that is paused in the
+/// middle of its transaction blocks the others. To limit that delay, set `idle_in_transaction_session_timeout` for the
+/// writers.
 ///
 /// # Errors
 ///

@@ -162,7 +162,8 @@ async fn open_stream(
     Ok(Connected { stream: Box::new(connected.map_err(refused)?), address, encrypted: true })
 }
 
-/// Returns whether the next bytes are `text`. Stops at the first difference, because a shorter reply may never end.
+/// Returns whether the next bytes are `text`. Stops at the first difference, because after a shorter reply, a further
+/// read could wait forever.
 async fn continues_with(stream: &mut TcpStream, text: &[u8]) -> bool {
     for expected in text {
         if stream.read_u8().await.ok() != Some(*expected) {
@@ -254,11 +255,11 @@ impl KeyRecorder {
 /// Scans the server's messages for the session key. Each message has a type, a length and a body.
 #[derive(Default)]
 struct KeyScanner {
-    /// The bytes read so far of the current message's header, followed by the key if the message has one.
+    /// The start of the current message, as far as it has been read: its header, then the key if it has one.
     head: Vec<u8>,
     /// How many bytes of the current message remain to be skipped.
     skip: usize,
-    /// Whether that message is an error.
+    /// Whether the current message is an error.
     is_error: bool,
 }
 
@@ -280,7 +281,7 @@ impl KeyScanner {
             self.skip -= skipped;
             let (message, rest) = bytes.split_at_mut(skipped);
             if self.is_error && std::str::from_utf8(message).is_err() {
-                // Before the login, the server uses its own encoding, which the driver can't read.
+                // Before the login, the server writes errors in its own encoding, but the driver reads only UTF-8.
                 message.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
             }
             bytes = rest;

@@ -15,8 +15,8 @@
 //! }
 //! ```
 //!
-//! The newest fence of each lock is kept beside the data, in a separate key: the *record* (see [`record_key`]). It
-//! covers all keys that are written under the lock.
+//! The newest fence of each lock is kept beside the data, in a separate key: the *record* (see [`record_key`]). One
+//! record covers all keys that are written under the lock.
 //!
 //! **In a cluster**, the record and the data must share a hash slot, so use the lock name as each key's hash tag, as
 //! above. Outside a cluster, any key will do, except the lock's own key, which by default is the lock name.
@@ -95,7 +95,7 @@ pub async fn set(
 ///
 /// # Cancel safety
 ///
-/// A command that was sent may still run. The fence doesn't change whether a retry is safe.
+/// A command that was sent may still run. A retry is safe only if it would be safe without the fence.
 ///
 /// # Cost
 ///
@@ -139,7 +139,7 @@ pub async fn query<T: FromRedisValue>(
             let recorded =
                 text(1).and_then(|epoch| epoch.parse().ok()).zip(text(2).and_then(|token| token.parse().ok()));
             let (epoch, token) = recorded.ok_or_else(|| unexpected_reply(&reply))?;
-            // The script found a newer fence, so this check fails too.
+            // The script found a newer fence, so this returns the `Stale` error.
             fence.ensure_current(epoch, token)?;
             Err(unexpected_reply(&reply))
         }

@@ -100,7 +100,7 @@ impl Pushes {
                 if let Some(on_lost) = self.on_lost.get() {
                     on_lost(id);
                 }
-                // The waiter might not have read the grant yet, and must not trust it now.
+                // The waiter's mailbox may still contain the grant for this hold, which is no longer valid.
                 self.deliver(id, |mail| mail.must_query = true);
             }
             _ => {}

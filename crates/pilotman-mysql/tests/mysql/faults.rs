@@ -101,7 +101,7 @@ async fn sessions_that_ended_while_idle_are_replaced() {
     let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
     let (other, name, mut admin) = (crate::common::locks(port), unique("idle"), SqlSession::admin(port).await);
     for is_contended in [false, true] {
-        // Each wait takes a session, and all stay open for a while.
+        // Each wait opens a session, which stays open for a while after the wait has ended.
         let mut taken = Vec::new();
         let mut waiting = Vec::new();
         for number in 0..6 {

@@ -8,6 +8,7 @@ use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_port
 /// `[name, physical name]`; the physical name is omitted if it equals the name.
 #[test]
 fn names_match_the_dotnet_library() {
+    // The port doesn't matter, because this test never connects.
     let locks = locks(1);
     for line in include_str!("../dotnet-names.jsonl").lines() {
         let row: Vec<String> = serde_json::from_str(line).unwrap();
@@ -38,7 +39,7 @@ async fn physical_name_selects_the_lock_of_a_migration_tool() {
 }
 
 #[tokio::test]
-async fn server_checks_exact_names() {
+async fn length_limit_of_physical_names_depends_on_the_server() {
     let longest = "x".repeat(192 - unique("").len());
     for port in server_ports() {
         let locks = locks(port).with_physical_names();

@@ -95,7 +95,7 @@ async fn pg_signal_backend_allows_breaking_locks_of_other_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_checks_for_vanished_clients_from_version_14() {
+async fn vanished_clients_are_a_warning_before_version_14() {
     let server = Server::get();
     let version: u32 = value(&server.admin().await, "show server_version_num").await.unwrap().parse().unwrap();
     for scope in [Scope::Session, Scope::Transaction] {
@@ -181,7 +181,8 @@ async fn force_release_ends_only_the_holders_that_were_shown() {
     second.ensure_held().unwrap();
 }
 
-/// The server replaces non-ASCII bytes: with question marks up to version 15, then with escapes.
+/// The server replaces non-ASCII bytes in `application_name`: with question marks up to version 15, and with escapes in
+/// later versions.
 #[tokio::test(flavor = "multi_thread")]
 async fn holder_with_a_non_ascii_application_name_is_recognized() {
     let server = Server::get();
@@ -210,7 +211,8 @@ async fn revoked_default_grants_and_an_unused_ca_are_reported() {
     assert_eq!(severities(TlsMode::Prefer).await, [Severity::Problem, Severity::Warning, Severity::Warning].map(Some));
 }
 
-/// Runs in a child process, whose environment sets `PGSSLMODE` and makes the server's authority one of the system's.
+/// Runs in a child process, whose environment sets `PGSSLMODE` and makes the system trust the server's certificate
+/// authority.
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_that_checks_less_than_psql_is_reported() {
     let Ok(port) = std::env::var("TLS_SERVER_PORT") else {

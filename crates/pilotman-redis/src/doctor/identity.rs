@@ -1,6 +1,7 @@
 //! Detects a server that is listed under two addresses, even without permission to read its run id.
 //!
-//! Each connection subscribes to a channel of its own. Only a connection to the same server sees that subscriber.
+//! Each connection subscribes to a channel of its own. If a later connection sees a subscriber on that channel, both
+//! are connected to the same server.
 
 use pilotman_core::Result;
 use redis::Value;
@@ -16,7 +17,8 @@ pub(super) struct Identities {
 }
 
 impl Identities {
-    /// If this server was seen before, sets `id` to the id it had then. Otherwise generates an id if `id` is `None`.
+    /// Gives the server an id. A server that was seen before gets its earlier id. A new server keeps `id`, or gets a
+    /// generated one if `id` is `None`.
     pub(super) async fn assign(
         &mut self,
         node: &Node,

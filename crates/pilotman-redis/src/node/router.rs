@@ -1,7 +1,7 @@
 //! Runs the driver's cluster routing over connections from our [`Connector`].
 //!
-//! The driver opens connections through a function without a `self`. So each [`Dialer`] registers an id, which the
-//! driver carries in place of the user name. The id never reaches a server.
+//! The driver opens connections through a function without a `self`, which must find the right [`Dialer`]. So each
+//! dialer registers an id, which the driver passes to that function as the user name. The id never reaches a server.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -100,8 +100,8 @@ impl Dialer {
     }
 
     /// Limits the time for connecting to one node. The driver waits for all seeds, and then for all nodes, so one hung
-    /// node must not use up the connect timeout. Once any node has connected, the others get a third of that timeout,
-    /// or twice as long as that first connect took, whichever is longer.
+    /// node could otherwise use up the whole connect timeout. Once any node has connected, the others get a third of
+    /// that timeout, or twice as long as that first connect took, whichever is longer.
     async fn with_node_timeout<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
         let (started, limit) = (Instant::now(), self.spec.connect_timeout);
         let mut open = pin!(with_timeout(&self.spec, limit, open));

@@ -1,10 +1,10 @@
 //! Acquires a lock on a quorum, either in one round of requests or by waiting in the nodes' queues.
 //!
-//! A vote's lease is measured from just before its request was sent. If the vote arrives as a notification, the lease
-//! is measured from the last request that the node refused. To resolve split votes, an attempt offers to *yield* its
-//! votes: a node may then pass its grant to an earlier waiter. A vote doesn't count while it is on offer. An attempt
-//! wins once a quorum of its votes is valid at the same time, and the hold lasts until the first of those votes
-//! expires.
+//! In this module, a *vote* usually means a grant. Its lease is measured from just before its request was sent. If the
+//! vote arrives as a notification, the lease is measured from the last request that the node refused. To resolve split
+//! votes, an attempt offers to *yield* its votes: each node is then allowed to pass its grant to an earlier waiter. A
+//! vote doesn't count while it is on offer. An attempt wins once a quorum of its votes is valid at the same time, and
+//! the hold lasts until the first of those votes expires.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ mod tally;
 
 use tally::{Progress, Winner};
 
-/// An attempt without a quorum offers its votes to earlier waiters after this delay. The delay then doubles.
+/// How long an attempt without a quorum waits before it offers its votes to earlier waiters. Doubles after each offer.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(2);
 /// If the outcome depends on a slow node, the attempt waits this long, plus three times the other nodes' response time.
 const SLOW_NODE_GRACE: Duration = Duration::from_millis(5);
@@ -70,22 +70,23 @@ struct NodeState {
     vote: Option<NodeGrant>,
     /// The last reply, if it was a refusal.
     refusal: Option<Refusal>,
-    /// The node's grants don't count.
+    /// Whether the node is quarantined, so that its grants don't count.
     is_quarantined: bool,
-    /// The sequence numbers of the last request and of the request in flight.
+    /// The sequence number of the last request.
     number: u64,
+    /// The sequence number of the request in flight.
     in_flight: Option<u64>,
     next_request: Time,
     error: Option<Error>,
     /// When the node began to fail, and the pause before the next retry.
     failing: Option<(Time, Duration)>,
-    /// When the unanswered offers to yield this grant expire, in ms on the node's clock.
+    /// When the offers in failed requests expire, in ms on the node's clock. Until then, the node might still run one.
     may_yield_until: u64,
     /// When the offer in the in-flight request expires; 0 if that request makes no offer.
     yields_until: u64,
     /// The server's time in ms from its last reply, and the local time at which that reply arrived.
     clock: Option<(u64, Time)>,
-    /// The node may have a grant or a queue entry.
+    /// Whether a request may have left a grant or a queue entry on the node.
     touched: bool,
 }
 
@@ -189,8 +190,8 @@ impl<'a> QuorumAcquire<'a> {
         let quorum = self.quorum;
         let is_new = quorum.members.iter().filter(|member| member.was_ever_admitted()).count() < quorum.majority();
         if is_new && Box::pin(within(&quorum.members[0].node, self.limit, quorum.ready())).await.is_err() {
-            // Treat this like a timed-out request on every node, so that the wait doesn't postpone the acquire's
-            // failure.
+            // Count every node as failing from now on, as if a request had timed out. Otherwise the time spent here
+            // would delay the acquire's failure.
             self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));
         }
     }
@@ -228,8 +229,8 @@ impl<'a> QuorumAcquire<'a> {
             let timeout = self.quorum.members[index].node.spec.response_timeout;
             let limit = timeout.or(self.ticket.map(|_| self.limit)).map(|limit| limit.min(self.limit));
             let request = request.get_or_insert_with(|| {
-                // Even a caller that declines a token must propose one in two cases. A queued request may hand the lock
-                // to another waiter, and `leave-free` is scheduled from token timestamps.
+                // Even if the caller wants no token, a request must propose one if it queues (it might hand the lock to
+                // another waiter), or if `leave-free` is set (free turns are scheduled from token timestamps).
                 let needs_token = entry.is_some()
                     || self.quorum.options.leave_free > 0
                     || !self.attempt.spec.options.declines_token();
@@ -267,7 +268,7 @@ impl<'a> QuorumAcquire<'a> {
                 if node.may_yield_until == 0 {
                     node.vote = Some(NodeGrant { from: sent, token });
                 } else {
-                    // An earlier request may still yield the grant.
+                    // The node might still run an earlier request that offers this grant to another waiter.
                     let rest = Duration::from_millis(node.may_yield_until.saturating_sub(node_time).saturating_add(1));
                     node.next_request = node.next_request.min(now.after(rest));
                 }
@@ -331,8 +332,8 @@ impl<'a> QuorumAcquire<'a> {
             node.next_request = now;
         }
         let Some(refusal) = &node.refusal else { return };
-        // Accept only a grant for the queue entry that the last refusal named: it must have come after that refusal. A
-        // grant for an earlier entry may be older, and may have expired.
+        // Accept only a grant for the queue entry that the last refusal named, because only such a grant is certain to
+        // be newer than that refusal. A grant for an earlier entry may have expired.
         if let Some(&(_, token)) = mail.granted.iter().find(|(entry_number, _)| *entry_number == refusal.entry_number) {
             if needs_confirmation || node.may_yield_until > 0 || now >= grant_deadline(refusal.sent, self.grant_lease) {
                 node.next_request = now;
@@ -402,7 +403,7 @@ impl<'a> QuorumAcquire<'a> {
             return Ok(Some(Outcome::Granted(grant)));
         }
         let votes = self.tally();
-        // A reply that is still pending only counts as missing at the deadline.
+        // A pending reply doesn't count as missing until the deadline.
         let may_have_quorum =
             votes.failed() + votes.needed <= votes.nodes.len() && self.quorum.now() < self.attempt_deadline;
         if votes.verdict() == Verdict::NoQuorum && !may_have_quorum { Err(no_quorum(votes)) } else { Ok(None) }
@@ -477,8 +478,8 @@ impl<'a> QuorumAcquire<'a> {
         }
     }
 
-    /// Offers the votes to earlier waiters if they have not become a quorum. The interval grows until another vote
-    /// arrives.
+    /// If the votes still fall short of a quorum, offers them to earlier waiters. The interval between offers grows
+    /// until another vote arrives.
     fn break_tie_if_due(&mut self, now: Time) {
         let grant_count = self.nodes.iter().filter(|node| node.has_grant()).count();
         let has_new_grant = grant_count > self.last_grant_count;
@@ -517,7 +518,7 @@ impl<'a> QuorumAcquire<'a> {
             }
             return if self.ticket.is_some() { Ok(None) } else { Err(no_quorum(self.tally())) };
         };
-        // The hold lasts as long as a quorum of its votes.
+        // The hold lasts as long as a quorum of its votes is valid.
         votes.sort_by_key(|(_, vote)| std::cmp::Reverse(vote.from));
         let from = votes[self.lock.needed - 1].1.from;
         if self.quorum.now() >= grant_deadline(from, self.grant_lease) {
@@ -566,7 +567,7 @@ impl<'a> QuorumAcquire<'a> {
         }))
     }
 
-    /// Releases all possible grants and queue entries.
+    /// Releases every grant and queue entry that this attempt may have on the nodes.
     fn release(&mut self) {
         // Requests that were already sent run on the node before the release does.
         let reached = self.requests.stop();

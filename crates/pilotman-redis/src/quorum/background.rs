@@ -106,7 +106,7 @@ impl Background {
                     return;
                 }
                 for mut work in due {
-                    // Nearly all jobs have their replies by now, and need no task.
+                    // Nearly all jobs have their replies by now, and finish without a task of their own.
                     if tokio::task::unconstrained(&mut work).now_or_never().is_none() {
                         tokio::spawn(state.counted(work));
                     }
@@ -137,6 +137,7 @@ mod tests {
     async fn excess_work_is_dropped_only_after_the_delay() {
         let background = Background::default();
         (0..MAX_JOBS).for_each(|_| background.run(std::future::pending()));
+        // Dropping `request` closes `reply`.
         let (mut reply, request) = oneshot::channel::<()>();
         background.start(request.map(drop));
         assert!(!reply.is_closed(), "the request was cancelled before it could be sent");

@@ -1,7 +1,7 @@
 //! All nodes of a quorum, and the state that its locks share.
 //!
-//! Each node stores a *membership record* with its node set and its quarantine. A node is *admitted* once it has passed
-//! the checks in [`Quorum::admit`].
+//! Each node stores a *membership record* that says which set of nodes it belongs to, and whether it is quarantined. A
+//! node is *admitted* once it has passed the checks in [`Quorum::admit`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -46,8 +46,9 @@ pub(super) struct Quorum {
     new_holds: Mutex<Vec<NewHold>>,
     /// Whether a program that ignores our queues has been seen holding a lock.
     pub(super) has_foreign_holders: AtomicBool,
-    /// The bitmask of the nodes known to be out of quarantine, and the time at which they became a majority.
+    /// The bitmask of the nodes known to be out of quarantine.
     voting: AtomicU64,
+    /// The time at which those nodes became a majority.
     voting_since: AtomicU64,
     /// Lets one task at a time add nodes to the set.
     joining: tokio::sync::Mutex<()>,
@@ -77,7 +78,7 @@ impl Quorum {
         })
     }
 
-    /// Returns the number of nodes that a mutex needs.
+    /// Returns the number of votes that a mutex needs.
     pub(super) fn majority(&self) -> usize {
         self.members.len() / 2 + 1
     }
@@ -144,9 +145,9 @@ impl Quorum {
         }
     }
 
-    /// Returns the time at which a majority was first known to be out of quarantine. Earlier votes don't count, because
-    /// a node may have voted and then lost its data. Another client could then conclude that all nodes are unused, and
-    /// lift their quarantine.
+    /// Returns the time at which a majority was first known to be out of quarantine. Earlier votes don't count: a node
+    /// may have voted and then lost its data, and another client, finding all nodes unused, could then lift their
+    /// quarantine while we still rely on that vote.
     pub(super) fn votes_count_from(&self) -> Time {
         match self.options.quarantine {
             true => Time::from_nanos(self.voting_since.load(Ordering::Acquire)),
@@ -197,8 +198,8 @@ impl Quorum {
                         "the node is quarantined for {:.0?}",
                         end.since(now)
                     );
-                    // Other clients detect restarts and flushes themselves, but learn of these two incidents from the
-                    // membership record.
+                    // Other clients detect restarts and flushes themselves, but learn of a promotion or a clock step
+                    // only from the membership record.
                     if matches!(incident, Promoted | ClockStepped { .. }) {
                         let quorum = self.clone();
                         self.background.run(async move {
@@ -393,8 +394,8 @@ impl Quorum {
         }
     }
 
-    /// Returns whether this release should skip the hand-off to give other programs a chance. Once such a program has
-    /// been seen, one release in sixteen skips it.
+    /// Returns whether this release should skip the hand-off to give other programs a chance. Once another program has
+    /// been seen holding a lock, one release in sixteen does so, unless `leave-free` is set.
     pub(super) fn should_skip_hand_off(&self) -> bool {
         let has_free_turns = self.options.leave_free > 0;
         !has_free_turns && self.has_foreign_holders.load(Ordering::Relaxed) && self.random().is_multiple_of(16)
@@ -411,7 +412,7 @@ pub(super) fn no_quorum(votes: Votes) -> Error {
     };
     let is_misconfigured = rules_out_quorum(|error| error.kind() == ErrorKind::Misconfigured);
     let kind = if is_misconfigured { ErrorKind::Misconfigured } else { ErrorKind::NoQuorum };
-    // A rejected password is retryable if it may be in the middle of a rotation.
+    // A misconfiguration can be retryable too: a rejected password may be in the middle of a rotation.
     let is_retryable = !is_misconfigured || !rules_out_quorum(|error| !error.is_retryable());
     let advice = match is_quarantined {
         true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",

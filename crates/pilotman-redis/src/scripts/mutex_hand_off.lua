@@ -8,9 +8,9 @@ local function left_free()
   return math.max(redis.call('PTTL', TURN), 0)
 end
 
--- Leaves the lock free for `length` ms if a period has ended since the holder got this token. The token is a timestamp;
--- the other arguments are in ms. `shift` offsets the periods on this server's clock, so that not all locks are left
--- free at once.
+-- Starts a free turn of `length` ms if one is due. This server's time is divided into periods of `period` ms, and a
+-- turn is due if a period has ended since the holder got `token`, which is a timestamp in microseconds. `shift` offsets
+-- the periods by that many ms, so that not all locks are left free at once.
 local function leave_free_if_due(token, period, shift, length)
   local function periods(micros)
     return math.floor((micros / 1000 + shift) / period)

@@ -5,7 +5,8 @@ local value = redis.call('GET', LOCK)
 if not value or string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 0 end
 local left = redis.call('PTTL', LOCK)
 if left == 0 then return 0 end
--- A dummy write: a server that is out of memory still allows PEXPIRE, and then allows the script's later writes too.
+-- A dummy write for a server that is out of memory. Such a server still allows PEXPIRE, and once a script has written,
+-- it allows that script's later writes too.
 if left > 0 then redis.call('PEXPIRE', LOCK, left) end
 local last, count, owner = string.match(value, '^pm:%x+:(%d+):(%d+):(.*)$')
 leave_free_if_due(last, ARGV[2], ARGV[3], ARGV[4])

@@ -14,7 +14,7 @@ use crate::common::{LONG, assert_error, at, cluster_at, eventually, get, locks, 
 use crate::tls::tls_cluster;
 
 #[tokio::test]
-async fn error_quotes_a_server_at_maxclients() {
+async fn error_includes_the_reply_of_a_server_at_maxclients() {
     let node = Node::start(&[]).unwrap();
     let mut only_client = node.connect().unwrap();
     only_client.call(&["CONFIG", "SET", "maxclients", "1"]).unwrap();
@@ -27,7 +27,7 @@ async fn error_quotes_a_server_at_maxclients() {
 
 /// Protected mode never refuses loopback clients, so a stand-in sends the start of the real error message.
 #[tokio::test]
-async fn error_quotes_a_server_in_protected_mode() {
+async fn error_includes_the_reply_of_a_server_in_protected_mode() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -129,7 +129,7 @@ async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
     proxy.delay(ms(0), ms(400));
     let locks = locks(at(proxy.port()));
     locks.check().await.unwrap();
-    // The second request finds the first one unanswered, which starts a probe.
+    // The first request is still unanswered when the second is sent, so the client probes the connection.
     let second = async {
         tokio::time::sleep(ms(300)).await;
         locks.check().await
@@ -141,7 +141,7 @@ async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
 
 #[tokio::test]
 #[ignore = "long: a request has to time out"]
-async fn silent_connection_is_killed_without_the_right_to_info() {
+async fn silent_connection_is_killed_even_if_the_user_cannot_run_info() {
     let node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all", "-info"]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();

@@ -61,7 +61,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_waiter_blocks_for_its_first_lease_and_ignores_the_late_grant() {
+async fn hung_waiter_blocks_others_for_its_initial_lease_and_ignores_the_late_grant() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, hanging, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
@@ -134,7 +134,7 @@ async fn lost_notification_is_recovered_by_the_next_refresh() {
     let guard = ours.mutex("m").acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
-    // Wait for a refresh, so that the push is the only message that gets dropped.
+    // Wait until the queue entry has just been refreshed, so that the proxy drops only the notification.
     let entry_expiry = || node.cli(&["HVALS", "pilotman:waiters:mutex:{m}"]).unwrap();
     let before = entry_expiry();
     eventually("the queue entry is refreshed", LONG, || entry_expiry() != before).await;
@@ -150,7 +150,7 @@ async fn lost_notification_is_recovered_by_the_next_refresh() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_is_deleted_is_found_free_without_a_push() {
+async fn waiter_notices_a_deleted_key_without_a_notification() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let guard = ours.mutex("m").acquire().await.unwrap();
@@ -240,7 +240,7 @@ async fn assert_grant_is_pushed(lock: &Lock, other: &Lock) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn any_character_of_the_key_format_is_fine() {
+async fn grants_are_pushed_if_the_key_format_contains_the_queue_separator() {
     let server = Node::start(&[]).unwrap();
     let new_client = || locks(at(server.port()).key_format("a|b|{}").unwrap());
     let (one, other) = (new_client(), new_client());

@@ -1,7 +1,7 @@
 -- Acquires a read or write lock in the .NET layout; see rw.lua.
 -- ARGV: member, owner, lease in ms, publish command, entry ('' for a single attempt), initial lease in ms
--- Returns the same as shared_acquire.lua. Releases notify nobody, so the reply names another program as the holder,
--- which makes waiters poll.
+-- Returns the same as shared_acquire.lua. Releases notify nobody, so waiters must poll. To make them poll, a refusal
+-- always names another program as the holder.
 local member, owner, lease, entry = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[5]
 local writer = redis.call('GET', WRITER)
 local no_other_writer = not writer or writer == waiting_mark(member)

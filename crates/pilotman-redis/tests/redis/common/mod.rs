@@ -11,8 +11,8 @@ use tokio::task::JoinHandle;
 /// A generous time limit, which only a failing test should reach.
 pub(crate) const LONG: Duration = Duration::from_secs(30);
 
-/// The time limit for immediate effects on a busy machine. It is below the 10 s after which a 30 s lease is renewed or
-/// a dead waiter's grant expires.
+/// The time limit for immediate effects on a busy machine. It is below 10 s, so a test can't pass merely because a 30 s
+/// lease was renewed or a dead waiter's grant expired: both take 10 s.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A lease that is long enough to survive the stalls of a busy machine.
@@ -102,6 +102,7 @@ pub(crate) fn run_isolated(module: &str, test: &str) -> bool {
     false
 }
 
+/// Returns the output of `work`. Panics if it takes longer than `limit`.
 #[track_caller]
 pub(crate) fn within<T>(
     expectation: &'static str,
@@ -156,6 +157,7 @@ pub(crate) fn keys(node: &Node) -> Vec<String> {
     all.items().iter().filter_map(Reply::text).filter(|key| !is_permanent(key)).map(str::to_owned).collect()
 }
 
+/// Waits until the node has no keys that belong to locks. Panics after `limit`.
 #[track_caller]
 pub(crate) fn nothing_left(node: &Node, limit: Duration) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();

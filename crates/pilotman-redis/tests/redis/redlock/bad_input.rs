@@ -44,7 +44,7 @@ fn the_same_address_twice_is_refused() {
 }
 
 #[test]
-fn a_bad_node_is_refused_by_name() {
+fn the_error_for_a_bad_node_names_that_node() {
     let nodes = [RedisNode::endpoint("10.0.0.1").unwrap(), RedisNode::cluster(["10.0.0.2"]).unwrap().database(3)];
     let shown = refused(Redlock::new(nodes)).to_string();
     assert!(shown.contains("10.0.0.2") && shown.contains("database 0"), "{shown}");
@@ -71,7 +71,7 @@ async fn one_node_works() {
     quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
-/// Four nodes tolerate only one failure, like three.
+/// Four nodes tolerate only one failure, just as three nodes do.
 #[tokio::test(flavor = "multi_thread")]
 async fn even_number_of_nodes_works() {
     let mut quorum = TestNodes::start_initialized(4).await;
@@ -222,7 +222,7 @@ async fn an_error_of_one_node_keeps_its_advice() {
     assert_error(&error, ErrorKind::Misconfigured, &["password", &quorum.0[1].port().to_string()]);
 }
 
-/// With quarantine off, a node that keeps every write votes at once after a restart.
+/// With quarantine off, a node that persists every write can vote as soon as it has restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
     let durable = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -236,7 +236,7 @@ async fn without_quarantine_a_node_that_kept_everything_votes_at_once() {
         node.terminate().unwrap();
         node.restart().unwrap();
     }
-    // The nodes kept the lock. A node that is still loading doesn't show it.
+    // The nodes kept the lock. Wait until it reappears, because a node shows no keys while it loads its data.
     quorum.held_on("m", 3).await;
     for locks in [locks, quorum_locks(redlock)] {
         let other = locks.mutex("other").acquire_timeout(LONG).await.unwrap();
@@ -367,7 +367,7 @@ async fn a_dropped_acquire_leaves_nothing_in_any_node() {
         let guard = holder.mutex("m").acquire().await.unwrap();
         let waiting = waiter(&other.mutex("m"));
         tokio::time::sleep(Duration::from_micros(nth * 200)).await;
-        // Drop it during a request, during the wait, or just at the grant.
+        // Drop the waiting acquire during a request, during the wait, or just at the grant.
         let release = tokio::spawn(guard.release());
         tokio::time::sleep(Duration::from_micros((nth % 5) * 150)).await;
         waiting.abort();
@@ -410,8 +410,8 @@ fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
     runtime.block_on(quorum.nothing_left(SHORT_TIMEOUT));
 }
 
-/// If a node is missing at first use, the others can't prove that they lost no lock. The error reports their
-/// quarantine.
+/// If a node is missing at first use, the others can't prove that they lost no lock. So they are quarantined, and the
+/// error says so.
 #[tokio::test(flavor = "multi_thread")]
 async fn first_use_with_a_missing_node_reports_quarantine() {
     let mut quorum = TestNodes::start(3);

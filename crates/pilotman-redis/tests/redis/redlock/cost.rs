@@ -17,7 +17,7 @@ async fn concurrent_acquires_share_the_checks_of_a_new_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lock_without_token_excludes_and_writes_no_counter() {
+async fn lock_without_a_token_is_exclusive_and_writes_no_counter() {
     let quorum = TestNodes::start_initialized(3).await;
     let (locks, other) = (quorum.ready().await, quorum.ready().await);
     let mutex = locks.mutex("m").without_token();
@@ -45,7 +45,7 @@ async fn uncontended_acquire_and_release_take_the_fast_path() {
     let stats = || node.cli(&["INFO", "commandstats"]).unwrap().to_string();
     node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
     mutex.try_acquire().await.unwrap().unwrap().release().await.unwrap();
-    // The slow path would make additional EXISTS calls.
+    // The fast paths call EXISTS once for the acquire and once for the release. The slow paths would add calls.
     assert!(stats().contains("cmdstat_exists:calls=2,") && stats().contains("cmdstat_mget:calls=1,"), "{}", stats());
     // Locking must work without `MGET`, because older pilotman versions didn't need that permission.
     node.cli(&["ACL", "SETUSER", "default", "-mget"]).unwrap();
@@ -60,5 +60,6 @@ async fn first_acquire_of_a_client_takes_one_round() {
     quorum.0[0].cli(&["CONFIG", "RESETSTAT"]).unwrap();
     let _guard = quorum.locks().mutex("m").acquire().await.unwrap();
     let stats = quorum.0[0].cli(&["INFO", "commandstats"]).unwrap().to_string();
+    // An uncontended acquire request calls EXISTS once.
     assert!(stats.contains("cmdstat_exists:calls=1,"), "{stats}");
 }

@@ -163,7 +163,8 @@ async fn tie_is_settled() {
 
 /// Guards against a defect of node-redlock.
 ///
-/// The library measured the lease from the first try or from the last reply. It must be measured from the request.
+/// The library measured the lease from the first try or from the last reply. The lease must start when the successful
+/// request is sent.
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_begins_when_the_request_is_sent() {
     const LEASE: Duration = Duration::from_secs(6);
@@ -179,7 +180,8 @@ async fn lease_begins_when_the_request_is_sent() {
 
 /// Guards against a defect of node-redlock.
 ///
-/// The time spent waiting is not deducted from the lease, nor from the shorter initial lease that a hand-off grants.
+/// The time spent waiting must not be deducted from the lease, or from the shorter initial lease that a hand-off
+/// grants.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the wait has to last longer than an initial lease"]
 async fn wait_does_not_count_against_the_lease() {
@@ -264,7 +266,7 @@ async fn waiters_do_not_run_out_of_subscriptions() {
 
 /// Guards against a defect of Redisson.
 ///
-/// Many locks at once overflowed the stack when they were renewed.
+/// Renewing many locks at once overflowed the stack.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: two thousand locks"]
 async fn many_locks_do_not_overflow_the_stack() {
@@ -333,7 +335,7 @@ async fn waiters_do_not_poll() {
 
 /// Guards against a defect of DistributedLock.
 ///
-/// A late reply to one renewal counted for the next.
+/// A late reply to one renewal was taken as the reply to the next.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
 async fn old_renewal_does_not_count_for_a_new_one() {

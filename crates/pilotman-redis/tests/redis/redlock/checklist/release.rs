@@ -143,7 +143,7 @@ async fn fill_that_follows_the_release_is_undone() {
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let other = locks.mutex("other").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
-    // Reload the scripts for releases and renewals, but not the one for fills.
+    // Flush the scripts. A release and a renewal then reload theirs, so only the script for fills is missing.
     node.cli(&["SCRIPT", "FLUSH"]).unwrap();
     other.release().await.unwrap();
     eventually("a renewal", LONG, || guard.renewals() > 0).await;

@@ -17,7 +17,7 @@ const LONGEST_LEASE: Duration = Duration::from_millis(600);
 async fn assert_tokens_increase(locks: &Locks, last: &mut [u64; 3]) {
     let (rw, mutex) = (locks.rw_lock("rw"), locks.mutex("m"));
     for (lock, nth) in [(&*mutex, 0), (rw.reader(), 1), (rw.writer(), 1)] {
-        // A lease of `LONGEST_LEASE` leaves the nodes 75 ms to reply, which a busy machine can miss.
+        // A lease of `LONGEST_LEASE` gives the nodes 75 ms (an eighth of it) to reply. A busy machine can take longer.
         let acquire = async {
             loop {
                 match lock.fenced().unwrap().acquire().await {
