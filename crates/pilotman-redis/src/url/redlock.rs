@@ -43,7 +43,7 @@ pilotman_core::url_options! {
     QUARANTINE = "quarantine", default "`true`";
     /// Allows semaphores.
     SEMAPHORES = "semaphores", default "`false`";
-    /// The name of the set on its nodes.
+    /// The name under which the nodes store their membership of this quorum.
     QUORUM_NAME = "quorum-name", default "derived from the addresses";
     /// The share of time for which a contended mutex stays free for programs that poll, such as `20%`. Set it for the
     /// quorum, not for a single `node`.
