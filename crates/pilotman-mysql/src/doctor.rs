@@ -114,20 +114,24 @@ async fn connections_finding(
     let Some(used) = used else {
         return Finding::note("connections", "this user lacks permission to count the open connections");
     };
-    let left = max_connections.saturating_sub(used);
-    match left < max_sessions {
+    let available = max_connections.saturating_sub(used);
+    match available < max_sessions {
         true => Finding::warning(
             "connections",
             format!(
-                "the server has {left} of {max_connections} connections left, and this client may open {max_sessions}"
+                "the server has {available} of {max_connections} connections left, and this client may open \
+                 {max_sessions}"
             ),
         )
         .advice("raise max_connections, or lower max-sessions"),
-        false => Finding::fine("connections", format!("the server has {left} of {max_connections} connections left")),
+        false => {
+            Finding::fine("connections", format!("the server has {available} of {max_connections} connections left"))
+        }
     }
 }
 
 fn idle_timeout_finding(server_timeout: u64, session_timeout: u64) -> Finding {
+    // A timeout of a day or more counts as keeping the session open.
     match session_timeout >= 86_400 {
         true => Finding::fine(
             "idle sessions",
@@ -155,7 +159,7 @@ async fn kill_rights_finding(session: &mut MySqlSession, user: &str, version: &s
 
 fn allows_kill(grant: &str, version: &str) -> bool {
     let Some((privileges, _)) = grant.split_once(" ON *.* ") else { return false };
-    // MariaDB 11 removed the right to kill other users' sessions from `SUPER`.
+    // Since MariaDB 11, `SUPER` no longer includes the right to kill other users' sessions.
     let is_super_enough = !version.contains("MariaDB") || version_numbers(version) < [11, 0, 1];
     ["ALL PRIVILEGES", "CONNECTION_ADMIN", "CONNECTION ADMIN"].iter().any(|privilege| privileges.contains(privilege))
         || (is_super_enough && privileges.contains("SUPER"))
@@ -184,7 +188,7 @@ async fn tokens_finding(session: &mut MySqlSession, is_durable: bool) -> Finding
     session.tokens().gaps.finding(finding)
 }
 
-/// Reports other servers with the same data but separate locks.
+/// Warns if other servers of a cluster have the same data, but separate locks.
 fn failover_finding(galera_size: u64, has_single_primary: bool) -> Finding {
     let cluster = match (galera_size, has_single_primary) {
         (0 | 1, true) => {
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_session_settings_are_reported() {
+    fn session_timeout_that_had_no_effect_is_reported() {
         assert_eq!(
             (idle_timeout_finding(28_800, 28_800).severity, idle_timeout_finding(60, 2_147_483).severity),
             (Severity::Warning, Severity::Fine)

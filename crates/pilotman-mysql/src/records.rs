@@ -1,4 +1,4 @@
-//! Stores the records of elections and jobs in a table, which the first write creates.
+//! Stores the records of elections and jobs in a table. The first write creates the table.
 
 use std::time::Duration;
 
@@ -41,8 +41,9 @@ async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Reco
 async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) -> Result<bool> {
     let table = session.mysql().quoted_record_table();
     let (id, NewRecord { version: RecordVersion { token, revision }, value, .. }) = (record_id(key), record);
+    // An SQL condition: the new record's version is at least the stored one.
     let is_not_older = format!("(token<{token} OR token={token} AND revision<={revision})");
-    // MySQL assigns from left to right, and later expressions see the new values.
+    // MySQL assigns from left to right, and later expressions see the new values. So `token` is assigned last.
     let sql = format!(
         "INSERT INTO {table} (id,name,token,revision,since,value) \
          VALUES ('{id}',LEFT(X'{}',256),{token},{revision},{NOW_MICROS},X'{}') \

@@ -6,7 +6,8 @@ use pilotman_session::hex;
 /// The connection attribute with a program's labels.
 pub(crate) const LABELS_ATTRIBUTE: &str = "pilotman_labels";
 
-/// The `GET_LOCK` timeout: one year, the maximum that both servers accept. The wait restarts when it expires.
+/// The `GET_LOCK` timeout: one year, the maximum that both MySQL and MariaDB accept. When the timeout expires, the
+/// wait restarts.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
 
 /// The result of [`attempt`] and [`wait`] if the session already has the lock.
@@ -27,8 +28,8 @@ pub(crate) fn literal(name: &str) -> String {
     format!("_utf8mb4 0x{}", hex(name.as_bytes()))
 }
 
-/// Returns the SQL for an attempt that doesn't wait. The statement checks that the session doesn't already hold the
-/// lock, which can happen because MySQL treats some distinct names as equal. `name` is a [`literal`] or
+/// Returns the SQL for an attempt that doesn't wait. MySQL treats some distinct names as equal, so the session might
+/// already hold the lock under another name. The statement checks for that. `name` is a [`literal`] or
 /// [`NAME_PARAMETER`].
 pub(crate) fn attempt(name: &str) -> String {
     get_lock(name, 0)

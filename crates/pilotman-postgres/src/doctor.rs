@@ -12,8 +12,9 @@ use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
 use crate::tokens::{FITS_CLOCK, IS_INCREASING};
 
-/// Queries the free and total connections, the lock table size and the client check interval. The last column says
-/// whether the role has the privileges for waits that renew their snapshot (see `waiting.rs`).
+/// Queries the numbers of free and total connections, the size of the lock table, and
+/// `client_connection_check_interval`. The last column says whether the role has the privileges that a wait needs to
+/// renew its snapshot (see `waiting.rs`).
 const SETTINGS_QUERY: &str = "select least(\
                           pg_catalog.current_setting('max_connections')::int8\
                           -pg_catalog.current_setting('superuser_reserved_connections')::int8\
@@ -43,10 +44,15 @@ const LACKS_STANDBY_QUERY: &str = "select wanted<>'' and \
                                where sync_state is null or sync_state in('sync','quorum')) \
                              from pg_catalog.current_setting('synchronous_standby_names') wanted";
 
-/// Builds a query for the role's privileges on the token sequence. The query returns `raise` (may use and update),
-/// `use` (may only use), `nothing` (no access), `make` (the sequence is absent, and the role can create it) or
-/// `missing` (it is absent, and the role can't). For an unsuitable sequence it returns `invalid` (not increasing) or
-/// `small` (maximum too low for clock-based tokens).
+/// Builds a query for the role's privileges on the token sequence. The query returns one of:
+///
+/// - `raise`: the role can use and update the sequence.
+/// - `use`: the role can use the sequence, but not update it.
+/// - `nothing`: the role has no access.
+/// - `make`: the sequence doesn't exist, and the role can create it.
+/// - `missing`: the sequence doesn't exist, and the role can't create it.
+/// - `invalid`: the sequence's values don't always increase.
+/// - `small`: the sequence's maximum is too low for clock-based tokens.
 fn privileges_query(postgres: &Postgres) -> String {
     let (schema, name) = schema_and_name(&postgres.token_sequence);
     format!(
@@ -66,7 +72,7 @@ fn privileges_query(postgres: &Postgres) -> String {
 /// `missing`, with the same meanings as for the sequence.
 fn record_privileges_query(postgres: &Postgres) -> String {
     let (schema, name) = schema_and_name(&postgres.record_table);
-    // With a list of privileges, `has_table_privilege` is true for any one of them.
+    // Check each privilege separately: given a list, `has_table_privilege` is true if the role has any one of them.
     format!(
         "select coalesce((select case \
            when not pg_catalog.has_schema_privilege(n.oid,'USAGE') then 'nothing' \
@@ -119,18 +125,20 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let number = |index: usize| text(index).parse::<i64>().unwrap_or(0);
     let postgres = &session.connector.postgres;
     let mut findings = vec![pooler_finding(postgres.scope, session.identity.is_pooled())];
-    let (left, max_connections) = (number(0).max(0), number(1));
+    let (available, max_connections) = (number(0).max(0), number(1));
     let max_sessions = i64::try_from(postgres.sessions.max_sessions).unwrap_or(i64::MAX);
-    findings.push(match left < max_sessions {
+    findings.push(match available < max_sessions {
         true => Finding::warning(
             "connections",
             format!(
-                "{left} of the server's {max_connections} connections are left for this role, but this client \
+                "{available} of the server's {max_connections} connections are left for this role, but this client \
                  may open {max_sessions} sessions"
             ),
         )
         .advice("allow fewer sessions with max-sessions, or more connections at the server"),
-        false => Finding::fine("connections", format!("{left} of the server's {max_connections} connections are left")),
+        false => {
+            Finding::fine("connections", format!("{available} of the server's {max_connections} connections are left"))
+        }
     });
     findings.push(match lock_test {
         Ok(()) => Finding::note("locks", format!("the server has room for about {} locks of all kinds", number(2))),
@@ -217,7 +225,7 @@ async fn test_lock(session: &mut PostgresSession) -> Result<()> {
     Ok(())
 }
 
-/// Warns of libpq's variables that would change how `psql` connects with the same URL.
+/// Warns of libpq environment variables that this client ignores, but that `psql` would apply to the same URL.
 fn environment_finding(postgres: &Postgres) -> Option<Finding> {
     let has_default_port = |host: &Host| match host {
         Host::Tcp(_, port) => *port == DEFAULT_PORT,
@@ -234,7 +242,7 @@ fn environment_finding(postgres: &Postgres) -> Option<Finding> {
     ];
     let ignored: Vec<_> = variables
         .into_iter()
-        .filter(|(name, has_default)| *has_default && std::env::var_os(name).is_some_and(|value| !value.is_empty()))
+        .filter(|(name, is_at_default)| *is_at_default && std::env::var_os(name).is_some_and(|value| !value.is_empty()))
         .map(|(name, _)| name)
         .collect();
     (!ignored.is_empty()).then(|| {

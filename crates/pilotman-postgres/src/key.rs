@@ -7,7 +7,7 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use sha1::Sha1;
 use sha2::{Digest, Sha256};
 
-/// The condition for this database's advisory locks in `pg_locks`.
+/// A `pg_locks` condition that matches this database's advisory locks.
 pub(crate) const THIS_DATABASE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
                                where datname=pg_catalog.current_database())";
 
@@ -23,12 +23,12 @@ pub enum PostgresKey {
     Pair(i32, i32),
 }
 
-/// The longest ASCII name that the .NET library packs into a key.
+/// The length of the longest ASCII name that the .NET library packs into a key.
 const MAX_PACKED_CHARS: usize = 9;
 /// The number of low key bits that index a semaphore's permits. The key ranges of semaphores don't overlap if their
 /// permit indexes fit in these bits.
 const PERMIT_BITS: u32 = 12;
-/// The number of keys that are reserved for permits.
+/// The number of keys that each semaphore has for its permits: its whole range, except for the first key (the gate).
 pub(crate) const PERMIT_KEYS: u32 = (1 << PERMIT_BITS) - 1;
 
 impl PostgresKey {
@@ -42,7 +42,7 @@ impl PostgresKey {
         })
     }
 
-    /// Packs a short ASCII name: 7 bits for each character, then a 0, then 1s up to 64 bits.
+    /// Packs a short ASCII name: 7 bits for each character, then a 0 bit, then 1 bits to fill the 64 bits.
     fn from_ascii(name: &str) -> Option<Self> {
         if name.len() > MAX_PACKED_CHARS || !name.is_ascii() {
             return None;
@@ -97,7 +97,8 @@ impl PostgresKey {
         }
     }
 
-    /// Returns the key that a session locks while it advances this fencing token sequence to the server's clock.
+    /// Returns the key for a sequence of fencing tokens. A session locks the key while it raises the sequence's value
+    /// to the server's current time.
     pub(crate) fn for_sequence(name: &str) -> Self {
         Self::Big(Self::hashed("sequence", name).cast_signed())
     }
@@ -154,8 +155,9 @@ impl PostgresKey {
         format!("{THIS_DATABASE} and {}", self.key_condition(count))
     }
 
-    /// Returns a `pg_locks` condition that matches this key in the current session. Unlike [`Self::pg_locks_condition`],
-    /// it doesn't lock `pg_database` for the rest of the transaction.
+    /// Returns a `pg_locks` condition that matches this key in the current session. Unlike
+    /// [`Self::pg_locks_condition`], it doesn't read `pg_database`. Reading that table would lock it for the rest of
+    /// the transaction.
     pub(crate) fn own_lock_condition(self) -> String {
         format!("locktype='advisory' and pid=pg_catalog.pg_backend_pid() and {}", self.key_condition(1))
     }

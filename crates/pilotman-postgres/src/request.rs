@@ -10,7 +10,7 @@ use crate::options::Scope;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Exclusive,
-    /// Exclusive, on a lock that readers may share.
+    /// An exclusive hold on a reader-writer lock.
     Write,
     Shared,
     /// One permit of a semaphore. The value is the semaphore's number of permits.
@@ -28,14 +28,14 @@ pub(crate) struct PostgresRequest {
 }
 
 impl PostgresRequest {
-    pub(crate) fn new(target: &Target, key: PostgresKey, token: bool, scope: Scope) -> Self {
+    pub(crate) fn new(target: &Target, key: PostgresKey, wants_token: bool, scope: Scope) -> Self {
         let mode = match target.primitive {
             Primitive::Mutex => Mode::Exclusive,
             Primitive::Write | Primitive::UpgradeableRead => Mode::Write,
             Primitive::Read => Mode::Shared,
             Primitive::Permit(permits) => Mode::Permit(permits.get()),
         };
-        Self { key, mode, token, scope }
+        Self { key, mode, token: wants_token, scope }
     }
 }
 

@@ -1,4 +1,5 @@
-//! The connection to one Redis: runs scripts, receives notifications, finds the primary and follows failovers.
+//! The connection to one Redis deployment: a server, a primary with replicas, or a cluster. It runs scripts, receives
+//! notifications, finds the primary and follows failovers.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -46,7 +47,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The minimum interval between health checks. An idle server isn't checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The connection to one Redis, which is reopened on demand.
+/// The connection to one Redis deployment. The connection is reopened on demand.
 pub(crate) struct Node {
     pub(crate) spec: RedisNode,
     /// The name of this process in lock values and in its notification channel.
@@ -60,18 +61,19 @@ pub(crate) struct Node {
     health: Health,
     /// The server-side identity of the latest connection.
     last_session: Mutex<Option<Session>>,
-    /// Replacement cluster connections, which the next connect adopts.
+    /// New cluster connections, which the next connection attempt uses in place of the old ones.
     replacement: Mutex<Option<Replacement>>,
     /// Becomes `true` when the node is closed.
     closed: watch::Sender<bool>,
+    /// Whether the task that watches the Sentinels has been started.
     sentinel_watched: AtomicBool,
-    /// Wakes the task that watches the Sentinels at each health check.
+    /// Notified at each health check, to wake the task that watches the Sentinels.
     health_checked: Arc<Notify>,
     /// The runtime that drives the connections. Callers may run on a different runtime, or on none.
     runtime: OnceLock<Handle>,
     /// The scripts to preload on each new connection.
     scripts: Vec<&'static Script>,
-    notices: OnceLock<OnNotice>,
+    on_notice: OnceLock<OnNotice>,
 }
 
 /// A callback for node events.
@@ -93,12 +95,13 @@ pub(crate) struct Live {
     conn: Conn,
     /// The server's name in messages.
     pub(crate) server: String,
-    /// Changes with each server start. Empty if the user lacks permission to read it.
+    /// An id that changes with each server start. Empty if the Redis user lacks permission to read it.
     pub(crate) run_id: String,
     pub(crate) generation: u64,
     /// The cluster slots whose channels this connection has subscribed to.
     channels: Mutex<HashSet<u16>>,
     confirmer: Option<Confirmer>,
+    /// The time of the last health check, in nanoseconds.
     last_check: AtomicU64,
     silence: Silence,
 }
@@ -126,7 +129,7 @@ pub(crate) struct Answer {
     pub(crate) live: Arc<Live>,
 }
 
-/// Sends one command. The driver returns server errors as values, so this converts them.
+/// Sends one command. The driver returns server errors as values, so this function turns them into `Err`.
 async fn exchange(connection: &MultiplexedConnection, cmd: &Cmd) -> RedisResult<Value> {
     connection.clone().send_packed_command(cmd).await?.extract_error()
 }
@@ -171,7 +174,7 @@ impl Node {
             health_checked: Arc::default(),
             runtime: OnceLock::new(),
             scripts,
-            notices: OnceLock::new(),
+            on_notice: OnceLock::new(),
         })
     }
 
@@ -196,11 +199,11 @@ impl Node {
     /// Sets the callback for node events.
     pub(crate) fn set_notice_callback(&self, on_notice: impl Fn(Notice) + Send + Sync + 'static) {
         // Only the first callback is kept.
-        let _ = self.notices.set(Box::new(on_notice));
+        let _ = self.on_notice.set(Box::new(on_notice));
     }
 
     fn notice(&self, notice: Notice) {
-        if let Some(on_notice) = self.notices.get() {
+        if let Some(on_notice) = self.on_notice.get() {
             on_notice(notice);
         }
     }
@@ -245,13 +248,13 @@ impl Node {
         lock(&self.live).as_ref().map(|live| live.generation)
     }
 
-    /// Returns the connection, opening it if needed. Concurrent callers share one attempt, which continues if they are
-    /// cancelled.
+    /// Returns the connection, opening it if needed. Concurrent callers share one connection attempt, which continues
+    /// even if they are cancelled.
     pub(crate) async fn live(self: &Arc<Self>) -> Result<Arc<Live>> {
         if let Some(live) = self.current() {
             return Ok(live);
         }
-        let mut outcome = self.connecting()?;
+        let mut outcome = self.start_connecting()?;
         loop {
             if let Some(result) = outcome.borrow_and_update().clone() {
                 return result;
@@ -263,7 +266,7 @@ impl Node {
     }
 
     /// Starts a connection attempt if one is needed, or joins the one in progress.
-    fn connecting(self: &Arc<Self>) -> Result<ConnectResult> {
+    fn start_connecting(self: &Arc<Self>) -> Result<ConnectResult> {
         if *self.closed.borrow() {
             return Err(closed_error());
         }
@@ -295,7 +298,8 @@ impl Node {
                 }
             }
             sender.send_replace(Some(result));
-            // Drop the stored receiver, which would keep a discarded connection alive. Waiters have their own.
+            // Drop the stored receiver, which would keep a discarded connection alive. Callers that still
+            // wait have their own receivers.
             let mut connecting = lock(&node.connecting);
             if connecting.as_ref().is_some_and(|outcome| outcome.same_channel(&own_outcome)) {
                 connecting.take();
@@ -362,8 +366,8 @@ impl Node {
         self.run_with_batch(script, script.batch, slot, keys, arguments)
     }
 
-    /// Runs a script. Concurrent calls may be merged into one call of `batch`; `None` turns that off. A repeatable
-    /// script is retried once if the connection breaks.
+    /// Runs a script. Concurrent calls may be merged into one call of `batch`; `None` turns merging off. A
+    /// repeatable script is retried once if the connection breaks.
     pub(crate) async fn run_with_batch(
         self: &Arc<Self>,
         script: &Script,
@@ -452,7 +456,8 @@ impl Node {
         }
     }
 
-    /// Subscribes to a cluster slot's notifications. Outside a cluster, connecting has already subscribed.
+    /// Subscribes to a cluster slot's notifications. Does nothing outside a cluster, where the connection subscribes
+    /// when it is opened.
     pub(crate) async fn listen(self: &Arc<Self>, slot: u16, channels: &str) -> Result<()> {
         let live = self.live().await?;
         let Conn::Cluster(cluster) = &live.conn else { return Ok(()) };
@@ -485,7 +490,7 @@ impl Node {
     }
 
     /// Waits until earlier writes on this connection have reached the required replicas or disks. Only the server that
-    /// took the writes is queried, because a new primary might not have them.
+    /// accepted the writes is queried, because a new primary might not have them.
     pub(crate) async fn confirm(&self, live: &Live) -> Result<()> {
         let Some(confirmer) = &live.confirmer else { return Ok(()) };
         let confirmed = confirmer.confirm().await;

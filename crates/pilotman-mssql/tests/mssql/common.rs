@@ -32,9 +32,10 @@ pub(crate) fn locks_with(mssql: MsSql) -> Locks {
     Locks::new(MsSqlBackend::new(mssql).unwrap())
 }
 
-pub(crate) fn heartbeat(time: Duration) -> SessionOptions {
+/// Returns session options with this heartbeat interval.
+pub(crate) fn heartbeat(interval: Duration) -> SessionOptions {
     let mut sessions = SessionOptions::default();
-    sessions.heartbeat = time;
+    sessions.heartbeat = interval;
     sessions
 }
 

@@ -4,7 +4,7 @@ use pilotman_core::{ErrorKind, Primitive};
 
 use crate::common::{assert_no_locks, connection, has_holders_and_waiters, locks, server, until, with_timeout};
 
-/// `dotnet-names.jsonl` has the resources that the .NET library produced for 511 names. Each line is
+/// `dotnet-names.jsonl` has the resource names that the .NET library produced for 511 lock names. Each line is
 /// `[name, physical name]`; the physical name is omitted if it equals the name.
 #[test]
 fn names_match_the_dotnet_library() {
@@ -23,15 +23,15 @@ async fn physical_name_selects_the_lock_of_another_program() {
     let physical = ours.with_physical_names();
     let long = "Migrations of the shop, all of them together";
     for resource in ["Migrations", long] {
-        let get =
+        let acquire =
             format!("DECLARE @r int; EXEC @r = sp_getapplock N'{resource}', 'Exclusive', 'Session', 0; SELECT @r");
-        other.simple_query(get).await.unwrap().into_results().await.unwrap();
+        other.simple_query(acquire).await.unwrap().into_results().await.unwrap();
         let mutex = physical.mutex(resource);
         assert!(mutex.try_acquire().await.unwrap().is_none());
         assert_eq!(physical.inspect(resource, Primitive::Mutex).await.unwrap().holders.len(), 1);
         let listed = &ours.list().await.unwrap()[0].physical;
         match resource == long {
-            // The server shows only a prefix, which would name a different lock.
+            // The server lists only the start of a long name. That is refused as a name: it would be a different lock.
             true => {
                 let error = physical.mutex(listed).try_acquire().await.unwrap_err();
                 assert_eq!(error.kind(), ErrorKind::InvalidName, "{listed}: {error}");

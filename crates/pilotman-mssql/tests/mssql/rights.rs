@@ -52,7 +52,7 @@ async fn names_with_the_same_start_are_not_confused() {
     assert_no_locks(&server).await;
 }
 
-/// The views truncate resources after 32 UTF-16 units, here inside a surrogate pair.
+/// The server's views truncate resource names after 32 UTF-16 units. In this test, that splits a surrogate pair.
 #[tokio::test]
 async fn name_truncated_inside_a_surrogate_pair_is_found() {
     let server = server();
@@ -71,7 +71,7 @@ async fn name_truncated_inside_a_surrogate_pair_is_found() {
     assert_no_locks(&server).await;
 }
 
-/// If only one of two sessions can be ended, the error also names the one that was ended.
+/// If only one of two sessions can be ended, the error names both the remaining session and the ended one.
 #[tokio::test]
 async fn partly_failed_force_release_names_ended_sessions() {
     for keeps_first in [true, false] {
@@ -177,8 +177,8 @@ async fn dropped_or_reset_sequence_is_repaired() {
 async fn force_release_spares_the_lock_of_another_principal() {
     let server = server();
     let (locks, mut other) = (locks(&server), connection(&server).await);
-    let get = "DECLARE @r int; EXEC @r = sp_getapplock N'm', 'Exclusive', 'Session', 0, 'dbo'; SELECT @r";
-    other.simple_query(get).await.unwrap().into_results().await.unwrap();
+    let acquire = "DECLARE @r int; EXEC @r = sp_getapplock N'm', 'Exclusive', 'Session', 0, 'dbo'; SELECT @r";
+    other.simple_query(acquire).await.unwrap().into_results().await.unwrap();
     assert_eq!(server.locks()[0].principal, "dbo");
     assert!(locks.inspect("m", Primitive::Mutex).await.unwrap().holders.is_empty());
     assert!(locks.list().await.unwrap().is_empty());
@@ -206,7 +206,8 @@ async fn login_is_read_for_each_session() {
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// The second holder has the same session id, program, host and login as the first.
+/// The second holder acquires the lock after `inspect` showed the first. Both have the same session id, program, host
+/// and login.
 #[tokio::test]
 async fn force_release_spares_holder_that_was_not_shown() {
     let server = server();
@@ -252,8 +253,8 @@ async fn force_release_spares_a_session_that_was_shown_for_another_primitive() {
     assert_eq!(shown.len(), 2, "{shown:?}");
     first.release().await.unwrap();
     let second = reader.mutex("m").acquire().await.unwrap();
-    let now = breaker.inspect("m", Primitive::Mutex).await.unwrap().holders;
-    assert!(now.len() == 2 && now[0].owner == now[1].owner, "one session should hold both: {now:?}");
+    let current = breaker.inspect("m", Primitive::Mutex).await.unwrap().holders;
+    assert!(current.len() == 2 && current[0].owner == current[1].owner, "one session should hold both: {current:?}");
     assert_eq!(breaker.force_release_of("m", Primitive::Mutex, &shown).await.unwrap(), []);
     second.finish().await.unwrap();
     read.finish().await.unwrap();
@@ -277,6 +278,7 @@ async fn name_of_32_characters_is_not_confused_with_a_longer_one() {
     assert_eq!(admin.force_release(&name[..32], Primitive::Mutex).await.unwrap(), []);
 }
 
+/// The client has only one session, which both holds the lock and runs the force release.
 #[tokio::test]
 async fn force_release_works_from_the_holders_only_session() {
     let server = server();
@@ -303,7 +305,8 @@ async fn readers_and_permits_are_shown_as_such() {
     }
 }
 
-/// The login has only the documented `UPDATE` permission, and each client is new, so it has seen no earlier token.
+/// Each client is new, so it has seen no earlier token. After the restore, the login has only the documented `UPDATE`
+/// permission on the sequence.
 #[tokio::test]
 async fn tokens_of_new_clients_increase_after_a_restore() {
     let server = server();

@@ -44,7 +44,7 @@ async fn wait_timeout_has_millisecond_precision() {
 async fn invalid_calls_are_refused() {
     let server = server();
     let mut client = connection(&server).await;
-    // There is no transaction, or it has ended.
+    // `lock_in` fails before a transaction begins, and after it has ended.
     assert_error(
         &lock_in(&mut client, "m", Wait::No).await.unwrap_err(),
         ErrorKind::Misconfigured,

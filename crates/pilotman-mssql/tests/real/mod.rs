@@ -1,5 +1,5 @@
-//! A real SQL Server, given by `PILOTMAN_TEST_MSSQL_URL`. Its login must be allowed to see holders and to end sessions
-//! (`VIEW SERVER STATE`, `ALTER ANY CONNECTION`).
+//! A real SQL Server, given by `PILOTMAN_TEST_MSSQL_URL`. The URL's login must be allowed to see holders and to end
+//! sessions (`VIEW SERVER STATE`, `ALTER ANY CONNECTION`).
 
 use pilotman_conformance::UnderTest;
 use pilotman_core::NameRule;

@@ -47,7 +47,7 @@ async fn statement_pooler_is_refused() {
     assert!(findings.iter().any(|finding| finding.what.contains("statement mode")), "{findings:?}");
 }
 
-/// Each acquire checks for a shared session, and so detects a pooler that changes its mode.
+/// Each acquire checks whether other clients share its session, and so notices when the pooler changes its mode.
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_session_grants_no_lock_twice() {
     let server = Cluster::start(&[]).unwrap();
@@ -161,7 +161,7 @@ async fn sequence_ahead_of_the_clock_needs_no_setval() {
     server.sql("create sequence pilotman_fencing_token start 8000000000000000").unwrap();
     let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-    // `setval` would have reset `log_cnt` to 0.
+    // A call of `setval` would have reset the sequence's `log_cnt` column to 0.
     assert_ne!(server.sql("select log_cnt from pilotman_fencing_token").unwrap().trim(), "0");
 }
 
@@ -251,7 +251,7 @@ async fn pooler_that_switches_to_a_standby_is_unavailable() {
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     let log = std::fs::read_to_string(standby.log()).unwrap();
     assert!(log.contains("read-write mode during recovery"), "the old session didn't reach the standby: {log}");
-    // The attempt was repeated in a new session, whose error names its host.
+    // The attempt was repeated in a new session. Only that session's error names the host and port.
     assert_error(&error, ErrorKind::Unavailable, &[&format!("{} is a standby", pool.port())]);
     assert_error(&observer.list().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
 }

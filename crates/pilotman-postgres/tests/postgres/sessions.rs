@@ -57,7 +57,7 @@ async fn waits_beyond_the_limit_queue_locally() {
     }
     tokio::time::sleep(ms(500)).await;
     assert!(count_sessions(&admin, &name).await <= 4, "expected at most three waiting sessions and one for polling");
-    // Release the last lock first: the waits on the server must not block the queued ones.
+    // Release the last lock first: the waits on the server must not block those that are queued in the process.
     while let (Some(guard), Some(wait)) = (held.pop(), waits.pop()) {
         guard.release().await.unwrap();
         within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
@@ -119,7 +119,7 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
     }
     let sql = format!("select query from pg_stat_activity where application_name='{name}' and query like '%$1%'");
     assert!(value(&admin, &sql).await.is_some(), "the release did not use a prepared statement");
-    // A session sends its first batches as text, and prepares the later ones.
+    // A session sends its first batches as plain SQL, and uses a prepared statement for the later ones.
     let sql = format!("{sql} and query like '%unnest%'");
     for round in 0.. {
         futures_util::future::join_all((0..60).map(&check)).await;
@@ -132,7 +132,7 @@ async fn prepared_and_batched_attempts_each_get_their_own_result() {
 }
 
 #[test]
-fn caller_that_blocks_after_sending_delays_nobody() {
+fn caller_whose_runtime_stops_during_a_request_delays_nobody() {
     let (server, name) = (Server::get(), unique("blocked"));
     let locks = locks(server.options(&name).sessions(session_options(|options| options.max_sessions = 1)));
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -1,8 +1,9 @@
 //! Waits until writes have reached the replicas or the disk.
 //!
-//! `WAIT` blocks its connection, so it runs on a dedicated connection. The command waits for the last write on that
-//! connection (before Redis 7.2, for all writes so far), so we first write a dummy key there. Confirming that write
-//! also confirms all earlier writes of other connections, so one `WAIT` serves all pending callers.
+//! `WAIT` blocks its connection, so it runs on a dedicated connection. Since Redis 7.2, the command waits only for the
+//! last write on its own connection; older versions wait for all writes so far. So we first write a dummy key on the
+//! dedicated connection. Confirming that write also confirms all earlier writes of other connections, so one `WAIT`
+//! serves all pending callers.
 
 use futures_util::future::join;
 use pilotman_core::{Error, Result};
@@ -16,12 +17,12 @@ use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
 use crate::waiting::REQUEST_TIMEOUT;
 
-/// The expiry of the dummy key, which each confirmation refreshes.
+/// The dummy key's time to live. Each confirmation resets it.
 const KEY_TTL_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 type Reply = oneshot::Sender<Result<()>>;
 
-/// Confirms writes on a dedicated connection, which closes on drop.
+/// Uses a dedicated connection to confirm writes. Dropping the confirmer closes that connection.
 pub(super) struct Confirmer {
     queue: mpsc::UnboundedSender<Reply>,
 }
@@ -89,7 +90,7 @@ impl ConfirmRequest {
         self.check_reply(&answer.map_err(failed)?)
     }
 
-    /// Applies a timeout to an exchange. Callers have already given up when it fires.
+    /// Applies a timeout to an exchange. By the time it fires, the callers have already given up.
     async fn with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let limit = self.wanted.within.saturating_add(REQUEST_TIMEOUT);
         tokio::time::timeout(limit, work).await.map_err(|_| {
@@ -98,7 +99,7 @@ impl ConfirmRequest {
         })
     }
 
-    /// Connects to the same server instance. Another instance might not have the writes.
+    /// Connects to the server, and fails if its run id has changed. Another instance might not have the writes.
     async fn open(&self) -> Result<MultiplexedConnection> {
         let (connection, _) = self.connector.open(|_: PushInfo| Ok::<_, ()>(())).await?;
         let identity = health::identify(&connection).await.map_err(failed)?;
@@ -128,7 +129,7 @@ impl ConfirmRequest {
         if touched? != Value::Int(0) {
             return answer;
         }
-        // The key was not there, so nothing was written.
+        // The key didn't exist, so `PEXPIRE` wrote nothing and the wait confirmed nothing.
         let mut set = redis::cmd("SET");
         set.arg(&self.key).arg("").arg("PX").arg(KEY_TTL_MILLIS);
         let (set, answer) = join(exchange(connection, &set), exchange(connection, &wait)).await;

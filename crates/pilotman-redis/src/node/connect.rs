@@ -24,7 +24,7 @@ use crate::failure::{connect_error, failed};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
 
-/// How long to wait for the other servers after finding a primary, in case a second one claims that role.
+/// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A new connection and the identity of its server.
@@ -123,6 +123,7 @@ impl Node {
         }
     }
 
+    /// Connects to the server at this address, whatever its role.
     pub(super) async fn reach(self: &Arc<Self>, address: ConnectionAddr) -> Result<NewConnection> {
         self.connect_via(Connector::for_server(address, &self.spec)?).await
     }
@@ -183,8 +184,8 @@ impl Node {
         }))
     }
 
-    /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones, such as
-    /// an acquire after the release that undoes it.
+    /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones. For
+    /// example, an acquire could run after the release that was meant to undo it.
     async fn kill_previous_connection(&self, connection: &MultiplexedConnection, run_id: &str) {
         let Some(previous) = lock(&self.last_session).clone().filter(|previous| previous.run_id == run_id) else {
             return;
@@ -222,9 +223,9 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
         let _entered = node.runtime.get().map(Handle::enter);
         match push.kind {
             PushKind::Disconnection => {
-                let current = lock(&node.live).as_ref().is_some_and(|live| live.generation == generation);
+                let is_current = lock(&node.live).as_ref().is_some_and(|live| live.generation == generation);
                 node.invalidate(generation);
-                if current {
+                if is_current {
                     node.report(server, IncidentKind::Disconnected);
                 }
             }
@@ -262,7 +263,8 @@ pub(super) async fn with_timeout<T>(
     })
 }
 
-/// Combines the errors of all servers that were tried. If all of them reject the configuration, waiting won't help.
+/// Combines the errors of all servers that were tried. If all errors are `Misconfigured`, returns the first one,
+/// because a retry won't help.
 pub(super) fn no_primary(message: &str, advice: &'static str, failures: &[(String, Error)]) -> Error {
     if let [(_, first), ..] = failures
         && failures.iter().all(|(_, error)| error.kind() == ErrorKind::Misconfigured)

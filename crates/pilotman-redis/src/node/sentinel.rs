@@ -91,7 +91,7 @@ async fn query_primary(node: &Node, connection: &MultiplexedConnection) -> Resul
         _ => failed(error),
     })?;
     let Value::Array(parts) = answer else { return Err(unknown_service(service)) };
-    let text = |at: usize| match parts.get(at) {
+    let text = |index: usize| match parts.get(index) {
         Some(Value::BulkString(bytes)) => String::from_utf8(bytes.clone()).ok(),
         _ => None,
     };
@@ -124,7 +124,8 @@ fn watch(node: &Arc<Node>, sentinels: Vec<ConnectionAddr>) {
     });
 }
 
-/// Follows the failovers that one Sentinel reports. The old primary may hang, or keep serving its clients for a while.
+/// Follows the failovers that one Sentinel reports. The connection to the old primary wouldn't reveal a failover: that
+/// server might hang, or keep serving its clients for a while.
 async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
     let Some(node) = weak.upgrade() else { return Ok(()) };
     let subscribe = async {
@@ -148,7 +149,8 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
                     node.renew_all();
                 }
             }
-            // Also poll while locks are in use: the subscription may be forbidden, or its connection silent.
+            // Also poll while locks are in use: the Sentinel might have refused the subscription, or the
+            // connection might have gone silent.
             () = health_checked.notified() => {
                 let Some(node) = weak.upgrade() else { return Ok(()) };
                 let primary = with_timeout(&node.spec, REQUEST_TIMEOUT, query_primary(&node, &connection)).await?;

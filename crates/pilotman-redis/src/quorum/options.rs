@@ -12,7 +12,7 @@ use crate::options::RedisNode;
 
 /// The default for [`Redlock::longest_lease`].
 const LONGEST_LEASE: Duration = Duration::from_secs(60);
-/// The maximum number of nodes, because node sets are stored as `u64` bitmasks.
+/// The maximum number of nodes, because sets of nodes are stored as `u64` bitmasks.
 const MAX_NODES: usize = 64;
 
 /// A quorum of independent Redis nodes: a lock is held when more than half of them have granted it.
@@ -60,9 +60,9 @@ impl Redlock {
         }
     }
 
-    /// Names the node set. All programs that use the nodes must use the same name. Once in use, a node rejects clients
-    /// configured with a different node set, because each could otherwise get its own majority. Default: a hash of the
-    /// addresses as written, in any order.
+    /// Names the node set. All programs that use the nodes must use the same name. While a node is in use, it rejects
+    /// clients that are configured with a different node set. Otherwise two clients could each get a majority of their
+    /// own set. Default: a hash of the addresses as written, regardless of their order.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -81,24 +81,26 @@ impl Redlock {
     }
 
     /// Sets whether a node is quarantined after a restart, a promotion, a flush or a clock step. Default: `true`.
-    /// Without quarantine, such a node can give two holders a majority each. Turn quarantine off only if the nodes keep
-    /// every write (`appendfsync always`, no failover) and their clocks are never stepped.
+    /// Without quarantine, such a node can grant a lock a second time, so that two holders each have a majority. Turn
+    /// quarantine off only if the nodes keep every write (`appendfsync always`, no failover) and their clocks are never
+    /// stepped.
     pub fn quarantine(mut self, on: bool) -> Self {
         self.quarantine = on;
         self
     }
 
-    /// Allows semaphores. Default: `false`. A semaphore of `k` permits needs more than `k/(k+1)` of the nodes. For
-    /// example, two permits on three nodes tolerate no failed node.
+    /// Allows semaphores. Default: `false`. A semaphore of `k` permits needs grants from more than `k/(k+1)` of the
+    /// nodes. For example, with two permits and three nodes, all three nodes must be up.
     pub fn semaphores(mut self, on: bool) -> Self {
         self.semaphores = on;
         self
     }
 
-    /// Shares reader-writer locks with the .NET library DistributedLock, by using its keys on all nodes. Default:
-    /// `false`.
+    /// Shares reader-writer locks with the .NET library DistributedLock, by using its key layout on all nodes.
+    /// Default: `false`.
     ///
-    /// All programs that share a lock must use the same setting, because the two layouts don't exclude each other.
+    /// All programs that share a lock must use the same setting, because holders that use different layouts don't
+    /// exclude each other.
     pub fn dotnet_rw(mut self, shared: bool) -> Self {
         self.nodes.iter_mut().for_each(|node| node.dotnet_rw = shared);
         self
@@ -173,7 +175,7 @@ impl Redlock {
         Ok(())
     }
 
-    /// Returns the node set's id in the membership records.
+    /// Returns the id under which the nodes' membership records store this node set.
     pub(super) fn node_set_id(&self) -> String {
         let count = self.nodes.len();
         if let Some(name) = &self.name {

@@ -22,10 +22,10 @@ pub(super) struct Requests {
     quorum: Arc<Quorum>,
     attempt: Attempt,
     hold_id: String,
-    /// Whether this is a single attempt, which doesn't wait for the lock.
+    /// Whether the caller tries only once, and doesn't wait for the lock.
     is_single: bool,
     is_stopped: AtomicBool,
-    /// The nodes that were sent a request.
+    /// The nodes that were sent a request, as a bitmask.
     reached: AtomicU64,
 }
 
@@ -44,7 +44,8 @@ pub(super) struct Request {
 pub(super) struct QueueEntry {
     /// The time at which the wait began, which orders the queue.
     pub(super) ticket: u64,
-    /// Until this time (in ms, by the node's clock), the node may pass our grant to an earlier waiter. 0 forbids that.
+    /// Until this time (in ms, by the node's clock), the node is allowed to take back its grant and give it to an
+    /// earlier waiter. 0 means that it is never allowed to.
     pub(super) yields_until: u64,
 }
 
@@ -69,7 +70,8 @@ impl Requests {
 }
 
 impl Request {
-    /// Returns the future that sends this request to a node. `number` counts the attempt's requests to that node.
+    /// Returns the future that sends this request to a node. `number` is the request's sequence number among the
+    /// attempt's requests to that node.
     pub(super) fn send(
         self: Arc<Self>,
         index: usize,
@@ -96,6 +98,7 @@ impl Request {
     /// Returns the node's reply and the time on the node's clock, in ms.
     async fn run(&self, index: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
         let quorum = &self.requests.quorum;
+        // If the node's membership record doesn't match, join again and retry, for three tries in all.
         for _ in 0..3 {
             let now = quorum.now();
             if !quorum.members[index].is_ready(now) {
@@ -135,6 +138,7 @@ impl Request {
         ]
         .into_iter()
         .chain(queue_arguments.iter().map(String::as_str))
+        // The marker of an attempt that doesn't wait; see `scripts/quorum/acquire.lua`.
         .chain(is_single.then_some(if entry.is_some() { "1" } else { "" }))
         .collect();
         if is_stopped.load(Ordering::Acquire) {

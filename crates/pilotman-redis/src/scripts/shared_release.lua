@@ -1,5 +1,5 @@
--- Releases a hold, leaves the queue and admits waiters.
--- ARGV: member (the hold's id), publish command, and the queue entry if the caller may have waited
+-- Releases a hold, removes the caller from the queue, and grants the lock to waiters that can have it.
+-- ARGV: member (the hold's id), publish command, and the queue entry if the caller might be in the queue
 -- Returns 1 if the hold existed, otherwise 0.
 local now = math.floor(micros_now() / 1000)
 prune(now)

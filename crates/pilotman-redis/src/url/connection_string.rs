@@ -5,11 +5,11 @@ use pilotman_core::address::{Address, EndpointList, Query};
 use pilotman_core::{Error, Result};
 
 /// The supported options of a connection string.
-const KNOWN: &str = "abortConnect, asyncTimeout, connectTimeout, defaultDatabase, keepAlive, name, password, \
-                     sentinelPassword, sentinelUser, serviceName, ssl, sslHost, syncTimeout, user";
+const KNOWN_OPTIONS: &str = "abortConnect, asyncTimeout, connectTimeout, defaultDatabase, keepAlive, name, password, \
+                             sentinelPassword, sentinelUser, serviceName, ssl, sslHost, syncTimeout, user";
 /// Options that only tune StackExchange.Redis itself.
-const IGNORED: &str = "abortconnect allowadmin channelprefix configchannel configcheckseconds connectretry highintegrity \
-                       keepalive protocol resolvedns setlib tcpkeepalive tiebreaker version";
+const IGNORED_OPTIONS: &str = "abortconnect allowadmin channelprefix configchannel configcheckseconds connectretry \
+                               highintegrity keepalive protocol resolvedns setlib tcpkeepalive tiebreaker version";
 
 /// Returns the equivalent URL.
 pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
@@ -33,8 +33,8 @@ struct Options {
 }
 
 impl Options {
-    /// Reads one `option=value`. Errors quote neither part, because the item may be the tail of a password that
-    /// contains a comma.
+    /// Reads one `option=value`. Errors quote neither the option nor the value, because the item may be the tail of a
+    /// password that contains a comma.
     fn read(&mut self, item: &str) -> Result<()> {
         let Some((key, value)) = item.split_once('=') else {
             return Err(Error::misconfigured("an item of this connection string is not option=value")
@@ -73,10 +73,10 @@ impl Options {
                 return Err(unsupported(&key, "pilotman connects to the server directly"));
             }
             "sslprotocols" | "checkcertificaterevocation" | "proxy" | "tunnel" => {}
-            key if IGNORED.split(' ').any(|ignored| ignored == key) => {}
+            key if IGNORED_OPTIONS.split(' ').any(|ignored| ignored == key) => {}
             _ => {
                 return Err(Error::misconfigured("an option of this connection string is unknown")
-                    .with_advice(format!("the options are {KNOWN}; use a redis:// URL for others")));
+                    .with_advice(format!("the options are {KNOWN_OPTIONS}; use a redis:// URL for others")));
             }
         }
         self.seen_keys.push(key);

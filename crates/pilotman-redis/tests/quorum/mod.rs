@@ -19,9 +19,9 @@ pub(crate) struct QuorumConfig {
     pub(crate) nodes: usize,
     /// The number of nodes that are down.
     pub(crate) down: usize,
-    /// The last node is a Sentinel set.
+    /// Whether the last node is a Sentinel set.
     pub(crate) sentinel: bool,
-    /// Reader-writer locks use the .NET layout.
+    /// Whether reader-writer locks use the .NET layout.
     pub(crate) dotnet_rw: bool,
 }
 
@@ -44,7 +44,8 @@ impl ServerLocation {
     fn parse(location: &str) -> Self {
         let (before, sentinels) = location.split_once('@').unwrap_or((location, ""));
         let (before, random) = before.split_once('-').unwrap_or((before, ""));
-        // Use a dummy port until the servers start. At that stage the suite only reads the capabilities.
+        // Before the servers start, there are no ports. A dummy port will do, because the suite then only reads the
+        // backend's capabilities.
         let mut nodes = ports(before);
         if nodes.is_empty() {
             nodes.push(1);
@@ -79,8 +80,8 @@ fn closed_port() -> TcpSocket {
 }
 
 /// Returns a quorum fixture, or `None` if its servers are skipped.
-pub(crate) fn fixture(setting: QuorumConfig) -> Option<UnderTest> {
-    let QuorumConfig { name, nodes, down, sentinel, dotnet_rw } = setting;
+pub(crate) fn fixture(config: QuorumConfig) -> Option<UnderTest> {
+    let QuorumConfig { name, nodes, down, sentinel, dotnet_rw } = config;
     if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
         return None;
     }
@@ -125,8 +126,8 @@ fn wait_for_keys_to_expire(location: &ServerLocation, down: usize) {
         let start = Instant::now();
         loop {
             let reply = client.call(&["KEYS", &format!("{}*", location.prefix())]).expect("keys can be listed");
-            let left: Vec<_> = reply.items().iter().filter_map(|key| key.text()).collect();
-            let unexpired: Vec<_> = left
+            let keys: Vec<_> = reply.items().iter().filter_map(|key| key.text()).collect();
+            let unexpired: Vec<_> = keys
                 .iter()
                 .filter(|key| !permanent_suffixes.iter().any(|end| key.ends_with(end)))
                 .filter(|key| !key.contains("pilotman:quorum:token:") && !key.contains("pilotman:record:"))

@@ -41,7 +41,7 @@ async fn unsynced_grant_is_not_confirmed() {
     }
 }
 
-/// The confirmation connection is idle during a wait, so the server may close it.
+/// The connection for confirmations is idle while its client waits for a lock, so the server might close it.
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_is_confirmed_after_a_long_wait() {
     let set = Replicated::start(1, &["--timeout", "1"]).unwrap();

@@ -1,4 +1,4 @@
-//! Tests lock keys that hold data or the locks of other programs.
+//! Tests what happens if a lock's key already contains application data, or another program's lock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -53,10 +53,10 @@ async fn data_is_neither_shown_nor_touched() {
         assert_refused(&errors_from_all_operations(&locks, name).await, name);
         assert_eq!(node.cli(&["DUMP", name]).unwrap().to_string(), before);
     }
-    // Data that starts with our prefix doesn't break the listing.
+    // Data that starts with `pm:`, as our lock values do, doesn't make `list` fail.
     node.cli(&["SET", "almost", "pm:hunter2"]).unwrap();
     assert_eq!(locks.list().await.unwrap(), []);
-    // With this option, the value counts as a lock.
+    // With this option, a string without an expiry counts as another program's lock.
     let lenient = self::locks(at(node.port()).foreign_without_expiry(true));
     assert!(lenient.mutex("users").try_acquire().await.unwrap().is_none());
     let broken = lenient.force_release("users", Primitive::Mutex).await.unwrap();
@@ -145,7 +145,7 @@ async fn record_belongs_to_the_key_of_its_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn record_is_kept_for_the_longest_interval() {
+async fn record_is_kept_if_the_interval_is_duration_max() {
     let node = Node::start(&[]).unwrap();
     for runs in [true, false] {
         assert_eq!(job_runs(&locks_at(node.port()), "once", Duration::MAX).await, runs);

@@ -67,8 +67,8 @@ impl History {
 }
 
 impl HoldTracker {
-    /// Returns whether the guard is still held. If so, extends the interval. The time is read first, so the interval is
-    /// never too long.
+    /// Returns whether the holder believes that it still has the lock. If so, extends the interval. The time is read
+    /// before that check, so the interval is never too long.
     pub(crate) fn considers_held(&self) -> bool {
         let now = Instant::now();
         let considers_held = considers_held(&self.held);
@@ -80,7 +80,7 @@ impl HoldTracker {
         considers_held
     }
 
-    /// Holds for this long or until a loss. Returns whether the guard is still held.
+    /// Keeps extending the interval for `duration`, or until the hold is lost. Returns whether the lock is still held.
     pub(crate) async fn hold_for(&self, duration: Duration) -> bool {
         let start = Instant::now();
         while self.considers_held() {

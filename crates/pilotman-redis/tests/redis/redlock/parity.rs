@@ -147,7 +147,7 @@ async fn test_contended_extend_cancellation() {
     next.ensure_held().unwrap();
 }
 
-/// `TestLockReleasedAfterTimeout`: the holder's process dies.
+/// `TestLockReleasedAfterTimeout`: the holder's connections are cut, as if its process had died.
 #[tokio::test(flavor = "multi_thread")]
 async fn test_lock_released_after_timeout() {
     let quorum = TestNodes::start_initialized(3).await;
@@ -207,13 +207,13 @@ async fn race(nodes: usize, keys: usize) {
     let quorum = TestNodes::start_initialized(nodes).await;
     let clients = [quorum.ready().await, quorum.ready().await, quorum.ready().await];
     for nth in 0..keys {
-        let tries = clients.each_ref().map(|locks| {
+        let attempts = clients.each_ref().map(|locks| {
             let mutex = locks.mutex(format!("m{nth}"));
             tokio::spawn(async move { mutex.try_acquire().await.unwrap() })
         });
         let mut guards = Vec::new();
-        for one in tries {
-            guards.push(within("an answer", LONG, one).await.unwrap());
+        for attempt in attempts {
+            guards.push(within("an answer", LONG, attempt).await.unwrap());
         }
         let holders = guards.iter().flatten().filter(|guard| guard.ensure_held().is_ok()).count();
         assert_eq!(holders, 1, "holders of key {nth}");
@@ -274,8 +274,8 @@ async fn test_non_default_redis_databases() {
 #[tokio::test(flavor = "multi_thread")]
 async fn test_non_default_redis_key_format() {
     let quorum = TestNodes::start(3);
-    let format = |port| at(port).key_format("{0}-redislock").unwrap();
-    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
+    let node_with_format = |port| at(port).key_format("{0}-redislock").unwrap();
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(node_with_format)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     quorum.held_on("m-redislock", 3).await;
     assert_eq!(guard.release().await.unwrap(), Release::Released);
@@ -381,7 +381,7 @@ async fn test_existing_multiplexers() {
     drop(granted("a client configured by address gets the same lock", SHORT_TIMEOUT, next).await);
 }
 
-/// `TimeLock`, which only prints timings in the original. The figures come from a debug build.
+/// `TimeLock`, which only prints timings in the original. The timings that this test prints come from a debug build.
 #[tokio::test(flavor = "multi_thread")]
 async fn time_lock() {
     const ROUNDS: u32 = 50;
@@ -400,8 +400,8 @@ async fn time_lock() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_of_redlock_net_excludes_and_is_excluded() {
     let quorum = TestNodes(start(3, |_| Node::start(&[]).unwrap()));
-    let format = |port| at(port).key_format("redlock:{0}").unwrap();
-    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(format)));
+    let node_with_format = |port| at(port).key_format("redlock:{0}").unwrap();
+    let locks = quorum_locks(redlock(quorum.ports().into_iter().map(node_with_format)));
     let id = "3f2504e0-4f89-11d3-9a0c-0305e82c3301";
     for node in &quorum.0[..2] {
         node.cli(&["SET", "redlock:m", id, "NX", "PX", "2000"]).unwrap();

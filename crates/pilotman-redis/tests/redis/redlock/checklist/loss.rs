@@ -63,7 +63,7 @@ async fn hold_stays_lost_after_hung_nodes_resume() {
     history.check();
 }
 
-/// A hold on all three nodes survives one node's loss of data.
+/// A hold that all three nodes have granted survives when one node at a time loses its data.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: each node in turn loses the hold, and renewals restore it"]
 async fn hold_on_all_nodes_survives_one_emptied_node() {
@@ -164,10 +164,10 @@ async fn promotion_of_an_empty_replica_lets_no_rival_in() {
     let tracking = tokio::spawn(async move { tracker.hold_for(LONG).await });
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
-    let new = redlock(quorum.ports());
+    let new_client_options = redlock(quorum.ports());
     let rivals = [
         Rival::start("an existing client", &history, move || existing_client.clone()),
-        Rival::start("a new one", &history, move || quorum_locks(new.clone())),
+        Rival::start("a new one", &history, move || quorum_locks(new_client_options.clone())),
     ];
     within("the loss is reported", LEASE * 3, guard.lost()).await;
     eventually("a rival acquires the lock", LONG, || history.len() > 1).await;
