@@ -17,7 +17,7 @@ const OBJECT_NAMES: ObjectNames = ObjectNames {
     advice: "write it as in locks or app.locks, without double quotes and backslashes",
 };
 
-/// How connections are encrypted, and what is checked. The values are those of `sslmode`.
+/// How connections are encrypted, and how the server's certificate is checked. The values are those of `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum TlsMode {
@@ -29,8 +29,8 @@ pub enum TlsMode {
     /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks the certificate as
     /// [`Self::VerifyCa`] does.
     Require,
-    /// Requires encryption, and a certificate issued by a trusted authority. Set your own with [`Postgres::ca`]:
-    /// anybody can get a certificate from the system's authorities.
+    /// Requires encryption, and a certificate issued by a trusted authority. Set your own authority with
+    /// [`Postgres::ca`], because anybody can get a certificate from the authorities that the system trusts.
     VerifyCa,
     /// Requires encryption, and a certificate issued by a trusted authority for this host.
     VerifyFull,
@@ -170,10 +170,10 @@ impl Postgres {
         client_certificate_from,
         /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
         connect_timeout,
-        /// Sets how names are mapped to keys. Default: [`NameRule::DotNet`].
+        /// Sets how lock names are mapped to advisory lock keys. Default: [`NameRule::DotNet`].
         names,
-        /// Sets whether reader-writer locks use the keys of the .NET library DistributedLock. Then a mutex and a
-        /// reader-writer lock of the same name are the same lock. Default: `false`.
+        /// Sets whether reader-writer locks use the keys of the .NET library DistributedLock. If they do, a mutex and
+        /// a reader-writer lock of the same name are the same lock. Default: `false`.
         dotnet_rw,
         /// Sets the session limits and timeouts.
         sessions,
@@ -186,7 +186,7 @@ impl Postgres {
     }
 
     /// Sets a function that returns the password. It is called for each new session, so the password can be rotated
-    /// without losing locks. It must not block for long.
+    /// without losing locks. The function must not block for long.
     pub fn password_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Source::asked(move || source().map(String::into_bytes)));
         self
@@ -229,8 +229,8 @@ impl Postgres {
         Ok(self)
     }
 
-    /// Sets the table that stores election and scheduled job records, as `name` or `schema.name`. The backend creates
-    /// it on the first write. All participants must use the same table. Default: `public.pilotman_record`.
+    /// Sets the table that stores the records of elections and scheduled jobs, as `name` or `schema.name`. The backend
+    /// creates it on the first write. All participants must use the same table. Default: `public.pilotman_record`.
     ///
     /// # Errors
     ///

@@ -82,8 +82,8 @@ impl RedisBackend {
         if lock.kind == Kind::Mutex {
             lock.turns = LockTurns::new(FreeTurns::with_share(self.node.spec.leave_free)?, lock.keys.slot);
         }
-        // Free turns (the periods in which `leave-free` keeps a mutex free) are scheduled from the token's timestamp,
-        // so they need a token.
+        // Free turns (the periods in which `leave-free` keeps a mutex free) are scheduled from the time of the last
+        // grant, which the token contains. So they need a token.
         lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
@@ -103,6 +103,7 @@ impl RedisBackend {
         lease: Option<Duration>,
         work: impl Future<Output = Result<T>> + Send,
     ) -> Result<T> {
+        // Time out before the engine does.
         let limit = operation_limit(lease) * 3 / 4;
         let limit = self.node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
         waiting::within(&self.node, limit, work).await
@@ -136,7 +137,7 @@ impl RedisBackend {
         let released = self.with_response_timeout(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
         Ok(match released.map_err(|error| not_released(error, lease))? {
-            // The script has already handed the lock to the first waiter.
+            // The script has already handed the lock to the first waiter, so the engine need not pause for waiters.
             true => Released::Free { others_wait: false },
             false => Released::Gone(LossReason::Gone),
         })

@@ -119,6 +119,7 @@ pub(crate) async fn diagnose_quorum(
                         }
                     }
                 }
+                // Give two entries for the same server the same run id, so that `cross_node` reports the duplicate.
                 if let (false, Some(primary), Some(server)) =
                     (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
                     && let Err(error) =
@@ -140,12 +141,12 @@ pub(crate) async fn diagnose_quorum(
     findings.extend(membership.check(&records));
     findings.extend(cross_node(&facts));
     findings.extend(nodes.first().and_then(|(_, node)| crate::dotnet::limits(&node.spec, true)));
-    findings.push(majority(nodes.len(), reached));
+    findings.push(majority_finding(nodes.len(), reached));
     Ok(findings)
 }
 
-/// Reports whether a majority answers, and how many more nodes may fail.
-fn majority(nodes: usize, reached: usize) -> Finding {
+/// Reports whether a majority answers, and whether the quorum can survive another node failure.
+fn majority_finding(nodes: usize, reached: usize) -> Finding {
     let needed = nodes / 2 + 1;
     let message = format!("{reached} of {} answer, and {needed} are needed", count(nodes, "node"));
     match nodes {
@@ -200,14 +201,14 @@ async fn examine(node: &Arc<Node>, role: Role) -> Result<Examination> {
 async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Finding>, Server)> {
     let connection = &primary.connection;
     connection.ensure_reachable(setup.spec).await?;
-    let (server_info, clock, rights, default_user, ips) = tokio::join!(
+    let (server_info, clock, rights, is_default_user_open, ips) = tokio::join!(
         server_info::ask(connection),
         clock::measure(connection),
         rights::check(setup.spec, primary),
         access::is_default_user_open(connection),
         cross_node::addresses(&connection.server),
     );
-    let (server_info, clock, default_user) = (server_info?, clock?, default_user?);
+    let (server_info, clock, is_default_user_open) = (server_info?, clock?, is_default_user_open?);
     let mut findings = server_info.refused_checks(setup.role);
     findings.extend(version::check(setup, &server_info));
     findings.extend(cluster::check_scheme(setup.spec, &server_info));
@@ -218,7 +219,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(replication::check(setup, &server_info));
     replication::verify_min_replicas(setup, connection, &mut findings).await;
     findings.extend(clock.map(clock::offset_finding));
-    findings.extend(access::check(primary.tls, primary.login.as_ref(), &server_info, default_user, &ips));
+    findings.extend(access::check(primary.tls, primary.login.as_ref(), &server_info, is_default_user_open, &ips));
     let server_facts = Server {
         ips,
         run_id: server_info.info("run_id").map(str::to_owned),
@@ -274,8 +275,8 @@ mod tests {
             (5, 3, Warning),
             (5, 2, Problem),
         ] {
-            assert_eq!(majority(nodes, reached).severity, severity, "{reached} of {nodes}");
+            assert_eq!(majority_finding(nodes, reached).severity, severity, "{reached} of {nodes}");
         }
-        assert!(majority(4, 4).what.contains("than with 3 nodes"));
+        assert!(majority_finding(4, 4).what.contains("than with 3 nodes"));
     }
 }

@@ -33,7 +33,7 @@ pub(crate) enum Topology {
     ClusterClient(Box<redis::cluster::ClusterClient>),
 }
 
-/// One Redis or Valkey: a server, a primary with its replicas, or a cluster. It has one vote in a quorum.
+/// One Redis or Valkey deployment: a server, a primary with its replicas, or a cluster. It has one vote in a quorum.
 ///
 /// ```
 /// use pilotman_redis::RedisNode;
@@ -61,6 +61,7 @@ pub struct RedisNode {
     pub(crate) confirm: Option<Confirm>,
     pub(crate) observer: Option<Observer>,
     pub(crate) foreign_without_expiry: bool,
+    /// The percentage of time for which a contended mutex is left free.
     pub(crate) leave_free: u32,
     pub(crate) dotnet_rw: bool,
     pub(crate) dotnet_semaphore: bool,
@@ -96,6 +97,7 @@ pub(crate) struct Confirm {
     pub(crate) replicas: u32,
     /// Whether the write must be on disk, on the primary and on those replicas.
     pub(crate) on_disk: bool,
+    /// The time limit for the confirmation.
     pub(crate) within: Duration,
 }
 
@@ -191,8 +193,8 @@ impl RedisNode {
         self
     }
 
-    /// Sets a function that returns the password for each new connection, so that it can be rotated while locks are in
-    /// use. The function must not block for long.
+    /// Sets a function that returns the password for each new connection, so that the password can be rotated while
+    /// locks are in use. The function must not block for long.
     pub fn password_from(mut self, read: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         self.password = Some(Password::Rotating(Source::asked(read)));
         self
@@ -316,8 +318,8 @@ impl RedisNode {
     }
 
     /// Requires `replicas` replicas to acknowledge each grant, renewal and token (`WAIT`). A grant that isn't
-    /// acknowledged in time is released, and the attempt fails as unavailable. Default: 0. This costs a round trip and
-    /// a second connection.
+    /// acknowledged in time is released, and the attempt fails as unavailable. Default: 0. Waiting costs a round trip
+    /// and a second connection.
     ///
     /// Redis can still promote a replica that hasn't acknowledged the write.
     pub fn wait_replicas(mut self, replicas: u32, within: Duration) -> Self {
@@ -332,9 +334,9 @@ impl RedisNode {
         self
     }
 
-    /// Sets whether any string key without an expiry counts as another program's lock. By default, such a key counts as
-    /// a lock only if its value is 32 hexadecimal digits or a UUID. Other keys count as data, and are never waited for
-    /// or force-released.
+    /// Sets whether every string key without an expiry counts as another program's lock. By default, such a key counts
+    /// as a lock only if its value is 32 hexadecimal digits or a UUID. Otherwise it counts as data, and is never waited
+    /// for or force-released.
     pub fn foreign_without_expiry(mut self, accept: bool) -> Self {
         self.foreign_without_expiry = accept;
         self

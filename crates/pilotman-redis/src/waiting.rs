@@ -15,7 +15,7 @@ use crate::node::{Live, Node};
 
 /// The time limit for one request, unless a sixth of the lease is shorter.
 pub(crate) const REQUEST_TIMEOUT: Duration = OPERATION_LIMIT;
-/// The delay between the holder's expiry and the first waiter's retry. Each later waiter adds [`WAITER_STAGGER`].
+/// The delay from the end of the holder's lease to the first waiter's retry. Each later waiter adds [`WAITER_STAGGER`].
 pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(2);
 pub(crate) const WAITER_STAGGER: Duration = Duration::from_millis(20);
 /// The longest interval between a waiter's requests, in case a notification is lost.
@@ -42,9 +42,9 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
     };
     let clock = node.environment()?.clock.clone();
-    let registered = node.pushes.register(attempt.id);
+    let registration = node.pushes.register(attempt.id);
     let longest_poll = attempt.spec.options.retry.unwrap_or(POLL_LONGEST).max(Duration::from_millis(1));
-    let mut poll = POLL_FIRST.min(longest_poll);
+    let mut poll_interval = POLL_FIRST.min(longest_poll);
     // While requests fail: when the first of them was sent, and the pause before the next retry.
     let mut outage: Option<(Time, Duration)> = None;
     let mut has_seen_foreign = false;
@@ -53,8 +53,8 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     loop {
         let sent = clock.now();
         let request = send_request(node, lock, attempt, &entry);
-        // Once the server may have our entry, the time limit includes reconnecting, which continues in the background
-        // after a timeout.
+        // If the server might already have our entry, also limit the time spent on reconnecting. After a timeout, the
+        // reconnect continues in the background.
         match if may_have_state { within(node, REQUEST_TIMEOUT, request).await } else { request.await } {
             Ok((Reply::Granted { token, .. }, live)) => {
                 node.confirm(&live).await?;
@@ -66,17 +66,17 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 outage = None;
                 may_have_state = true;
                 has_seen_foreign |= has_foreign_holder;
-                let until = if has_foreign_holder {
-                    poll = next_pause(node.random(), poll, POLL_FIRST, longest_poll);
-                    sent.after(left.map_or(poll, |left| poll.min(left + EXPIRY_DELAY)))
+                let wake_at = if has_foreign_holder {
+                    poll_interval = next_pause(node.random(), poll_interval, POLL_FIRST, longest_poll);
+                    sent.after(left.map_or(poll_interval, |left| poll_interval.min(left + EXPIRY_DELAY)))
                 } else {
-                    poll = POLL_FIRST.min(longest_poll);
+                    poll_interval = POLL_FIRST.min(longest_poll);
                     let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
                     let refresh = sent.after((entry.initial_lease / 3).min(REFRESH_INTERVAL));
                     left.map_or(refresh, |left| refresh.min(clock.now().after(left + EXPIRY_DELAY + stagger)))
                 };
                 let last_reply = LastReply { sent, ticket, has_seen_foreign };
-                match wait_for_notification(node, &registered, &entry, last_reply, until).await {
+                match wait_for_notification(node, &registration, &entry, last_reply, wake_at).await {
                     WakeReason::Granted(grant) => {
                         node.confirm(&live).await?;
                         return Ok(Grant { token: grant.token.filter(|_| lock.needs_token), ..grant });
@@ -142,20 +142,20 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
     Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).may_have_taken_effect()
 }
 
-/// Waits for a notification, or until `until`.
+/// Waits for a notification, or until the time `wake_at`.
 async fn wait_for_notification(
     node: &Node,
-    registered: &crate::push::Registration<'_>,
+    registration: &crate::push::Registration<'_>,
     entry: &QueueEntry,
     last_reply: LastReply,
-    mut until: Time,
+    mut wake_at: Time,
 ) -> WakeReason {
     let Ok(environment) = node.environment() else { return WakeReason::MustQuery };
     let clock = &environment.clock;
     loop {
         let mail = {
-            let mut timer = pin!(Sleep::until(clock.clone(), until));
-            let mut mail = pin!(registered.mail());
+            let mut timer = pin!(Sleep::until(clock.clone(), wake_at));
+            let mut mail = pin!(registration.mail());
             std::future::poll_fn(|cx| match mail.as_mut().poll(cx) {
                 Poll::Ready(mail) => Poll::Ready(Some(mail)),
                 Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
@@ -163,7 +163,7 @@ async fn wait_for_notification(
             .await
         };
         let Some(mail) = mail else { return WakeReason::MustQuery };
-        // The notification may be from a former primary, so query the server.
+        // Notifications might have been lost, or a grant in this mail might be void, such as one from a former primary.
         if mail.must_query {
             return WakeReason::MustQuery;
         }
@@ -171,7 +171,7 @@ async fn wait_for_notification(
         // than that reply.
         let granted = mail.granted.iter().find(|(ticket, _)| *ticket == last_reply.ticket);
         if let Some(&(_, token)) = granted {
-            // A late grant may have expired, and needs a query to confirm it.
+            // A grant that is read after its deadline might have expired, so only a query can confirm it.
             if clock.now() < grant_deadline(last_reply.sent, entry.initial_lease) {
                 return WakeReason::Granted(Grant {
                     token: Some(token),
@@ -187,7 +187,7 @@ async fn wait_for_notification(
                 return WakeReason::MustQuery;
             }
             let pause = FOREIGN_HEAD_START + Duration::from_nanos(node.random() % FOREIGN_HEAD_START.as_nanos() as u64);
-            until = until.min(clock.now().after(pause));
+            wake_at = wake_at.min(clock.now().after(pause));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Tests waits that are dropped while the server's replies are delayed, cut or damaged at every byte. No lock may be
-//! left, and no connection may be reused in an unknown state.
+//! Tests waits that are dropped while the server's replies are delayed, cut or damaged at each byte offset in turn.
+//! The client must leave no lock behind, and must not reuse a connection that is in an unknown state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::common::{
     wait_statement, with_timeout,
 };
 
-/// The number of byte offsets at which faults are injected. It exceeds the length of any wait or cancellation reply.
+/// The number of byte offsets at which faults are injected. Every reply to a wait or a cancellation is shorter.
 const FAULT_OFFSETS: usize = 48;
 /// The number of waits that are dropped at once. With more, a slow machine would look like a server that hangs.
 const MAX_CONCURRENT: usize = 8;
@@ -24,7 +24,7 @@ fn with_short_heartbeat(server: &StandIn) -> Locks {
     locks_with(options(server).sessions(heartbeat(Duration::from_secs(2))))
 }
 
-/// Checks that the locks still work and exclude each other, which shows that replies match their requests.
+/// Checks that both clients still work and exclude each other, which shows that replies match their requests.
 async fn assert_still_works(server: &StandIn, client: &Locks, other_client: &Locks, name: &str) {
     for name in [name.to_owned(), format!("{name}-after")] {
         let guard = loop {
@@ -193,7 +193,7 @@ async fn cut_attempts_and_releases_leave_no_lock() {
     for byte in 0..FAULT_OFFSETS {
         for statement in ["@LockTimeout = 0", "sp_releaseapplock"] {
             server.fault(statement, Fault::CutAfter(byte));
-            // These may fail, because the session ended, but must leave no lock.
+            // The attempt or the release can fail because the session ended, but must leave no lock behind.
             if let Ok(Some(guard)) = client.mutex("m").try_acquire().await {
                 let _ = guard.release().await;
             }
@@ -220,8 +220,8 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
         until("the wait is cancelled", || has_holders_and_waiters(&server, "m", 1, 0)).await;
     }
     let sessions = server.sessions().len();
-    // A wait that starts while the last one is still being cancelled gets another session. All these sessions are
-    // reused.
+    // A wait that starts while the previous one is still being cancelled gets another session. Later waits reuse these
+    // sessions, so there are fewer sessions than waits.
     assert!(sessions <= 5, "too many sessions: {sessions}");
     guard.release().await.unwrap();
     let guard = waiter.mutex("m").acquire().await.unwrap();

@@ -19,10 +19,10 @@ async fn killed_session_is_reported_within_a_second() {
     for number in 0..5 {
         let name = format!("m{number}");
         let guard = locks.mutex(&name).acquire().await.unwrap();
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         assert!(server.kill(holder(&server, &name)));
         assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-        times.push(killed.elapsed());
+        times.push(killed_at.elapsed());
         assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
     }
     times.sort();
@@ -31,7 +31,7 @@ async fn killed_session_is_reported_within_a_second() {
     assert_no_locks(&server).await;
 }
 
-/// A killed session loses all its holds, and no others.
+/// A killed session loses all its holds, and other sessions keep theirs.
 #[tokio::test]
 async fn killed_session_loses_all_its_holds() {
     let server = server();
@@ -64,6 +64,7 @@ async fn hanging_server_is_reported_within_two_heartbeats() {
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
     let elapsed = start.elapsed();
     assert!(elapsed >= beat / 2, "the server must be given time to answer: {elapsed:?}");
+    // Two heartbeats are expected. The rest is slack for a busy machine.
     assert!(elapsed < 10 * beat, "{elapsed:?}");
     // A server that hangs doesn't block callers for long.
     let start = Instant::now();

@@ -24,7 +24,7 @@ pub(crate) fn mysql() -> Option<u16> {
     shared_or_skip(std::env::var(VERSION_ENV_VAR).as_deref().unwrap_or("mysql")).map(|shared| shared.ports()[0])
 }
 
-/// Returns the ports of the shared MariaDB server and, unless it is skipped, the MySQL server.
+/// Returns the ports of the shared MariaDB and MySQL servers. Omits MySQL if its tests are skipped.
 pub(crate) fn server_ports() -> Vec<u16> {
     [mariadb()].into_iter().chain(mysql()).collect()
 }
@@ -86,26 +86,27 @@ impl SqlSession {
         let _ = self.0.query_drop(sql).await;
     }
 
+    /// Returns the first column of the first row as a number, or 0 if it is missing or not a number.
     pub(crate) async fn number(&mut self, sql: &str) -> u64 {
         self.value(sql).await.and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     /// Returns the id of the session that holds a lock.
-    pub(crate) async fn holder(&mut self, physical: &str) -> Option<String> {
-        self.value(&format!("SELECT IS_USED_LOCK('{physical}')")).await
+    pub(crate) async fn holder(&mut self, physical_name: &str) -> Option<String> {
+        self.value(&format!("SELECT IS_USED_LOCK('{physical_name}')")).await
     }
 
     /// Ends the session that holds a lock.
-    pub(crate) async fn kill_holder(&mut self, physical: &str) {
-        let id = self.holder(physical).await.expect("nobody holds it");
+    pub(crate) async fn kill_holder(&mut self, physical_name: &str) {
+        let id = self.holder(physical_name).await.expect("nobody holds it");
         self.value(&format!("KILL CONNECTION {id}")).await;
     }
 
     /// Returns how many sessions hold this lock (`status` is `GRANTED`) or wait for it (`PENDING`).
-    pub(crate) async fn count_lock_rows(&mut self, physical: &str, status: &str) -> u64 {
+    pub(crate) async fn count_lock_rows(&mut self, physical_name: &str, status: &str) -> u64 {
         self.number(&format!(
             "SELECT COUNT(*) FROM performance_schema.metadata_locks WHERE OBJECT_TYPE='USER LEVEL LOCK' \
-             AND OBJECT_NAME='{physical}' AND LOCK_STATUS='{status}'"
+             AND OBJECT_NAME='{physical_name}' AND LOCK_STATUS='{status}'"
         ))
         .await
     }

@@ -20,7 +20,8 @@ async fn connect_to_old_primary() -> (Server, Locks) {
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("old"));
     let mut admin = SqlSession::admin(old.port()).await;
     admin.value(&format!("DO GET_LOCK('{name}',0)")).await;
-    // On a busy machine, the second host may answer first.
+    // Only the old primary has this lock, so seeing its holder shows that the client is connected there. Retry, because
+    // on a busy machine the second host can answer first.
     for _ in 0..10 {
         let locks = locks_on([old.port(), mariadb()]);
         if !locks.inspect(&name, Primitive::Mutex).await.unwrap().holders.is_empty() {
@@ -77,7 +78,7 @@ async fn host_list_without_a_primary_gives_a_retryable_error() {
 }
 
 /// Returns a port that acts like a virtual IP: it forwards each new connection to the current `primary` port.
-async fn follow(primary: Arc<AtomicU16>) -> u16 {
+async fn start_virtual_ip(primary: Arc<AtomicU16>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
@@ -94,7 +95,7 @@ async fn follow(primary: Arc<AtomicU16>) -> u16 {
 async fn queries_follow_a_single_host_to_the_new_primary() {
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("follow"));
     let primary = Arc::new(AtomicU16::new(old.port()));
-    let port = follow(primary.clone()).await;
+    let port = start_virtual_ip(primary.clone()).await;
     let (inspector, observer) = (locks(port), locks(port).election(&name));
     let holders = async || inspector.inspect(&name, Primitive::Mutex).await.unwrap().holders.len();
     let leader = async || observer.leader().await.unwrap().map(|leader| leader.value().to_owned());

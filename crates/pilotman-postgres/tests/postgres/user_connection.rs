@@ -13,25 +13,25 @@ async fn setting(client: &Client, name: &str) -> String {
     value(client, &format!("select current_setting('{name}')")).await.unwrap()
 }
 
-/// The settings must be restored whichever unit the server reports them in, such as `ms`, `s` or `min`.
+/// The settings must be restored regardless of the unit that the server reports, such as `ms`, `s` or `min`.
 #[tokio::test(flavor = "multi_thread")]
 async fn timeout_settings_are_restored() {
     let server = Server::get();
     let (mut connection, holder) = (client(server.port()).await, locks(server.options("restored")));
-    for (lock, statement) in [("1010ms", "510ms"), ("30s", "1min"), ("0", "0"), ("2h", "3s")] {
+    for (lock_timeout, statement_timeout) in [("1010ms", "510ms"), ("30s", "1min"), ("0", "0"), ("2h", "3s")] {
         let name = unique("restored");
         let key = PostgresKey::of_name(&name);
         let transaction = connection.transaction().await.unwrap();
-        let set = format!("set local lock_timeout='{lock}';set local statement_timeout='{statement}'");
+        let set = format!("set local lock_timeout='{lock_timeout}';set local statement_timeout='{statement_timeout}'");
         transaction.batch_execute(&set).await.unwrap();
         assert!(lock_in(&transaction, key, Wait::For(ms(300))).await.unwrap());
         let timeouts = [
             setting(transaction.client(), "lock_timeout").await,
             setting(transaction.client(), "statement_timeout").await,
         ];
-        assert_eq!(timeouts, [lock, statement]);
+        assert_eq!(timeouts, [lock_timeout, statement_timeout]);
         transaction.commit().await.unwrap();
-        // They are also restored after a timeout.
+        // The settings are also restored after a wait has timed out.
         let guard = holder.mutex(&name).acquire().await.unwrap();
         let transaction = connection.transaction().await.unwrap();
         transaction.batch_execute(&set).await.unwrap();
@@ -40,7 +40,7 @@ async fn timeout_settings_are_restored() {
             setting(transaction.client(), "lock_timeout").await,
             setting(transaction.client(), "statement_timeout").await,
         ];
-        assert_eq!(timeouts, [lock, statement]);
+        assert_eq!(timeouts, [lock_timeout, statement_timeout]);
         assert_eq!(value(transaction.client(), "select 1").await.as_deref(), Some("1"), "the transaction is usable");
         transaction.commit().await.unwrap();
         guard.release().await.unwrap();

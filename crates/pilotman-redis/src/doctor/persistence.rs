@@ -9,10 +9,11 @@ use super::{Role, Setup, version};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RestartLoss {
     Nothing,
-    /// Only a crash of the machine loses data, not a crash of the process.
+    /// The writes of the last second or two, if the machine crashes. A crash of the process alone loses nothing.
     LastSecond,
     /// What the operating system hasn't written yet (`appendfsync no`).
     Unflushed,
+    /// Recent writes, if the machine crashes during a snapshot or a rewrite of the append-only file.
     DuringRewrite,
     SinceSnapshot,
     Everything,
@@ -21,14 +22,14 @@ enum RestartLoss {
 }
 
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Vec<Finding> {
-    let Some(aof) = server_info.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
-    let mut findings = vec![check_restart(setup, server_info, aof)];
-    findings.extend(check_last_save(server_info, aof));
+    let Some(is_aof_enabled) = server_info.info("aof_enabled").map(|enabled| enabled != "0") else { return Vec::new() };
+    let mut findings = vec![check_restart(setup, server_info, is_aof_enabled)];
+    findings.extend(check_last_save(server_info, is_aof_enabled));
     findings
 }
 
-fn restart_loss(server_info: &ServerInfo, aof: bool) -> RestartLoss {
-    match (aof, server_info.setting("appendfsync"), server_info.setting("save")) {
+fn restart_loss(server_info: &ServerInfo, is_aof_enabled: bool) -> RestartLoss {
+    match (is_aof_enabled, server_info.setting("appendfsync"), server_info.setting("save")) {
         (true, Some("no"), _) => RestartLoss::Unflushed,
         (true, ..) if server_info.setting("no-appendfsync-on-rewrite") == Some("yes") => RestartLoss::DuringRewrite,
         (true, Some("always"), _) => RestartLoss::Nothing,
@@ -39,9 +40,9 @@ fn restart_loss(server_info: &ServerInfo, aof: bool) -> RestartLoss {
     }
 }
 
-fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Finding {
+fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, is_aof_enabled: bool) -> Finding {
     if setup.on_disk() {
-        return match aof {
+        return match is_aof_enabled {
             true if server_info.setting("appendfsync") == Some("no") => {
                 Finding::problem("persistence", "wait-on-disk has nothing to wait for, as appendfsync is no")
                     .advice("set appendfsync everysec or always")
@@ -56,7 +57,7 @@ fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Findi
                 .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)"),
         };
     }
-    let loss = restart_loss(server_info, aof);
+    let loss = restart_loss(server_info, is_aof_enabled);
     let message = match loss {
         RestartLoss::Nothing => {
             return Finding::fine("persistence", "a restart loses nothing: appendfsync is always");
@@ -104,16 +105,16 @@ fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, aof: bool) -> Findi
 }
 
 /// Reports a failed write to disk, which can make the server refuse further writes.
-fn check_last_save(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
+fn check_last_save(server_info: &ServerInfo, is_aof_enabled: bool) -> Option<Finding> {
     let failed = |field: &str| server_info.info(field).is_some_and(|status| status != "ok");
-    let snapshots_matter =
+    let can_block_writes =
         server_info.setting("save") != Some("") && server_info.setting("stop-writes-on-bgsave-error") != Some("no");
     let (severity, message) = match () {
-        () if aof && failed("aof_last_write_status") => {
+        () if is_aof_enabled && failed("aof_last_write_status") => {
             (Severity::Problem, "the append-only file could not be written, so writes are refused (MISCONF)")
         }
         // Without save points, snapshots run only when a user or a replica asks, and a failure doesn't block writes.
-        () if failed("rdb_last_bgsave_status") && snapshots_matter => match server_info.setting("save") {
+        () if failed("rdb_last_bgsave_status") && can_block_writes => match server_info.setting("save") {
             Some(_) => (Severity::Problem, "the last snapshot failed, so writes are refused (MISCONF)"),
             None => (
                 Severity::Warning,
@@ -121,7 +122,7 @@ fn check_last_save(server_info: &ServerInfo, aof: bool) -> Option<Finding> {
                  there are no save points",
             ),
         },
-        () if aof && failed("aof_last_bgrewrite_status") => {
+        () if is_aof_enabled && failed("aof_last_bgrewrite_status") => {
             (Severity::Warning, "the append-only file could not be rewritten, and grows until the disk is full")
         }
         () => return None,

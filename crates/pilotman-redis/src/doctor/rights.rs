@@ -16,7 +16,7 @@ const KEY: &str = "\0key";
 const CHANNEL: &str = "\0channel";
 
 /// ARGV lists the commands, each as its number of words followed by those words. Returns 1 (allowed), 0 (forbidden) or
-/// 2 (unknown) for each.
+/// 2 (no such command) for each.
 const ACL_CHECK_SCRIPT: &str = "
 if not redis.acl_check_cmd then return {} end
 local answers, at = {}, 1
@@ -76,7 +76,7 @@ const COMMON_COMMANDS: &[RequiredCommand] = &[
     for_locking(&["ZREM", KEY, "m"]),
     for_locking(&["ZSCORE", KEY, "m"]),
     only_for("health checks", &["PING"]),
-    // No client has this address.
+    // No client has this address, so nothing is killed.
     only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
     only_for("faster acquires and releases", &["MGET", KEY]),
     // The script would stay in the server's cache.
@@ -172,7 +172,7 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
     for need in &needs {
         check.arg(need.words.len()).arg(words(*need));
     }
-    let allowed: Vec<Option<i64>> = match primary.connection.ask(&check).await {
+    let verdicts: Vec<Option<i64>> = match primary.connection.ask(&check).await {
         Ok(Value::Array(answers)) if answers.len() == needs.len() => {
             answers.iter().map(|answer| if let Value::Int(answer) = answer { Some(*answer) } else { None }).collect()
         }
@@ -181,8 +181,8 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
         Err(error) => return Err(failed(error)),
     };
     let mut found = Vec::new();
-    for (need, allowed) in needs.iter().zip(allowed) {
-        let permission = match allowed {
+    for (need, verdict) in needs.iter().zip(verdicts) {
+        let permission = match verdict {
             Some(1) => Permission::Allowed,
             Some(2) => Permission::CommandMissing,
             // A forbidden command is safe to try, and its error gives the reason.
@@ -195,7 +195,7 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
     let user = primary.login.as_ref().and_then(|login| login.user.as_deref()).unwrap_or("default");
     let prefix = spec.key_format.prefix();
     let mut findings = report(&found, prefix, user);
-    // The probe key is an internal one. A rule that covers it need not cover the keys of mutexes.
+    // The probe key is an internal one. A rule that covers it might not cover the keys of mutexes.
     if found.iter().all(|(_, permission)| *permission != Permission::KeyDenied)
         && is_key_denied(primary, &spec.key_format.lock("pilotman-doctor")).await?
     {
@@ -207,7 +207,8 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary) -> Result<Vec<Fin
     Ok(findings)
 }
 
-/// Returns whether the user's rules exclude a key. The script comes first, because a cluster redirects a trial.
+/// Returns whether the user's rules exclude a key. Runs the ACL script before trying a command on the key, because a
+/// cluster might redirect that command to another node.
 async fn is_key_denied(primary: &Primary, key: &str) -> Result<bool> {
     let words = ["EXISTS", key];
     let mut check = redis::cmd("EVAL");

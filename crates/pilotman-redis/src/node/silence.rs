@@ -19,7 +19,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) struct Silence {
     /// The start of the silence as a [`Time`], or 0 if no reply is pending.
     since: AtomicU64,
-    is_checking: AtomicBool,
+    is_probing: AtomicBool,
     round_trip: Duration,
 }
 
@@ -41,11 +41,11 @@ impl Silence {
 
     /// Marks a probe as running. Returns `false` if one is running already.
     pub(super) fn begin_check(&self) -> bool {
-        !self.is_checking.swap(true, Ordering::AcqRel)
+        !self.is_probing.swap(true, Ordering::AcqRel)
     }
 
     pub(super) fn end_check(&self) {
-        self.is_checking.store(false, Ordering::Release);
+        self.is_probing.store(false, Ordering::Release);
     }
 
     pub(super) fn record_reply(&self) {

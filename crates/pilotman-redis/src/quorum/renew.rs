@@ -48,7 +48,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         changed: Notify::new(),
         sent: quorum.now(),
     });
-    // Each node has a task, so a hung node delays nothing, and a late reply counts for the next round.
+    // One task per node: a hung node doesn't delay the others, and a late reply counts for the next round.
     let unfinished_nodes = Arc::new(Mutex::new(quorum.members.len()));
     for index in 0..quorum.members.len() {
         let (task_quorum, shared, unfinished_nodes) = (quorum.clone(), renewals.clone(), unfinished_nodes.clone());
@@ -69,7 +69,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
             changed.await;
         }
     };
-    // After a timeout, `finish_round` may still count a hold as renewed. Holds that remain undecided get an error.
+    // After a timeout, `finish_round` can still count a hold as renewed. Holds that remain undecided get an error.
     let _ = within(&quorum.members[0].node, limit + Duration::from_millis(20), decided).await;
     let mut rounds = renewals.rounds().clone();
     for (hold, (round, result)) in holds.iter().zip(&mut rounds) {
@@ -84,6 +84,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         .collect()
 }
 
+/// Converts the result of a hold's round into the answer for the engine. Releases what is left of a lost hold.
 fn conclude(
     quorum: &Arc<Quorum>,
     hold: &QuorumHold,
@@ -96,6 +97,7 @@ fn conclude(
         RoundResult::Lost => {
             if !hold.is_ended() {
                 // The remaining grants would block other clients.
+                // `end` returns the nodes that might have a queue entry.
                 release::in_background(quorum, &hold.attempt, NodeSet::MAX, hold.end() != 0);
             }
             Ok(Renewal::Gone(LossReason::Gone))
@@ -131,6 +133,7 @@ async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewa
     futures_util::future::join_all(requests).await;
 }
 
+/// Returns what the node found for each hold, and the node's time in ms.
 async fn renew_batch(
     quorum: &Arc<Quorum>,
     index: usize,
@@ -185,8 +188,8 @@ fn count_replies(
             *result = after;
             decided = true;
         }
-        // Fill every node that has reported the hold missing in this round, including those that replied while the hold
-        // was still in doubt.
+        // Copy the hold to every node that has reported it missing in this round, including the nodes that replied
+        // while the hold was still in doubt.
         if *result != RoundResult::Lost {
             fill::start_on_missing_nodes(quorum, hold, round);
         }

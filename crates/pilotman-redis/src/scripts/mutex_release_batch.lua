@@ -1,4 +1,5 @@
--- Releases N mutexes if the callers hold all of them and none has waiters; see batch.lua. The ids follow ARGV[IDS].
+-- Releases N mutexes if the callers hold all of them and no mutex has waiters; see batch.lua.
+-- The holds' ids start at ARGV[IDS + 1].
 if redis.call('EXISTS', unpack(KEYS, N + 1, 2 * N)) > 0 then return end
 local values = redis.call('MGET', unpack(KEYS, 1, N))
 for nth = 1, N do

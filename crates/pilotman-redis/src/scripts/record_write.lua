@@ -1,7 +1,8 @@
 -- Replaces the record of an election or a job, unless a later holder has written it.
--- KEYS: record, observers. ARGV: token, revision, text, expiry in ms or 0, publish command
+-- KEYS: record, observers. ARGV: token, revision, text, expiry in ms (0 for none), publish command
 -- Returns whether the record was written.
 local time = redis.call('TIME')
+-- The time of this token's first write, in microseconds.
 local since = time[1] .. string.sub('00000' .. time[2], -6)
 local token, revision, began = string.match(redis.call('GET', KEYS[1]) or '', '^(%d+) (%d+) (%d+) ')
 if token == ARGV[1] then

@@ -12,7 +12,8 @@ use crate::redlock::quorum::{redlock, scripts_run};
 
 const LOCK_COUNT: usize = 20;
 
-/// Runs a test on a single server and on a quorum. Both clients run on the test's thread, so batches are deterministic.
+/// Runs a test on a single server and on a quorum. The test gets two clients. Both run on the test's thread, so batches
+/// are deterministic.
 #[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
 async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
     for (version, is_quorum) in ServerVersion::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
@@ -38,6 +39,7 @@ fn guards(results: Vec<Result<Option<Guard>>>) -> Vec<Guard> {
     results.into_iter().map(|result| result.unwrap().unwrap()).collect()
 }
 
+/// Releases the guards concurrently. Returns, for each, whether it still held its lock.
 async fn release_all(guards: Vec<Guard>) -> Vec<bool> {
     join_all(guards.into_iter().map(async |guard| guard.release().await.unwrap() == Release::Released)).await
 }
@@ -104,7 +106,7 @@ async fn each_request_gets_its_own_outcome() {
 
 #[tokio::test]
 #[ignore = "long: it starts each server version"]
-async fn batches_hand_off_and_overtake_no_waiter() {
+async fn batched_release_hands_off_and_batched_acquire_respects_the_queue() {
     on_both_backends(async |node, ours, others| {
         let queued = || eventually("the waiter is queued", LONG, || !keys_matching(node, "*queue*").is_empty());
         let held = guards(try_all(&ours).await);
@@ -112,9 +114,9 @@ async fn batches_hand_off_and_overtake_no_waiter() {
         queued().await;
         assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
         assert_eq!(keys_matching(node, "m*"), ["m19"]);
-        let _expired = granted("the hand-off", SHORT_TIMEOUT, waiting).await;
+        let _handed_off = granted("the hand-off", SHORT_TIMEOUT, waiting).await;
 
-        // A lock with different options bypasses the local queue.
+        // `others` holds this lock. With different options, its waiter skips the local queue and queues on the server.
         let waiting = waiter(&others.mutex("m19").retry(LONG));
         queued().await;
         node.cli(&["DEL", "m19"]).unwrap();
@@ -160,6 +162,7 @@ async fn cancelled_batch_leaves_nothing_behind() {
 #[ignore = "long: it starts each server version"]
 async fn batch_checks_the_membership_record() {
     on_both_backends(async |node, ours, _| {
+        // The single-server backend has no record.
         let Some(record) = get(node, "pilotman:quorum") else { return };
         node.cli(&["SET", "pilotman:quorum", &format!("another-{record}")]).unwrap();
         assert!(try_all(&ours).await.iter().all(Result::is_err));
@@ -167,7 +170,8 @@ async fn batch_checks_the_membership_record() {
     .await;
 }
 
-/// The scripts for single requests are preloaded, so they only need `EVALSHA`.
+/// A batch script needs `EVAL` for its first call. The scripts for single requests are preloaded, and need only
+/// `EVALSHA`.
 #[tokio::test]
 #[ignore = "long: it starts each server version"]
 async fn concurrent_requests_work_without_eval() {

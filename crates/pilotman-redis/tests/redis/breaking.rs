@@ -28,7 +28,7 @@ async fn force_release_with_lost_reply(ours: &Locks, others: &Locks, breaker: &L
     let next = waiter(&others.mutex("m"));
     wait_until_queued(breaker, "m").await;
     let before = lost_replies(proxies);
-    // Only the force release request contains the holder's token, so only its reply is lost.
+    // Only the request for the force release contains the holder's token, so only its reply is lost.
     proxies.iter().for_each(|proxy| proxy.lose_reply(guard.token().unwrap().to_string(), 0));
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert!(broken.iter().all(|holder| holder.token == guard.token()), "{broken:?}");
@@ -122,7 +122,8 @@ async fn inspection_takes_no_lock() {
     inspections.await.unwrap();
 }
 
-/// A stopped writer that is handed the lock is shown as its holder, and blocks readers for at most its initial lease.
+/// The lock is handed to a writer that has stopped responding. That writer is shown as the holder, and blocks readers
+/// for at most its initial lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
     let node = Node::start(&[]).unwrap();
@@ -172,7 +173,7 @@ async fn a_forced_release_breaks_only_the_holds_that_were_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn work_fails_if_only_the_release_detects_the_loss() {
+async fn run_fails_when_the_loss_is_first_detected_at_release() {
     let node = Node::start(&[]).unwrap();
     let mutex = locks_at(node.port()).mutex("m");
     let delete_key = |_| async { drop(node.cli(&["DEL", "m"]).unwrap()) };
@@ -206,7 +207,7 @@ async fn force_release_spares_a_later_dotnet_holder() {
 
 #[tokio::test]
 #[ignore = "long: it starts a server"]
-async fn quorum_is_inspected_without_its_replicas() {
+async fn quorum_inspection_does_not_wait_for_replicas() {
     let node = Node::start(&[]).unwrap();
     let locks = quorum_locks(redlock([at(node.port()).wait_replicas(1, ms(50))]));
     assert_eq!(locks.inspect("m", Primitive::Mutex).await.unwrap().holders, []);
@@ -226,7 +227,7 @@ async fn list_finds_all_primitives_under_a_prefix_with_a_hash_tag() {
 
 #[tokio::test]
 #[ignore = "long: it starts a server"]
-async fn list_needs_no_round_trip_for_each_key() {
+async fn list_does_not_make_one_round_trip_per_key() {
     let node = Node::start(&[]).unwrap();
     node.cli(&["EVAL", "for key = 1, 1000 do redis.call('SET', key, 'data') end", "0"]).unwrap();
     assert_eq!(locks_at(node.port()).list().await.unwrap(), []);

@@ -15,9 +15,9 @@ use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerVersion};
 use crate::common::{LONG, considers_held, eventually, locks, ms, run_isolated, within};
 
 const LOCKS: usize = 100;
-/// The number of rival tasks, which divide the locks among them.
+/// The number of rival tasks, which divide the locks among them. The small tests use one lock per task.
 const RIVALS: usize = 10;
-/// One lease outlasts a failover, and the other doesn't.
+/// The first lease outlasts a failover, and the second doesn't.
 const LEASES: [Duration; 2] = [Duration::from_secs(8), Duration::from_millis(1200)];
 
 fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
@@ -26,14 +26,14 @@ fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
     if confirmed { node.wait_replicas(1, ms(500)) } else { node }
 }
 
-/// Keeps trying to acquire these locks until `stop` is set. Returns the guards of those it acquired, and how many of
-/// their previous holders hadn't seen a loss yet.
+/// Keeps trying to acquire these locks until `stop` is set. Returns the guards of those it acquired, and the number of
+/// overlaps.
 async fn run_rival(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<AtomicBool>) -> (Vec<Guard>, usize) {
     let (mut taken, mut overlaps) = (Vec::new(), 0);
-    let mut left = held;
+    let mut remaining = held;
     while !stop.load(Ordering::Relaxed) {
         let mut still_held = Vec::new();
-        for held in left {
+        for held in remaining {
             match locks.mutex(held.name()).lease(lease).try_acquire().await {
                 Ok(Some(guard)) => {
                     if considers_held(&held) {
@@ -49,7 +49,7 @@ async fn run_rival(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<Ato
                 }
             }
         }
-        left = still_held;
+        remaining = still_held;
         tokio::time::sleep(ms(10)).await;
     }
     (taken, overlaps)
@@ -58,13 +58,16 @@ async fn run_rival(locks: Locks, lease: Duration, held: Vec<Held>, stop: Arc<Ato
 /// What triggers the failover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trigger {
+    /// The primary is killed.
     Killed,
     /// The Sentinels promote the replica on request. The old primary keeps accepting writes for several seconds.
     Planned,
 }
 
 struct Outcome {
+    /// The number of locks that their first holder still considers held.
     kept: usize,
+    /// The number of locks that the rivals acquired.
     taken: usize,
     overlaps: usize,
 }
@@ -118,9 +121,9 @@ async fn fail_over(
         drop(taken);
     }
     for guard in held {
-        let kept = considers_held(&guard.held());
+        let is_kept = considers_held(&guard.held());
         let released = within("a release ends", LONG, guard.release()).await.unwrap();
-        assert_eq!(kept, released == Release::Released, "{released:?}");
+        assert_eq!(is_kept, released == Release::Released, "{released:?}");
     }
     // All locks must be available afterwards.
     let fresh = locks(node(&set, confirmed));

@@ -21,13 +21,13 @@ impl Quorum {
         self.members.iter().filter(|member| !member.node.spec.is_clustered()).count() / 2 + 1
     }
 
-    /// Returns whether enough clocks are known.
+    /// Returns whether enough clocks have been read to identify a wrong one.
     pub(in crate::quorum) fn can_check_clocks(&self) -> bool {
         let now = self.now();
         self.members.iter().filter(|member| member.clock(now).is_some()).count() >= self.clocks_needed()
     }
 
-    /// Returns a node's clock offset from the median and its margin of error, in ms. Estimating the median needs a
+    /// Returns the deviation of a node's clock and the margin of error, both in ms. Estimating the median needs a
     /// majority of the clocks if their deviations are on record, and all clocks otherwise.
     pub(in crate::quorum) fn deviation(&self, index: usize) -> Option<(i128, u128)> {
         let now = self.now();
@@ -57,6 +57,7 @@ impl Quorum {
             let member = &quorum.members[index];
             let before = member.record_reads();
             let _guard = member.checking.lock().await;
+            // Require two reads by other tasks, because the first might have been sent before this call.
             if member.is_clock_checked(quorum.now()) || member.record_reads() > before + 1 {
                 return Ok(());
             }
@@ -68,6 +69,7 @@ impl Quorum {
     /// Ensures that a majority of the clocks were checked recently. Sends no requests while the nodes are in regular
     /// use.
     pub(in crate::quorum) async fn check_clocks(self: &Arc<Self>, limit: Duration) {
+        // Two passes, because the first might only collect the readings that the median needs.
         for _ in 0..2 {
             let now = self.now();
             let stale = |member: &Member| member.node.is_connected() && !member.is_clock_checked(now);

@@ -1,8 +1,9 @@
-//! Maintains each node's membership record, which detects clients with a different node list and nodes that lost locks.
+//! Maintains each node's membership record, which reveals two faults: a client with a different node list, and a node
+//! that has lost locks.
 //!
 //! A node without a record may have lost locks, so its new record starts a quarantine and carries the client's random
-//! nonce. If every node still has a nonce, none was ever used. A client then *claims* each node by replacing the node's
-//! nonce with the client's own, and *lifts* (ends) the quarantines.
+//! nonce. If every node still has a nonce, no node was ever used. A client then *claims* each node by replacing the
+//! node's nonce with the client's own, and *lifts* (ends) the quarantines.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,15 +59,15 @@ enum Membership {
 }
 
 impl Quorum {
-    /// Checks that a node belongs to this set, and adds it if it belongs to none.
+    /// Checks that a node belongs to this set of nodes, and adds it if it belongs to no set.
     pub(in crate::quorum) async fn join(self: &Arc<Self>, index: usize) -> Result<()> {
         let quorum = self.clone();
-        // A caller may stop polling, so its future must not hold the mutex.
+        // Run in a background task: a caller that stopped polling its future would otherwise keep `joining` locked.
         self.background.run_and_wait(async move { quorum.join_if_needed(index).await }).await
     }
 
-    /// Returns whether the node has a membership record, and is not in the quarantine of a never-used node, which a
-    /// client may lift.
+    /// Returns whether the node has a membership record and needs no lift. It needs one while it is quarantined and has
+    /// never been used.
     async fn has_joined(&self, index: usize) -> Result<bool> {
         let record = self.update_record(index, Action::Check).await?;
         Ok(record.membership != Membership::Absent && (record.nonce.is_none() || !self.options.quarantine))
@@ -85,11 +86,11 @@ impl Quorum {
         self.update_record(index, Action::Enter { nonce: &nonce }).await?;
         let started = self.now();
         while self.now().since(started) < LIFT_TIMEOUT {
-            if !self.is_first_use(index, &nonce).await {
+            if !self.are_other_nodes_unused(index, &nonce).await {
                 break;
             }
-            // The client with the smallest nonce lifts the quarantine. If that client takes too long, any client may do
-            // so.
+            // The client with the smallest nonce lifts the quarantine. After a quarter of the timeout, the other
+            // clients stop waiting for it and try too.
             if self.lift_all(&nonce, self.now().since(started) < LIFT_TIMEOUT / 4).await {
                 return Ok(());
             }
@@ -119,8 +120,8 @@ impl Quorum {
         self.report_status();
     }
 
-    /// Returns whether all other nodes are unused. If they are, this node can't have lost a lock.
-    async fn is_first_use(&self, index: usize, nonce: &str) -> bool {
+    /// Returns whether no other node has ever been used. In that case, this node can't have lost a lock.
+    async fn are_other_nodes_unused(&self, index: usize, nonce: &str) -> bool {
         let others = (0..self.members.len()).filter(|other| *other != index);
         let mut pending: FuturesUnordered<_> =
             others.map(|other| self.update_record(other, Action::Enter { nonce })).collect();
@@ -139,7 +140,8 @@ impl Quorum {
     }
 
     /// Lifts the quarantine on all nodes if they were all unused at the same moment. Every node is claimed first. All
-    /// clients visit the nodes in the same order, so none can interrupt a client that has lifted the first quarantine.
+    /// clients visit the nodes in the same order, so once a client has lifted the first quarantine, no other client can
+    /// interrupt it. Returns whether the first quarantine was lifted.
     async fn lift_all(&self, nonce: &str, defers_to_smaller_nonce: bool) -> bool {
         let all = || 0..self.members.len();
         let mut expected = Vec::new();
@@ -192,7 +194,7 @@ impl Quorum {
         let live = self.connect(index).await?;
         let work = async {
             let key = format!("{}quorum", node.spec.key_format.internal_prefix());
-            // A node that lost its record adopts the lease that the others recorded.
+            // A node that lost its record adopts the longest lease that the other nodes recorded.
             let longest = if matches!(action, Action::Enter { .. }) {
                 self.longest_known_lease()
             } else {
@@ -201,8 +203,8 @@ impl Quorum {
             let longest = crate::lock::millis(longest).to_string();
             let sent = self.now();
             let slot = crate::slots::slot(&key);
-            // Send only the connection's run id, or `-` if it is unknown. A run id taken from the record may predate a
-            // restart.
+            // Send the connection's run id, or `-` if it is unknown. Never send the run id from the record, which might
+            // predate a restart.
             let run_id = if live.run_id.is_empty() { "-" } else { &live.run_id };
             let (offset, margin) = match deviation {
                 Some((offset, margin)) => (offset.to_string(), margin.to_string()),

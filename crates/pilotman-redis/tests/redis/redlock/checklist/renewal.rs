@@ -90,7 +90,7 @@ async fn renewal_recreates_no_deleted_keys() {
         assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
     }
     assert_eq!(within("the next renewal reports the loss", LONG, guard.lost()).await, LossReason::Gone);
-    // The client releases on the third node, and the others stay free.
+    // The client deletes its key on the third node, and doesn't recreate the other two.
     eventually("nothing is left", LONG, || quorum.holding("m") == 0).await;
     tokio::time::sleep(SAFE_LEASE / 2).await;
     assert_eq!(quorum.holding("m"), 0);
@@ -106,7 +106,7 @@ async fn lost_vote_is_restored() {
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     for node in &quorum.0 {
         quorum.held_on("m", 3).await;
-        // A node on which the hold was restored only counts once a renewal succeeds on it and on a quorum.
+        // After the hold is restored on a node, that node counts only once a renewal succeeds on it and on a quorum.
         let before = guard.renewals();
         eventually("renewed", LONG, || guard.renewals() >= before + 2).await;
         guard.ensure_held().unwrap();
@@ -132,8 +132,8 @@ async fn vote_lost_before_the_first_renewal_is_restored() {
     let settled = |guard: &Guard| guard.renewals() >= 1 || guard.ensure_held().is_err();
     eventually("all are renewed, or lost", LONG, || guards.iter().all(settled)).await;
     guards.retain(|guard| guard.ensure_held().is_ok());
-    // If grants that arrive after the acquire didn't count, 8 holds would be lost. On a busy machine, one grant may
-    // come too late.
+    // If the third vote didn't count, about two thirds of the holds would be lost: those deleted on one of the first
+    // two voters. The limit of 9 allows for a busy machine, where a third vote can arrive too late.
     assert!(guards.len() >= 9, "only {} of 12 holds survived, though each is on two of three nodes", guards.len());
     for guard in guards {
         quorum.held_on(guard.name(), 3).await;
@@ -208,7 +208,7 @@ async fn shortest_lease_is_kept_and_handed_off() {
     let history = History::default();
     // On a busy machine, such a lease may really expire. The loss must then be reported before the waiter gets the
     // lock, and the test tries again.
-    let (mut ended, start) = (0, Instant::now());
+    let (mut failed_tries, start) = (0, Instant::now());
     loop {
         let guard = granted("ours", LONG, retrying_waiter(&lock(&ours))).await;
         let tracker = history.acquired("ours", &guard);
@@ -224,15 +224,15 @@ async fn shortest_lease_is_kept_and_handed_off() {
         if renewals >= 5 && matches!(released, Ok(Release::Released)) {
             break;
         }
-        ended += 1;
+        failed_tries += 1;
         assert!(start.elapsed() < LONG, "a lease of 100 ms was never renewed five times");
     }
     history.check();
-    println!("leases of 100 ms that ended before one was renewed five times: {ended}");
+    println!("leases of 100 ms that ended before one was renewed five times: {failed_tries}");
     quorum.nothing_left(SHORT_TIMEOUT).await;
 }
 
-/// A few scripts renew many holds.
+/// Renewing many holds takes only a few script calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn holds_are_renewed_in_batches() {
     renewed_in_batches(200, SAFE_LEASE).await;
@@ -273,6 +273,7 @@ async fn renewed_in_batches(holds: usize, lease: Duration) {
     let after: Vec<_> = quorum.0.iter().map(scripts_run).collect();
     let renewal_count = guards.iter().map(Guard::renewals).sum::<u64>() - renewal_count;
     assert!(guards.iter().all(|guard| guard.state() == HoldState::Held));
+    // One script call per 100 renewals, plus some slack.
     let max_scripts = renewal_count / 100 + 60;
     for (before, after) in before.iter().zip(&after) {
         println!("{} scripts for {renewal_count} renewals", after - before);
@@ -319,7 +320,7 @@ async fn a_renewal_that_comes_late_extends_nothing() {
     }
 }
 
-/// The primary of one node fails. The other nodes renew the hold, and then the new primary does too.
+/// The primary of one node fails. The hold is renewed on the other nodes, and later also on the new primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn promoted_replica_rejoins() {
     let mut set = Replicated::start(1, &[]).unwrap();
