@@ -98,7 +98,7 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
         return match online - wanted {
             0 => Finding::note(
                 "replicas",
-                format!("each lock waits for {online_text}, and there is no spare: if one fails, no lock can be acquired"),
+                format!("each lock waits for {online_text}, with no spare: if one fails, no lock can be acquired"),
             )
             .advice("another replica keeps locks available, but a failover to it can lose them"),
             others => Finding::note(
