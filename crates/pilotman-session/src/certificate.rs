@@ -2,7 +2,9 @@
 //! name is needed because other database clients check it if there are no subject alternative names. The public key is
 //! needed for version 1 certificates, which the commands in PostgreSQL's documentation produce.
 
+/// The DER tag of a sequence.
 const SEQUENCE: u8 = 0x30;
+/// The DER tag of the optional version field.
 const VERSION: u8 = 0xA0;
 /// The object identifier of `commonName`.
 const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];

@@ -1,4 +1,5 @@
-//! Opens sessions one at a time. If many callers need a session at once, the first opens it and the others share it.
+//! Opens sessions one at a time. If many callers need a session at once, the first caller opens one and the others
+//! share it.
 
 use std::sync::{Mutex, PoisonError};
 

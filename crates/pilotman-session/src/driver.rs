@@ -28,8 +28,8 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether a caller's thread may poll the futures of a session, which saves a thread switch for each
-    /// statement. Those futures must follow the rules of [`allow_inline`](crate::allow_inline).
+    /// Returns whether a caller's thread is allowed to poll the futures of a session. Doing so saves a thread switch
+    /// for each statement. The futures must follow the rules of [`allow_inline`](crate::allow_inline).
     fn allows_inline(&self) -> bool {
         false
     }
@@ -38,7 +38,7 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
 /// A request for a lock, in the server's terms.
 pub trait Request: Clone + Send + Sync + 'static {
     /// Requests with equal keys ask for the same lock. A session that already holds a lock acquires it again only
-    /// through [`Session::try_lock`], which is passed the existing holds.
+    /// through [`Session::try_lock`], which receives the existing holds as an argument.
     type Key: Clone + Eq + Hash + Send + Sync + 'static;
 
     /// Returns the key of the lock.
@@ -47,8 +47,8 @@ pub trait Request: Clone + Send + Sync + 'static {
     /// Returns whether a session that already holds this key through `other` may also serve this request.
     fn can_join(&self, other: &Self) -> bool;
 
-    /// Returns whether the hold needs a session of its own. An upgradeable read does, because its session may later
-    /// block waiting for the upgrade.
+    /// Returns whether the hold needs a session of its own. An upgradeable read does, because a later wait for the
+    /// upgrade would block its session.
     fn is_alone(&self) -> bool {
         false
     }
@@ -172,9 +172,9 @@ pub trait Session: Send + 'static {
 
     /// Upgrades an upgradeable read to a write. The hold has [a session of its own](Request::is_alone).
     ///
-    /// Without `stop`, the call doesn't wait. Otherwise it waits until the upgrade succeeds or `stop` is requested.
-    /// Returns `false` if the hold is unchanged. If the server grants the upgrade just as the wait is stopped, the
-    /// session keeps the write lock until the hold is released.
+    /// If `stop` is `None`, the call doesn't wait. Otherwise it waits until the upgrade succeeds or `stop` is
+    /// requested. Returns `false` if the hold is unchanged. If the server grants the upgrade just as the wait is
+    /// stopped, the session keeps the write lock until the hold is released.
     ///
     /// # Errors
     ///
@@ -198,8 +198,8 @@ pub trait Session: Send + 'static {
         std::future::ready(Err(Error::unsupported("this database does not support upgradeable reads")))
     }
 
-    /// Returns the maximum batch size for [`Self::unlock`]. The whole batch shares one statement timeout, so it should
-    /// take only a few round trips.
+    /// Returns the maximum batch size for [`Self::unlock`]. The whole batch shares one statement timeout, so a batch
+    /// should take only a few round trips.
     fn releases_at_once(&self) -> usize {
         usize::MAX
     }
@@ -234,12 +234,12 @@ pub trait Session: Send + 'static {
     /// One round trip.
     fn ping(&mut self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Checks a session that holds no locks before [`Sessions::visit`](crate::Sessions::visit) uses it. The default
-    /// calls [`Self::ping`]. Override it to discard a session whose server is no longer the primary.
+    /// Checks an idle session (one without holds) before [`Sessions::visit`](crate::Sessions::visit) uses it. The
+    /// default calls [`Self::ping`]. Override it to discard a session whose server is no longer the primary.
     ///
     /// # Errors
     ///
-    /// Returns an error if another session is needed. This one should then report that it isn't usable.
+    /// Returns an error if another session is needed. This session should then report that it isn't usable.
     fn check_idle(&mut self) -> impl Future<Output = Result<()>> + Send {
         self.ping()
     }

@@ -38,7 +38,7 @@ impl EnvironmentCell {
         Ok(Sleep::new(self.get()?.clock.clone(), time))
     }
 
-    /// Runs `work` with a timeout. After `limit`, drops it and returns the error that `timeout_error` creates.
+    /// Runs `work` with a timeout. After `limit`, drops `work` and returns the error that `timeout_error` creates.
     pub async fn within<T>(
         &self,
         limit: Duration,

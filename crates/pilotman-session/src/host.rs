@@ -40,8 +40,8 @@ impl fmt::Display for Host {
 ///
 /// # Errors
 ///
-/// If all hosts fail, returns the error that [`first_success`] selects. That error is wrapped in `Unavailable` if an
-/// earlier host is down, or if there are several hosts and all are standbys.
+/// If all hosts fail, returns the error that [`first_success`] selects. That error is wrapped in `Unavailable` if a
+/// host earlier in the list is down, or if there are several hosts and all are standbys.
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
@@ -58,7 +58,8 @@ where
             let (deadline, timeout_error) = (clock.now().after(limit), connect_timed_out(&host, limit));
             let addresses =
                 within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| timeout_error.clone())??;
-            // Each address has its own timer, so that an unresponsive one doesn't hide the error of another.
+            // Time out each address separately. One timeout around all of them would let an unresponsive address hide
+            // the error of another.
             let try_address = |address| {
                 let (clock, timeout_error, opening) =
                     (clock.clone(), timeout_error.clone(), Box::pin(open(host.clone(), address)));

@@ -1,8 +1,8 @@
-//! Lets a caller run the task of a session on its own thread, up to the point where the statement is sent.
+//! Lets a caller run a session's task on the caller's thread until the statement is sent.
 //!
 //! Waking the I/O thread takes about as long as the server needs for the statement. The task still belongs to its
 //! runtime: the answer, the heartbeat and every other event wake it there. So a caller that blocks or exits after
-//! [`run_inline`] endangers no hold.
+//! [`run_inline`] does not put any hold in danger.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -60,8 +60,8 @@ pub(crate) fn run_inline<T>(send: impl FnOnce() -> T) -> T {
     let result = send();
     for task in std::iter::from_fn(|| WOKEN.with_borrow_mut(|woken| woken.as_mut()?.pop())).take(MAX_POLLS) {
         let _runtime = task.runtime.enter();
-        // If the caller's cooperative scheduling budget ran out, Tokio would leave the task's wake-up to the caller's
-        // runtime, which may block. `unconstrained` exempts the poll from that budget.
+        // `unconstrained` exempts the poll from the caller's cooperative scheduling budget. If that budget ran out,
+        // Tokio would leave it to the caller's runtime to wake the task, and that runtime might be blocked.
         let poll = pin!(unconstrained(poll_fn(|_| task.poll())));
         if poll.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             task.wake_runtime();
@@ -70,7 +70,7 @@ pub(crate) fn run_inline<T>(send: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Collects the wake-ups of this thread. Dropping it passes the remaining ones to their runtimes.
+/// Collects the wake-ups of this thread. Dropping it wakes the tasks that were not polled, each in its own runtime.
 struct Scope;
 
 impl Scope {
@@ -137,7 +137,7 @@ impl Wake for InlineTask {
     }
 }
 
-/// Drops the future when the runtime drops the task, even if wakers still refer to it.
+/// Drops the future when the runtime drops the task, even if wakers still refer to the `InlineTask`.
 struct TaskDropGuard(Arc<InlineTask>);
 
 impl Drop for TaskDropGuard {

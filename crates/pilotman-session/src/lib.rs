@@ -2,13 +2,13 @@
 //!
 //! A backend implements [`Driver`] and [`Session`] for its database. [`Sessions`] does the rest:
 //!
-//! - **Dedicated sessions.** It opens its own, and never uses an application's connection pool.
+//! - **Dedicated sessions.** `Sessions` opens its own sessions, and never uses an application's connection pool.
 //! - **Many holds on one session.** An attempt that doesn't wait runs on a session that already has holds. A wait runs
 //!   only on a session without holds, so a release never queues behind a wait.
-//! - **One task for each session** runs its statements in order. If a caller drops its future, the statement still
-//!   completes, and the engine then releases any lock that the statement acquired.
-//! - **Loss detection.** The driver watches the socket if it can. A heartbeat finds servers that stop answering. When a
-//!   session ends, all its holds are lost at once.
+//! - **One task for each session.** The task runs the session's statements in order. If a caller drops its future, the
+//!   statement still completes, and the engine then releases any lock that the statement acquired.
+//! - **Loss detection.** The driver watches the socket if it can. A heartbeat detects servers that stop answering. When
+//!   a session ends, all its holds are lost at once.
 //! - **No unknown states.** If a statement isn't answered in time or can't be stopped, the session is closed, and the
 //!   server is asked to terminate the session too.
 //!

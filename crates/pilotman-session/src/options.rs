@@ -15,15 +15,15 @@ pub struct SessionOptions {
     pub idle: Duration,
     /// How many sessions without holds stay open even after `idle`. Default: 1.
     pub warm: usize,
-    /// How long the server may take to answer a statement before the session is closed. A session with holds is checked
-    /// after half this time without an answer, so a server that hangs is reported as a loss within two heartbeats.
-    /// Default: 5 s.
+    /// How long the server may take to answer a statement before the session is closed. A session with holds is pinged
+    /// when the server has been silent for half this time. So if the server hangs, the holds are reported as lost
+    /// within two heartbeats. Default: 5 s.
     pub heartbeat: Duration,
 }
 
 impl SessionOptions {
     /// Returns how many seconds a waiter has to *claim* a lock: to confirm the server's grant with another statement.
-    /// After that time, the server takes the lock back, so that a stopped process doesn't block the others. The value
+    /// After that time, the server takes the lock back, so that a suspended process doesn't block the others. The value
     /// is the heartbeat, rounded up and clamped to between 2 and 59 s.
     pub fn claim_seconds(&self) -> u64 {
         self.heartbeat.as_secs().saturating_add((self.heartbeat.subsec_nanos() > 0).into()).clamp(2, 59)

@@ -24,9 +24,9 @@ use crate::task::Task;
 
 /// The poll interval of a waiter that has no session to wait on. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Bounds the tries of one operation if `max_sessions` is practically unlimited.
+/// The most broken sessions that [`Pool::max_tries`] allows for, even if `max_sessions` is practically unlimited.
 const MAX_BROKEN_SESSIONS: usize = 1024;
-/// The advice of [`Pool::full_error`], which identifies that error.
+/// The advice of [`Pool::full_error`]. [`is_full_error`] recognizes the error by this text.
 const FULL_ADVICE: &str = "raise max-sessions, or hold fewer locks at the same time";
 
 /// Returns whether the error only says that all sessions are in use.
@@ -101,7 +101,7 @@ impl<D: Driver> Pool<D> {
         self.runtime.get_or_init(Handle::current).spawn(task)
     }
 
-    /// Returns whether a session is open. If so, any thread can make an attempt, not only the engine's.
+    /// Returns whether a session is open. If so, attempts can run on any thread, not only on the engine's thread.
     pub(crate) fn has_open_session(&self) -> bool {
         self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
@@ -152,16 +152,16 @@ impl<D: Driver> Pool<D> {
         candidates.min_by_key(|(order, _)| *order).map(|(_, handle)| handle.clone())
     }
 
-    /// Returns the primitives with which the sessions hold this lock, or are trying to.
-    pub(crate) fn held_as(&self, request: &<D::Session as Session>::Request) -> Vec<Primitive> {
+    /// Returns the primitive of each hold and each pending attempt that the sessions have on this lock.
+    pub(crate) fn primitives_on_lock(&self, request: &<D::Session as Session>::Request) -> Vec<Primitive> {
         let ids: Vec<_> =
             self.registry.handles().iter().flat_map(|handle| handle.state().attempts_on(request.key())).collect();
         let attempts = self.registry.attempts();
         ids.iter().filter_map(|id| attempts.get(id)).map(|(_, primitive)| *primitive).collect()
     }
 
-    /// Returns on how many sessions an operation may fail before it gives up. All existing sessions may be broken, so
-    /// this allows one try for each of them, and two more on new sessions.
+    /// Returns how many sessions an operation tries before it gives up. All existing sessions might be broken, so this
+    /// allows one try for each of them, and two more on new sessions.
     pub(crate) fn max_tries(&self) -> usize {
         self.options.max_sessions.min(MAX_BROKEN_SESSIONS) + 2
     }
@@ -173,8 +173,8 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Opens a session. Callers take turns, and each first checks whether `find_existing` now finds a suitable one.
-    /// Connecting continues if the caller stops waiting, so a session gets opened even if each caller's timeout is too
-    /// short for it.
+    /// Connecting continues if the caller stops waiting, so a session gets opened even if connecting takes longer than
+    /// any caller's timeout.
     pub(crate) async fn open<T: Send + 'static>(
         self: &Arc<Self>,
         find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,

@@ -3,7 +3,8 @@
 use pilotman_core::backend::RecordKey;
 use sha2::{Digest, Sha256};
 
-/// Returns the key of a record: its kind, and the SHA-256 of its name, which may be too long for a key column.
+/// Returns the key of a record: its kind and the SHA-256 of its name. The name itself might be too long for a key
+/// column.
 pub fn record_id(key: &RecordKey) -> String {
     let mut id = format!("{}:", key.kind.as_str());
     id.push_str(&hex(&Sha256::digest(key.name.as_str())));

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use crate::driver::Session;
 use crate::session_handle::{SessionHandle, State};
 
-/// Maps each attempt that may hold a lock to its session and its primitive.
+/// Maps each attempt that might hold a lock to its session and its primitive.
 type Attempts<S> = HashMap<AttemptId, (Arc<SessionHandle<S>>, Primitive)>;
 
 pub(crate) struct Registry<S: Session> {
@@ -41,7 +41,7 @@ impl<S: Session> Registry<S> {
         self.freed.notify_waiters();
     }
 
-    /// Reserves an idle session that is to be closed, if more than `min_idle` sessions are idle. Returns whether it
+    /// Reserves this session for closing, if it is idle and more than `min_idle` sessions are idle. Returns whether it
     /// did.
     pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>) -> bool {
         let handles = self.handles();
@@ -52,8 +52,8 @@ impl<S: Session> Registry<S> {
     }
 }
 
-/// Reports the holds of a session as lost when it ends, even if its task panics or is dropped with the runtime. The
-/// connection closes then, and the server grants the locks to others.
+/// Reports a session's holds as lost when the session ends, even if its task panics or is dropped with the runtime. In
+/// those cases too, the connection closes, and the server grants the locks to others.
 pub(crate) struct SessionDropGuard<S: Session> {
     pub(crate) handle: Arc<SessionHandle<S>>,
     pub(crate) registry: Weak<Registry<S>>,

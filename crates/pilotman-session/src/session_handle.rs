@@ -34,7 +34,8 @@ type Key<S> = <<S as Session>::Request as Request>::Key;
 pub(crate) struct State<S: Session> {
     /// The session has ended.
     is_over: bool,
-    /// The session waits for a lock, or is reserved: for a wait, for a backend's own query, or to be closed.
+    /// Whether the session is set aside for a wait, for a backend's own query, or for closing. It stays set aside while
+    /// the wait or query runs.
     reserved: bool,
     /// The number of commands that were sent and haven't finished.
     pub(crate) unfinished_commands: usize,
@@ -102,7 +103,8 @@ impl<S: Session> SessionHandle<S> {
         self.send_locked(&mut state, command)
     }
 
-    /// Sends an attempt if the session is still suitable, given any attempts that were sent since it was chosen.
+    /// Sends an attempt if the session is still suitable, and returns whether it did. Other attempts may have made the
+    /// session unsuitable since it was chosen.
     pub(crate) fn offer(
         &self,
         (id, request): (AttemptId, S::Request),
@@ -110,7 +112,7 @@ impl<S: Session> SessionHandle<S> {
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
     ) -> bool {
         let mut state = self.state();
-        // `Time::ZERO` skips the check for a hung session, which matters only when choosing one.
+        // `Time::ZERO` skips the check for a hung session, which matters only when choosing a session.
         if state.placement(&request, shares_sessions, Time::ZERO).is_none() {
             return false;
         }
@@ -153,7 +155,7 @@ impl<S: Session> State<S> {
         }
     }
 
-    /// Returns the attempts that hold this lock in the session, or are trying to.
+    /// Returns the ids of the session's holds and pending attempts on this lock.
     pub(crate) fn attempts_on(&self, key: &Key<S>) -> Vec<AttemptId> {
         let pending = self.pending.iter().filter(|(_, pending)| pending.key() == key).map(|(id, _)| id);
         self.keys.get(key).into_iter().flatten().chain(pending).copied().collect()
@@ -167,7 +169,7 @@ impl<S: Session> State<S> {
         requests.next().is_some_and(Request::is_alone)
     }
 
-    /// Returns whether this request can share its key with all existing holds.
+    /// Returns whether this request can join all of the session's holds of the same lock.
     pub(crate) fn can_join(&self, request: &S::Request) -> bool {
         let ids = self.keys.get(request.key()).map(Vec::as_slice).unwrap_or_default();
         ids.iter().filter_map(|id| self.holds.get(id)).all(|held| request.can_join(&held.request))
@@ -179,7 +181,7 @@ impl<S: Session> State<S> {
     }
 
     /// Records the start of a command.
-    pub(crate) fn begin(&mut self, now: Time) {
+    pub(crate) fn start_command(&mut self, now: Time) {
         self.command_started_at = Some(now);
     }
 
@@ -226,12 +228,12 @@ impl<S: Session> State<S> {
         ids.iter().filter_map(|id| self.holds.get(id)).map(|held| held.cookie.clone()).collect()
     }
 
-    pub(crate) fn add(&mut self, id: AttemptId, request: S::Request, cookie: S::Cookie) {
+    pub(crate) fn add_hold(&mut self, id: AttemptId, request: S::Request, cookie: S::Cookie) {
         self.keys.entry(request.key().clone()).or_default().push(id);
         self.holds.insert(id, Held { request, cookie });
     }
 
-    pub(crate) fn remove(&mut self, id: AttemptId) -> Option<Held<S>> {
+    pub(crate) fn remove_hold(&mut self, id: AttemptId) -> Option<Held<S>> {
         let held = self.holds.remove(&id)?;
         if let Some(ids) = self.keys.get_mut(held.request.key()) {
             ids.retain(|other| *other != id);

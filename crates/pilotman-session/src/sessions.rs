@@ -24,7 +24,8 @@ use crate::task::session_ended_error;
 /// A release returns within this time even if a session hangs. The engine's own timeout is a little longer.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How long an attempt waits for a session if all are in use. The engine allows two seconds for the whole attempt.
+/// How long an attempt waits for a session if each hold needs its own and all are in use. The engine allows two seconds
+/// for the whole attempt.
 const POOL_FULL_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// How long [`Sessions::visit`] waits for a session without holds to become available.
@@ -76,7 +77,7 @@ pub(crate) fn is_session_failure<S: Session>(error: &Error, handle: &SessionHand
     handle.is_over() && error.kind() != ErrorKind::Misconfigured
 }
 
-/// Returns whether these holds of a lock leave no room for the wanted one.
+/// Returns whether the `held` primitives of a lock prevent acquiring it as `wanted`.
 fn excludes(held: &[Primitive], wanted: Primitive) -> bool {
     match wanted {
         Primitive::Mutex | Primitive::Write => !held.is_empty(),
@@ -168,14 +169,14 @@ impl<D: Driver> Sessions<D> {
             let Some(handle) = self.0.choose(request, &tried) else {
                 let (wanted, already_tried) = (request.clone(), tried.clone());
                 if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &already_tried).map(drop)).await {
-                    // The pool is full, so no session can make the attempt. But the lock is known to be contended if
-                    // the sessions' own holds and attempts exclude this one. A caller that waits may also wait for a
-                    // hold that doesn't exclude it, because that hold's release makes a session suitable.
-                    let held = self.0.held_as(request);
+                    // The pool is full, so no session can make the attempt. Still report contention if the sessions'
+                    // own holds and attempts exclude this attempt. If the caller waits, do so for any hold or attempt
+                    // on this lock, even a compatible one: its end makes a session suitable.
+                    let held = self.0.primitives_on_lock(request);
                     let is_blocked =
                         excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty());
                     if self.0.is_full() && is_blocked {
-                        self.contended(attempt.id);
+                        self.report_contention(attempt.id);
                         return Ok(Outcome::Contended { retry_after: None });
                     }
                     // A release in the meantime may have made a session suitable.
@@ -205,8 +206,8 @@ impl<D: Driver> Sessions<D> {
                     return Err(error);
                 }
                 SessionReply::Gone if !handle.is_over() => {
-                    // If the session is still open, another attempt took it first. The session may become suitable
-                    // again, so don't add it to `tried`.
+                    // If the session is still open, another attempt took the session first. The session may become
+                    // suitable again, so don't add it to `tried`.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -238,13 +239,13 @@ impl<D: Driver> Sessions<D> {
             self.0.registry.attempts().remove(&id);
         }
         if let SessionReply::Answer(Ok(Attempted::Contended)) = &reply {
-            self.contended(id);
+            self.report_contention(id);
         }
         reply
     }
 
     /// Reports that others hold the lock.
-    fn contended(&self, id: AttemptId) {
+    fn report_contention(&self, id: AttemptId) {
         if let Ok(environment) = self.0.environment.get() {
             environment.events.contended(id);
         }
@@ -316,17 +317,17 @@ impl<D: Driver> Sessions<D> {
         let gone = || Ok(Released::Gone(LossReason::SessionEnded));
         // Group the holds by session.
         let mut handles: Vec<SessionHolds<D::Session>> = Vec::new();
-        for (at, hold) in holds.iter().enumerate() {
+        for (position, hold) in holds.iter().enumerate() {
             let Some(SessionHold { handle, .. }) = hold.state::<SessionHold<D::Session>>() else { continue };
             match handles.iter_mut().find(|(other, _)| Arc::ptr_eq(other, handle)) {
-                Some((_, positions)) => positions.push(at),
-                None => handles.push((handle.clone(), vec![at])),
+                Some((_, positions)) => positions.push(position),
+                None => handles.push((handle.clone(), vec![position])),
             }
         }
         let mut results: Vec<Option<Result<Released>>> = holds.iter().map(|_| None).collect();
         let mut pending = Vec::new();
         for (handle, positions) in handles {
-            let ids = positions.iter().map(|at| holds[*at].attempt.id).collect();
+            let ids = positions.iter().map(|position| holds[*position].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
             if run_inline(|| handle.send(Command::Release { ids, reply })) {
                 pending.push((positions, answer));
@@ -350,12 +351,13 @@ impl<D: Driver> Sessions<D> {
                 None => Some(answer.await),
             };
             let no_answer = || Err(Error::unavailable("the server hasn't answered the release yet"));
-            for (at, released) in positions.iter().zip(answer.map(Result::unwrap_or_default).unwrap_or_default()) {
-                results[*at] = Some(released);
+            for (position, released) in positions.iter().zip(answer.map(Result::unwrap_or_default).unwrap_or_default())
+            {
+                results[*position] = Some(released);
             }
             if has_timed_out {
-                for at in positions {
-                    results[at].get_or_insert_with(no_answer);
+                for position in positions {
+                    results[position].get_or_insert_with(no_answer);
                 }
             }
         }
@@ -439,8 +441,8 @@ impl<D: Driver> Sessions<D> {
     /// Implements [`Backend::verify`](pilotman_core::backend::Backend::verify): returns a reason if the session has
     /// ended.
     pub fn verify(&self, hold: &Holding) -> Option<LossReason> {
-        let over = hold.state::<SessionHold<D::Session>>().is_none_or(|hold| hold.handle.is_over());
-        over.then_some(LossReason::SessionEnded)
+        let is_over = hold.state::<SessionHold<D::Session>>().is_none_or(|hold| hold.handle.is_over());
+        is_over.then_some(LossReason::SessionEnded)
     }
 
     /// Implements [`Backend::observe`](pilotman_core::backend::Backend::observe). It reports a loss if the session
@@ -451,12 +453,12 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Runs a function on a session, such as a query for the holders of a lock. The function must leave the session
-    /// unchanged. Sessions whose connection ended while they were idle are skipped.
+    /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
+    /// unchanged. If a session's connection ended while it was idle, another session is used.
     ///
     /// # Errors
     ///
-    /// Returns the error of `visit`, or `Unavailable` if no session is available or it ends meanwhile.
+    /// Returns the error of `visit`, or `Unavailable` if no session is available or the session ends during the call.
     ///
     /// # Cancel safety
     ///
@@ -500,8 +502,8 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Returns a session for [`Self::visit`], and whether that session is free of holds. Such a session is preferred,
-    /// because its failure loses no locks.
+    /// Returns a session for [`Self::visit`], and whether that session is free of holds. A session without holds is
+    /// preferred, because its failure loses no locks.
     async fn session_to_visit(&self) -> Result<(Arc<SessionHandle<D::Session>>, bool)> {
         match self.0.reserve(self.0.environment.sleep(FREE_SESSION_TIMEOUT)?).await {
             Ok(reserved) => Ok((reserved.transfer_to_task(), true)),

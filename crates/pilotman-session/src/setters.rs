@@ -1,8 +1,8 @@
 //! A macro for the option setters that several database backends share.
 
 /// Defines the listed setters in the `impl` of a backend's options. Write each setter's doc comment before its name. A
-/// setter assigns the field of the same name; the certificate setters assign `certificates`. `tls` takes the calling
-/// module's `TlsMode`.
+/// setter assigns the field of the same name; the certificate setters assign `certificates`. The `tls` setter takes the
+/// `TlsMode` type of the module that invokes the macro.
 #[macro_export]
 macro_rules! option_setters {
     ($($(#[$doc:meta])* $name:ident,)*) => {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use pilotman_core::Result;
 
-/// A password, certificate or key that is fixed, or read again for each connection. Its `Debug` output hides the value.
+/// A password, certificate or key that is either fixed or read again for each connection. Its `Debug` output hides the
+/// value.
 ///
 /// ```
 /// use pilotman_session::Source;

@@ -11,16 +11,16 @@ use tokio::task::JoinSet;
 
 use crate::panics::catch_connect_panic;
 
-/// The advice in the error for a host that is a standby or replica. Such an error never hides the error of another
-/// host.
+/// The advice in the error for a host that is a standby or replica. If another host fails for a different reason, that
+/// error takes precedence.
 pub const STANDBY_ADVICE: &str = "connect to the primary; if several hosts are set, read-only ones are skipped";
 
-/// Calls `attempt` for the items, such as hosts, and returns the first success. If all fail, returns one error:
-/// preferably a `Misconfigured` one, and one with [`STANDBY_ADVICE`] only as a last resort. Ties go to the earlier
-/// item. If there are no items, returns `None`.
+/// Calls `attempt` for the items, such as hosts, and returns the first success. If all fail, returns one error.
+/// `Misconfigured` errors are preferred, and errors with [`STANDBY_ADVICE`] come last. Ties go to the earlier item. If
+/// there are no items, returns `None`.
 ///
-/// An attempt starts when another one fails, or `head_start` after the previous one. So a host that doesn't answer
-/// delays the next one only briefly.
+/// An attempt starts when another one fails, or when `head_start` has passed since the previous one started. So a host
+/// that doesn't answer delays the next one only briefly.
 ///
 /// # Errors
 ///

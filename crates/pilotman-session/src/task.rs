@@ -14,7 +14,7 @@ use crate::driver::{Attempted, Granted, Request, Session, Stop};
 use crate::registry::SessionDropGuard;
 use crate::session_handle::Command;
 
-/// The shortest interval between checks of a session without holds.
+/// The minimum for `idle`: the time after which a session without holds is pinged or ended.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct Task<S: Session> {
@@ -49,7 +49,7 @@ type Releases = (Vec<AttemptId>, oneshot::Sender<Vec<Result<Released>>>);
 struct State {
     clock: Arc<dyn Clock>,
     /// How long the server may take to answer one statement.
-    limit: Duration,
+    answer_timeout: Duration,
     /// Completes when the connection has ended.
     closed: BoxFuture<'static, ()>,
     /// When the server last answered.
@@ -61,9 +61,9 @@ impl State {
     async fn run<T>(&mut self, work: impl Future<Output = Result<T>>) -> Step<T> {
         let clock = self.clock.clone();
         let timeout = async {
-            Sleep::new(clock.clone(), self.limit).await;
+            Sleep::new(clock.clone(), self.answer_timeout).await;
             // If this process was suspended, the answer may have arrived unread. Allow a little time to read it.
-            Sleep::new(clock.clone(), self.limit / 10).await;
+            Sleep::new(clock.clone(), self.answer_timeout / 10).await;
         };
         tokio::select! {
             biased;
@@ -83,18 +83,18 @@ impl<S: Session> Task<S> {
     pub(crate) async fn run(mut self) {
         let clock = self.drop_guard.environment.clock.clone();
         let closed = self.session.closed();
-        let mut state = State { last_reply_at: clock.now(), clock, limit: self.heartbeat, closed };
+        let mut state = State { last_reply_at: clock.now(), clock, answer_timeout: self.heartbeat, closed };
         let mut backlog = VecDeque::new();
         let mut end_replies = Vec::new();
         let reason = loop {
             let Some(command) = backlog.pop_front() else {
-                match self.next(&mut state).await {
+                match self.next_command(&mut state).await {
                     Ok(first) => self.fill_backlog(&mut backlog, first),
                     Err(reason) => break reason,
                 }
                 continue;
             };
-            self.drop_guard.state().begin(state.clock.now());
+            self.drop_guard.state().start_command(state.clock.now());
             let reason = match command {
                 Command::End { reply } => {
                     end_replies.push(reply);
@@ -109,7 +109,7 @@ impl<S: Session> Task<S> {
                     shared.close();
                 }
             }
-            // The session counts as idle only after `finish_command`, so wake the callers that need one now.
+            // Wake the callers that need a session. This session counts as idle only after `finish_command`.
             if let Some(registry) = self.drop_guard.registry.upgrade() {
                 registry.freed.notify_waiters();
             }
@@ -123,14 +123,14 @@ impl<S: Session> Task<S> {
         self.end(reason, backlog, end_replies).await;
     }
 
-    /// Fills the empty *backlog*, the commands taken from the channel but not yet run. Adds the attempts and releases
-    /// that have arrived, and stops after the first command of any other kind. Sorts the releases before the attempts,
-    /// so that each kind needs one round trip. That is safe, because no release depends on an attempt that is still
-    /// unanswered.
+    /// Fills the *backlog*: the commands taken from the channel but not yet run. `backlog` must be empty. Adds the
+    /// attempts and releases that have arrived, and stops after the first command of any other kind. Sorts the releases
+    /// before the attempts, so that each kind needs one round trip. That is safe, because no release depends on an
+    /// attempt that is still unanswered.
     fn fill_backlog(&mut self, backlog: &mut VecDeque<Command<S>>, mut next: Option<Command<S>>) {
         while let Some(command) = next {
-            // The command may be a wait, which watches only the channel for its cancellation. So the commands after it
-            // must stay in the channel.
+            // Stop after a command that might be a wait. A wait looks for its cancellation only in the channel, so
+            // later commands must stay there.
             let is_batched = matches!(command, Command::Try { .. } | Command::Release { .. });
             backlog.push_back(command);
             next = if is_batched { self.commands.try_recv().ok() } else { None };
@@ -138,9 +138,9 @@ impl<S: Session> Task<S> {
         backlog.make_contiguous().sort_by_key(|command| !matches!(command, Command::Release { .. }));
     }
 
-    /// Waits for the next command. If none comes in time, pings the server and returns `None`, or ends a surplus
-    /// session.
-    async fn next(&mut self, state: &mut State) -> Result<Option<Command<S>>, EndReason> {
+    /// Waits for the next command. If none comes in time, pings the server and returns `None`, or ends this session if
+    /// the pool has more idle sessions than it keeps.
+    async fn next_command(&mut self, state: &mut State) -> Result<Option<Command<S>>, EndReason> {
         let has_holds = self.drop_guard.state().has_holds();
         let pause = match has_holds {
             // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
@@ -306,7 +306,7 @@ impl<S: Session> Task<S> {
                 let mut shared = self.drop_guard.state();
                 shared.remove_pending(id);
                 match &answer {
-                    Ok(Attempted::Granted(granted)) => shared.add(id, request, granted.cookie.clone()),
+                    Ok(Attempted::Granted(granted)) => shared.add_hold(id, request, granted.cookie.clone()),
                     // Mark the session as closed before the caller sees the error.
                     Err(_) if !is_usable => shared.close(),
                     _ => {}
@@ -383,7 +383,7 @@ impl<S: Session> Task<S> {
                             None => {}
                         }
                         let _ = stopper.send(true);
-                        stop_deadline = stop_deadline.min(state.clock.now().after(state.limit));
+                        stop_deadline = stop_deadline.min(state.clock.now().after(state.answer_timeout));
                     }
                     () = &mut state.closed => {
                         self.drop_guard.state().close();
@@ -401,7 +401,7 @@ impl<S: Session> Task<S> {
         state.last_reply_at = state.clock.now();
         match answer {
             Ok(Some(granted)) => {
-                self.drop_guard.state().add(id, request, granted.cookie.clone());
+                self.drop_guard.state().add_hold(id, request, granted.cookie.clone());
                 if !abandon_replies.is_empty() {
                     return self.release(&[id], state).await.err();
                 }
@@ -422,7 +422,7 @@ impl<S: Session> Task<S> {
         None
     }
 
-    /// Upgrades a hold. The wait ends if the caller drops it or another command arrives.
+    /// Upgrades a hold. A wait for the upgrade ends if the caller drops its future or another command arrives.
     async fn upgrade(
         &mut self,
         (id, waits): (AttemptId, bool),
@@ -476,7 +476,7 @@ impl<S: Session> Task<S> {
                     }
                 }
                 let _ = stopper.send(true);
-                stop_deadline = stop_deadline.min(state.clock.now().after(state.limit));
+                stop_deadline = stop_deadline.min(state.clock.now().after(state.answer_timeout));
             }
         };
         state.last_reply_at = state.clock.now();
@@ -499,7 +499,7 @@ impl<S: Session> Task<S> {
         {
             let mut shared = self.drop_guard.state();
             for id in ids {
-                let held = shared.remove(*id);
+                let held = shared.remove_hold(*id);
                 was_held.push(held.is_some());
                 holds.extend(held.map(|held| (held.request, held.cookie)));
             }

@@ -33,19 +33,19 @@ const OUT_OF_DESCRIPTORS: [i32; 2] = [23, 24];
 pub enum CertificateCheck {
     /// Check nothing; accept even unreadable certificates.
     Nothing,
-    /// A trusted authority must have issued it.
+    /// A trusted authority must have issued the certificate.
     Authority,
-    /// A trusted authority must have issued it for this host.
+    /// A trusted authority must have issued the certificate for this host.
     AuthorityAndName,
 }
 
-/// The certificates for connections to one server. All but the system's root certificates are reloaded for each
-/// connection.
+/// The certificates for connections to one server. They are reloaded for each connection, except for the system's root
+/// certificates.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Certificates {
-    /// The trusted authorities, in PEM or DER. `None` means those of the system. A server whose own certificate is in
-    /// this list is accepted, whatever its name, issuer and expiry.
+    /// The trusted authorities, in PEM or DER. `None` means those of the system. A server's own certificate in this
+    /// list is *pinned*: it is accepted whatever its name, issuer and expiry.
     pub authorities: Option<Source<Vec<u8>>>,
     /// Whether to trust the system's authorities in addition to `authorities`.
     pub with_system: bool,
@@ -59,7 +59,7 @@ impl Certificates {
     /// # Errors
     ///
     /// `Misconfigured` if a certificate or key can't be read or used, or if the check needs an authority and there is
-    /// none. `Unavailable` if no descriptor is left to read the system's authorities.
+    /// none. `Unavailable` if no file descriptor is left to read the system's authorities.
     pub fn config(
         &self,
         check: CertificateCheck,
@@ -77,7 +77,7 @@ impl Certificates {
         let Some(client) = &self.client else { return Ok(builder.with_no_client_auth()) };
         let (certificate, key) = client.read()?;
         let certificates = parse_certificates(&certificate, "the client's certificate")?;
-        let key = PrivateKeyDer::from_pem_slice(&plain_pem(&key))
+        let key = PrivateKeyDer::from_pem_slice(&normalize_pem(&key))
             .map_err(|_| config_error("the client's key is not in PEM format"))?;
         certified_key(certificates, key, &provider)
             .map(|key| builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))))
@@ -88,8 +88,8 @@ impl Certificates {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if `authorities` can't be read, or no authority is usable. `Unavailable` if no descriptor is
-    /// left to read the system's authorities.
+    /// `Misconfigured` if `authorities` can't be read, or no authority is usable. `Unavailable` if no file descriptor
+    /// is left to read the system's authorities.
     pub fn trusted(&self) -> Result<Vec<CertificateDer<'static>>> {
         match self.usable_authorities(self.configured_authorities()?)? {
             usable if usable.is_empty() => Err(no_authority()),
@@ -104,7 +104,7 @@ impl Certificates {
         }
     }
 
-    /// Keeps the certificates that the TLS library can read, and adds the system's if they are trusted.
+    /// Keeps the certificates that the TLS library can read, and adds the system's authorities if those are trusted.
     fn usable_authorities(
         &self,
         mut certificates: Vec<CertificateDer<'static>>,
@@ -140,7 +140,8 @@ impl Certificates {
     }
 }
 
-/// Pairs the client's certificates with their key. The TLS library's own check refuses X.509 version 1.
+/// Pairs the client's certificates with their key. Checks here that they match, because the TLS library's own check
+/// refuses X.509 version 1 certificates.
 fn certified_key(
     certificates: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -162,8 +163,8 @@ pub fn install_crypto_provider() {
     }
 }
 
-/// Returns the system's authorities. They are read once, because that takes longer than the rest of a connect. An
-/// empty result is not kept, and neither is one that a lack of descriptors has cut short.
+/// Returns the system's authorities. They are read once, because that takes longer than the rest of a connect. The list
+/// is not cached if it is empty, or if file descriptors ran out while it was being read.
 fn system_authorities() -> Result<&'static [CertificateDer<'static>]> {
     static CERTIFICATES: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     if let Some(certificates) = CERTIFICATES.get() {
@@ -192,16 +193,17 @@ fn is_usable(certificate: &CertificateDer<'static>) -> bool {
 
 /// Parses a PEM bundle or a single DER certificate.
 fn parse_certificates(file: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>> {
-    match CertificateDer::pem_slice_iter(&plain_pem(file)).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(&normalize_pem(file)).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if file.first() == Some(&SEQUENCE) => Ok(vec![file.to_vec().into()]),
         _ => Err(config_error(format!("{what} is neither PEM nor DER"))),
     }
 }
 
-/// Undoes what editors, YAML files, environment variables and concatenation do to PEM.
-fn plain_pem(file: &[u8]) -> Vec<u8> {
-    // PEM is ASCII, so dropping all other bytes and the zeros removes byte-order marks and decodes UTF-16.
+/// Repairs PEM text that editors, YAML files, environment variables or concatenation have altered: fixes its encoding,
+/// indentation, and escaped or missing line breaks.
+fn normalize_pem(file: &[u8]) -> Vec<u8> {
+    // PEM is ASCII, so drop all non-ASCII and zero bytes. That removes byte-order marks and decodes UTF-16.
     let text: String = file.iter().filter(|byte| matches!(byte, 1..=0x7F)).map(|byte| char::from(*byte)).collect();
     let text = text.replace("\\r", "").replace("\\n", "\n").replace("----------BEGIN ", "-----\n-----BEGIN ");
     text.lines().flat_map(|line| [line.trim(), "\n"]).collect::<String>().into_bytes()
@@ -264,7 +266,8 @@ impl ServerCertVerifier for Verifier {
         match verify_tls12_signature(message, cert, signed, &self.algorithms) {
             // If nothing is to be checked, ignore any error, so that unreadable certificates are accepted.
             Err(_) if self.check == CertificateCheck::Nothing => Ok(HandshakeSignatureValid::assertion()),
-            // The TLS library can't read X.509 version 1, and has no raw key check for TLS 1.2.
+            // The TLS library can't read X.509 version 1, and on TLS 1.2 it can't verify a signature with just a public
+            // key.
             Err(error) if ParsedCertificate::try_from(cert).is_err() => {
                 let (key_algorithm, key) =
                     Certificate::read(cert).and_then(|certificate| certificate.split_key()).ok_or(error)?;

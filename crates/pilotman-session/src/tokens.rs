@@ -7,11 +7,11 @@ use pilotman_core::backend::{Finding, Severity};
 /// Validates the values of a database counter for use as fencing tokens. Each token is greater than all before it,
 /// unless the server's clock goes back.
 ///
-/// A counter can lose numbers in a crash, a failover or a restore, or if somebody drops it. To recover from that, the
-/// counter is tied to the server's clock: its value never exceeds the current time in microseconds since 1970. So only
-/// a value below the session's start time can have been issued before the session began. On seeing such a value, the
-/// driver *raises* the counter to the current time. This happens once for each session that creates tokens; later
-/// tokens only increment the counter.
+/// A counter can go back after a crash, a failover or a restore, or if somebody drops it. To recover from that, the
+/// counter is tied to the server's clock: its value never exceeds the current time in microseconds since 1970. So all
+/// tokens issued before a session began are below the session's start time. If the counter returns a value below that
+/// time, the value might be a repeat, and the driver *raises* the counter to the current time. This happens once for
+/// each session that creates tokens; later tokens only increment the counter.
 ///
 /// ```
 /// let tokens = pilotman_session::Tokens::default();
@@ -46,9 +46,10 @@ impl TokenFloor {
 }
 
 impl Tokens {
-    /// Returns the lower bound of the next token. Call it before sending the statement, because others may get greater
-    /// tokens meanwhile. `began` is the session's start in microseconds since 1970 by the server's clock. If it is 0,
-    /// the bound depends only on the tokens that were recorded here.
+    /// Returns the lower bound of the next token. Call it before sending the statement that reads the counter, because
+    /// other sessions might record greater tokens while that statement runs. `began` is the session's start in
+    /// microseconds since 1970 by the server's clock. If it is 0, the bound depends only on the tokens that `self` has
+    /// recorded.
     pub fn floor(&self, began: u64) -> TokenFloor {
         TokenFloor { last: self.last.load(Ordering::Acquire), began }
     }
@@ -67,8 +68,8 @@ impl Tokens {
         self.has_lost_tokens.store(true, Ordering::Release);
     }
 
-    /// Returns the `doctor` finding about tokens. This is `default_finding`, unless the server has lost tokens and
-    /// `default_finding` is less severe than a warning.
+    /// Returns the `doctor` finding about tokens. If the server has lost tokens, a warning replaces a less severe
+    /// `default_finding`. Otherwise returns `default_finding`.
     pub fn finding(&self, default_finding: Finding) -> Finding {
         if !self.has_lost_tokens.load(Ordering::Acquire)
             || !matches!(default_finding.severity, Severity::Fine | Severity::Note)

@@ -18,8 +18,8 @@ const STABLE_WAIT: Duration = Duration::from_secs(1);
 /// The shortest pause between polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The result of queueing for one of the `max_waiting` permits to wait on the server. The caller polls the lock
-/// meanwhile, and may get it first.
+/// The result of queueing for a permit to wait on the server. There are `max_waiting` such permits. The caller polls
+/// the lock meanwhile, and might get the lock before a permit.
 enum QueueResult<'a> {
     Permit(SemaphorePermit<'a>),
     Granted(Grant),
@@ -55,8 +55,8 @@ impl<D: Driver> Sessions<D> {
         if let Some(ready) = self.ready() {
             ready.await?;
         }
-        // Make a non-waiting attempt first. Unlike a wait, it can run on a session that has holds. If it fails, the wait
-        // may still succeed.
+        // Make a non-waiting attempt first. Unlike a wait, it can run on a session that has holds. Ignore its error,
+        // because the wait might still succeed.
         if let Ok(Some(grant)) = self.try_on_open_session(attempt, request).await {
             return Ok(grant);
         }
@@ -83,8 +83,9 @@ impl<D: Driver> Sessions<D> {
             if !was_stable {
                 self.0.pause()?.await;
             } else if let Some(grant) = self.try_on_open_session(attempt, request).await? {
-                // The wait may have got the lock and then failed, for example on a locked token table. The attempt
-                // then fails too, which keeps that error from looking like a long wait.
+                // The wait might have acquired the lock and then failed, for example on a locked token table. In that
+                // case this attempt fails too and returns the error. Without this attempt, the wait would be retried
+                // forever, as if the lock were contended.
                 return Ok(grant);
             }
         }
@@ -123,7 +124,7 @@ impl<D: Driver> Sessions<D> {
         let (mut broken_sessions, mut reached_server) = (0, false);
         loop {
             let _permit = match self
-                .wait_permit(attempt, request)
+                .acquire_wait_permit(attempt, request)
                 .await
                 .map_err(|error| WaitFailure { error, reached_server })?
             {
@@ -133,7 +134,7 @@ impl<D: Driver> Sessions<D> {
             let pause = self.0.pause().map_err(|error| WaitFailure { error, reached_server })?;
             let reserved = match self.0.reserve(pause).await {
                 Ok(reserved) => reserved,
-                // All sessions have holds. They can't wait, but they can poll.
+                // All sessions have holds, so none can run a wait. Poll instead.
                 Err(error) if is_full_error(&error) => {
                     match self.try_acquire(attempt, request).await {
                         Ok(Outcome::Granted(grant)) => return Ok(grant),
@@ -178,7 +179,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Returns a permit to wait on the server. Polls the lock until a permit is available, because the permits may all
     /// be taken by waiters for other locks.
-    async fn wait_permit(
+    async fn acquire_wait_permit(
         &self,
         attempt: &Attempt,
         request: &<D::Session as Session>::Request,
