@@ -110,7 +110,7 @@ pub(crate) async fn measure() -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (name, nodes, extra_micros) in [("Redis", 1, 15.0), ("quorum of 5", 5, 25.0)] {
         let mut setup = Setup::start(nodes, "").await?;
-        let mut row = Row::new(Kind::Latency, name, Goal::MultipleOr(1.25, extra_micros));
+        let mut row = Row::new(Kind::Latency, name, Goal::MultipleOrMicros(1.25, extra_micros));
         for _ in 0..ROUNDS {
             row.add(BARE, latency(&mut setup.bare[0]).await?);
             row.add(PILOTMAN, latency(&mut setup.ours[0]).await?);

@@ -39,7 +39,7 @@ pub(crate) enum Goal {
     /// At most this multiple of the bare time.
     Multiple(f64),
     /// At most a multiple (first field) of the bare time, or at most the bare time plus a margin (second field, in µs).
-    MultipleOr(f64, f64),
+    MultipleOrMicros(f64, f64),
     /// At least this share of the bare throughput.
     Share(f64),
     /// At most this value, regardless of the bare result.
@@ -85,7 +85,7 @@ impl Row {
         let (ours, bare) = (self.median(PILOTMAN), self.median(BARE));
         match self.goal {
             Goal::Multiple(multiple) => ours <= bare * multiple,
-            Goal::MultipleOr(multiple, margin) => ours <= bare * multiple || ours <= bare + margin,
+            Goal::MultipleOrMicros(multiple, margin) => ours <= bare * multiple || ours <= bare + margin,
             Goal::Share(share) => ours >= bare * share,
             Goal::AtMost(most) => ours <= most,
             Goal::None => true,
@@ -107,7 +107,7 @@ impl Row {
         let ratio = self.median(PILOTMAN) / self.median(BARE);
         let (comparison, goal) = match self.goal {
             Goal::Multiple(multiple) => (format!(", {ratio:.2} times as long"), format!("{multiple} times")),
-            Goal::MultipleOr(multiple, margin) => {
+            Goal::MultipleOrMicros(multiple, margin) => {
                 (format!(", {ratio:.2} times as long"), format!("{multiple} times, or {margin} µs more"))
             }
             Goal::Share(share) => (format!(", {:.0} % of bare", ratio * 100.0), format!("{:.0} %", share * 100.0)),

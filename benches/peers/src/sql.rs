@@ -11,7 +11,7 @@ use crate::report::{BARE, Goal, Kind, PILOTMAN, Row};
 use crate::workload::{CONTENDERS, Client, Pilotman, contend, latency, throughput};
 use crate::{CONTENDED_ROUNDS, ROUNDS, Result};
 
-const LATENCY_GOAL: Goal = Goal::MultipleOr(1.35, 40.0);
+const LATENCY_GOAL: Goal = Goal::MultipleOrMicros(1.35, 40.0);
 
 /// A connection, and the key that it locks.
 struct BarePostgres(tokio_postgres::Client, usize);

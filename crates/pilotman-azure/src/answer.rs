@@ -34,7 +34,7 @@ pub(crate) fn not_from_service(status: StatusCode) -> SdkError {
 }
 
 /// Passes the service's own responses and errors through. Any other response becomes [`NotFromService`].
-pub(crate) fn require_service<T, F>(answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
+pub(crate) fn require_service_reply<T, F>(answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
     let answer = answer.map_err(reclassify_proxy_error)?;
     match is_from_service(answer.headers()) {
         true => Ok(answer),
@@ -44,7 +44,7 @@ pub(crate) fn require_service<T, F>(answer: Answer<Response<T, F>>) -> Answer<Re
 
 /// Returns the response if it is from the service and echoes the lease id `id`.
 pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
-    let answer = require_service(answer)?;
+    let answer = require_service_reply(answer)?;
     match answer.headers().get_optional_str(&LEASE_ID) {
         Some(returned_id) if returned_id.eq_ignore_ascii_case(id) => Ok(answer),
         _ => Err(not_from_service(answer.status())),
@@ -96,9 +96,9 @@ mod tests {
 
     #[test]
     fn success_must_come_from_the_service() {
-        assert!(require_service(success(&[("x-ms-request-id", "1")])).is_ok());
+        assert!(require_service_reply(success(&[("x-ms-request-id", "1")])).is_ok());
         for given in [&[][..], &[("content-type", "text/html")], &[("x-ms-request-id", "")]] {
-            let error = require_service(success(given)).unwrap_err();
+            let error = require_service_reply(success(given)).unwrap_err();
             assert!(failure::is_transient(&error) && failure::may_have_taken_effect(&error), "{given:?}: {error}");
             let error = failure::error("can't renew the lease", &error);
             assert!(error.is_retryable() && !error.has_no_effect(), "{error}");
@@ -123,9 +123,9 @@ mod tests {
     #[test]
     fn only_service_can_report_missing_blob_or_permission() {
         for status in [StatusCode::NotFound, StatusCode::Forbidden, StatusCode::PreconditionFailed] {
-            let error = require_service(refusal(status, &[("content-type", "text/html")])).unwrap_err();
+            let error = require_service_reply(refusal(status, &[("content-type", "text/html")])).unwrap_err();
             assert!(failure::is_transient(&error) && failure::service_error(&error).is_none(), "{error}");
-            let error = require_service(refusal(status, &[("x-ms-request-id", "1")])).unwrap_err();
+            let error = require_service_reply(refusal(status, &[("x-ms-request-id", "1")])).unwrap_err();
             assert!(
                 failure::service_error(&error).is_some_and(|response| response.status == u16::from(status)),
                 "{error}"

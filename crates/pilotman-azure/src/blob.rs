@@ -16,7 +16,7 @@ use azure_storage_blob::models::{
 };
 
 pub(crate) use crate::answer::Answer;
-use crate::answer::{self, require_lease, require_service};
+use crate::answer::{self, require_lease, require_service_reply};
 
 /// The metadata key that marks a blob as created for a lock, as in the .NET library. Keys are case-insensitive.
 pub(crate) const MARKER_KEY: &str = "__DistributedLock";
@@ -129,7 +129,7 @@ impl Blob {
 
     /// Reads the properties of the blob.
     pub(crate) async fn properties(&self) -> Answer<Properties> {
-        let found = require_service(self.client.get_properties(None).await)?;
+        let found = require_service_reply(self.client.get_properties(None).await)?;
         Ok(Properties {
             etag: etag_of(found.headers()),
             metadata: found.metadata()?,
@@ -147,7 +147,7 @@ impl Blob {
     }
 
     pub(crate) async fn release(&self, id: &str) -> Answer<()> {
-        require_service(self.client.release_lease(id.to_owned(), None).await).map(drop)
+        require_service_reply(self.client.release_lease(id.to_owned(), None).await).map(drop)
     }
 
     /// Deletes the blob and its lease if `etag` still matches. Without a lease id, fails if the blob is leased.
@@ -158,7 +158,7 @@ impl Blob {
             if_match: Some(Etag::from(etag.to_owned())),
             ..Default::default()
         };
-        require_service(self.client.delete(Some(options)).await).map(drop)
+        require_service_reply(self.client.delete(Some(options)).await).map(drop)
     }
 
     /// Replaces the metadata if `etag` still matches, and returns the new ETag. `id`, if given, must be the current
@@ -169,7 +169,7 @@ impl Blob {
             if_match: etag_condition(etag),
             ..Default::default()
         };
-        let answer = require_service(self.client.set_metadata(metadata, Some(options)).await)?;
+        let answer = require_service_reply(self.client.set_metadata(metadata, Some(options)).await)?;
         Ok(etag_of(answer.headers()))
     }
 
@@ -180,7 +180,7 @@ impl Blob {
             if_match: etag_condition(etag),
             ..Default::default()
         };
-        require_service(self.client.break_lease(Some(options)).await).map(drop)
+        require_service_reply(self.client.break_lease(Some(options)).await).map(drop)
     }
 }
 

@@ -13,7 +13,7 @@ use futures_util::TryStreamExt;
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::{ErrorKind, Result};
 
-use crate::answer::require_service;
+use crate::answer::require_service_reply;
 use crate::blob::{Blob, Metadata};
 use crate::failure;
 use crate::hold::lease_id;
@@ -134,7 +134,7 @@ async fn check_container(store: &Store, findings: &mut Vec<Finding>) {
             "the program supplies a client for one blob, so the container is not checked",
         ));
     };
-    let found = match require_service(container.get_properties(None).await) {
+    let found = match require_service_reply(container.get_properties(None).await) {
         Ok(found) => found,
         Err(error) => {
             let why = failure::error("the container's properties can't be read", &error);
@@ -202,7 +202,7 @@ async fn check_soft_delete(store: &Store) -> Finding {
         return Finding::note("soft delete", "can't check soft delete with a client that the program supplies")
             .advice(ADVICE);
     };
-    let policy = match require_service(service.get_properties(None).await).and_then(|found| found.into_model()) {
+    let policy = match require_service_reply(service.get_properties(None).await).and_then(|found| found.into_model()) {
         Ok(properties) => properties.delete_retention_policy,
         Err(error) => {
             let why = failure::error("the service's properties can't be read", &error);

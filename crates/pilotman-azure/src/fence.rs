@@ -30,7 +30,7 @@ use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{BlobClientGetPropertiesResultHeaders, BlobClientUploadOptions};
 use pilotman_core::{Error, Fence, Result};
 
-use crate::answer::{require_service, require_upload};
+use crate::answer::{require_service_reply, require_upload};
 use crate::blob::Metadata;
 use crate::failure;
 
@@ -166,7 +166,7 @@ fn conditions_not_met() -> Error {
 
 /// Returns the blob's version and metadata. The version is `None` if the blob doesn't exist.
 async fn read_metadata(blob: &BlobClient) -> Result<(Option<Version>, Metadata)> {
-    match require_service(blob.get_properties(None).await) {
+    match require_service_reply(blob.get_properties(None).await) {
         Ok(found) => {
             let etag = found.headers().get_optional_str(&ETAG).unwrap_or_default().to_owned();
             let metadata =

@@ -12,7 +12,7 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result, Target};
 
-use crate::answer::{reclassify_proxy_error, require_service};
+use crate::answer::{reclassify_proxy_error, require_service_reply};
 use crate::blob::{Answer, Blob, OWNER_KEY, Properties};
 use crate::failure;
 use crate::retry::retry;
@@ -21,9 +21,9 @@ use crate::tokens;
 
 /// How long a caller-supplied client may take to break a lease, including its own retries.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the service refuses new leases after a caller-supplied client breaks one. This period exceeds
-/// [`BREAK_TIMEOUT`], so that the client's retries can't break the next holder's lease. That protection ends early if
-/// the old holder releases its lease.
+/// The break period that we request when we break a lease through a caller-supplied client. The service refuses new
+/// leases during this period. It exceeds [`BREAK_TIMEOUT`], so that the client's retries can't break the next holder's
+/// lease. That protection ends early if the old holder releases its lease.
 const BREAK_PERIOD: Duration = Duration::from_secs(3);
 const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -51,7 +51,7 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
 async fn check_container(store: &Store, missing: &azure_core::Error) -> Result<()> {
     let container_exists = failure::has_code(missing, &["BlobNotFound"]);
     let Some(container) = store.container().filter(|_| !container_exists) else { return Ok(()) };
-    match require_service(container.get_properties(None).await) {
+    match require_service_reply(container.get_properties(None).await) {
         Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 404) => {
             Err(Error::misconfigured("the container doesn't exist")
                 .with_advice("create it, or set create-container=true"))
@@ -137,7 +137,7 @@ async fn list_once(store: &Store, container: &BlobContainerClient) -> Answer<Vec
     let mut pages = container.list_blobs(Some(list_options(store)))?.into_pages();
     let mut found = Vec::new();
     while let Some(page) = pages.try_next().await.map_err(reclassify_proxy_error)? {
-        let items = require_service(Ok(page))?.into_model()?.blob_items;
+        let items = require_service_reply(Ok(page))?.into_model()?.blob_items;
         found.extend(items.into_iter().filter_map(|item| inspect_item(store, item)));
     }
     Ok(found)

@@ -17,7 +17,7 @@ use pilotman_core::backend::Environment;
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Name, Result};
 
-use crate::answer::require_service;
+use crate::answer::require_service_reply;
 use crate::bearer::Bearer;
 use crate::blob::{Blob, Properties};
 use crate::names::Naming;
@@ -293,20 +293,20 @@ impl Store {
         if !self.options.create_container || self.is_prepared.load(Ordering::Acquire) {
             // Sending a request makes the SDK fetch the Entra ID token.
             // Any response from the service will do, even an error.
-            return match retry(self, || container.get_properties(None).map(require_service)).await.answer {
+            return match retry(self, || container.get_properties(None).map(require_service_reply)).await.answer {
                 Err(error) if failure::service_error(&error).is_none() => {
                     Err(failure::error("can't reach the container", &error))
                 }
                 _ => Ok(()),
             };
         }
-        match retry(self, || container.create(None).map(require_service)).await.answer {
+        match retry(self, || container.create(None).map(require_service_reply)).await.answer {
             Ok(_) => Ok(()),
             Err(error) if failure::has_code(&error, &["ContainerAlreadyExists"]) => Ok(()),
             // This client isn't allowed to create the container, but the container might already exist.
             Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
                 // A SAS for the container can't read the container's properties, so query a blob.
-                match require_service(container.blob_client(&self.probe_blob_name()).get_properties(None).await) {
+                match require_service_reply(container.blob_client(&self.probe_blob_name()).get_properties(None).await) {
                     Ok(_) => Ok(()),
                     Err(missing) if failure::is_missing_blob(&missing) => Ok(()),
                     Err(_) => Err(self.request_error("can't create the container", &error)),

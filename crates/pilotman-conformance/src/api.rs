@@ -68,13 +68,13 @@ pub(crate) enum Kind {
     /// One permit of a semaphore. The number is the semaphore's total number of permits.
     Permit(u32),
     /// Several mutexes: the one with the lock's own name, plus one for each of these names.
-    All(Vec<String>),
+    MultiMutex(Vec<String>),
 }
 
 impl Kind {
     pub(crate) fn primitive(&self) -> Primitive {
         match self {
-            Self::Mutex | Self::All(_) => Primitive::Mutex,
+            Self::Mutex | Self::MultiMutex(_) => Primitive::Mutex,
             Self::Reader => Primitive::Read,
             Self::Writer => Primitive::Write,
             Self::Upgradeable => Primitive::UpgradeableRead,
@@ -178,7 +178,7 @@ macro_rules! form {
                         )
                         .map(Hold::Upgradeable)
                     }
-                    Kind::All(others) => all(locks, plan, others, wait)$($await)*?.map(Hold::Multi),
+                    Kind::MultiMutex(others) => all(locks, plan, others, wait)$($await)*?.map(Hold::Multi),
                 })
             }
 
@@ -314,7 +314,7 @@ impl Client {
     /// Returns a lock on all these mutexes. Needs at least one name.
     pub(crate) fn all(&self, names: &[&str]) -> Lock {
         let others = names[1..].iter().map(|name| (*name).to_owned()).collect();
-        self.lock(Kind::All(others), names[0])
+        self.lock(Kind::MultiMutex(others), names[0])
     }
 
     pub(crate) fn inspect(&self, kind: &Kind, name: &str) -> Result<pilotman_core::backend::Inspection> {

@@ -49,12 +49,12 @@ pub(crate) enum Exclusive {
     /// A semaphore with five permits, four of which another client holds.
     Semaphore5,
     /// Two mutexes at once.
-    All,
+    MultiMutex,
 }
 
 impl Exclusive {
     pub(crate) const EACH: [Self; 6] =
-        [Self::Mutex, Self::Writer, Self::Upgradeable, Self::Semaphore1, Self::Semaphore5, Self::All];
+        [Self::Mutex, Self::Writer, Self::Upgradeable, Self::Semaphore1, Self::Semaphore5, Self::MultiMutex];
 
     fn group(self) -> &'static str {
         match self {
@@ -63,20 +63,20 @@ impl Exclusive {
             Self::Upgradeable => "upgradeable_as_mutex",
             Self::Semaphore1 => "semaphore_1_as_mutex",
             Self::Semaphore5 => "semaphore_5_as_mutex",
-            Self::All => "all_as_mutex",
+            Self::MultiMutex => "all_as_mutex",
         }
     }
 
     fn needs(self) -> &'static [&'static str] {
         match self {
-            Self::Mutex | Self::All => &["mutex"],
+            Self::Mutex | Self::MultiMutex => &["mutex"],
             Self::Writer => &["rw_lock"],
             Self::Upgradeable => &["upgradeable"],
             Self::Semaphore1 | Self::Semaphore5 => &["semaphore"],
         }
     }
 
-    /// Returns the kind of lock to acquire. For `All`, the second mutex's name is derived from `name`.
+    /// Returns the kind of lock to acquire. For `MultiMutex`, the second mutex's name is derived from `name`.
     pub(crate) fn kind(self, name: &str) -> Kind {
         match self {
             Self::Mutex => Kind::Mutex,
@@ -84,7 +84,7 @@ impl Exclusive {
             Self::Upgradeable => Kind::Upgradeable,
             Self::Semaphore1 => Kind::Permit(1),
             Self::Semaphore5 => Kind::Permit(5),
-            Self::All => Kind::All(vec![format!("{name}-too")]),
+            Self::MultiMutex => Kind::MultiMutex(vec![format!("{name}-too")]),
         }
     }
 

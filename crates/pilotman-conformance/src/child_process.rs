@@ -38,10 +38,10 @@ impl ChildProcess {
             Kind::Writer => ("writer", 0),
             Kind::Upgradeable => ("upgradeable", 0),
             Kind::Permit(permits) => ("permit", *permits),
-            Kind::All(_) => ("all", 0),
+            Kind::MultiMutex(_) => ("all", 0),
         };
         let others = match kind {
-            Kind::All(others) => others.clone(),
+            Kind::MultiMutex(others) => others.clone(),
             _ => Vec::new(),
         };
         // A `Count` child always releases, so it needs no short lease. A short lease would also make request timeouts
@@ -167,7 +167,7 @@ fn run(backends: &[UnderTest], task_json: &Value) -> Result<(), String> {
         ),
         "all" => {
             let others = task_json["others"].as_array().ok_or("no others")?;
-            Kind::All(others.iter().filter_map(Value::as_str).map(str::to_owned).collect())
+            Kind::MultiMutex(others.iter().filter_map(Value::as_str).map(str::to_owned).collect())
         }
         other => return Err(format!("unknown kind {other}")),
     };
@@ -175,7 +175,7 @@ fn run(backends: &[UnderTest], task_json: &Value) -> Result<(), String> {
     options.lease = task_json["lease_ms"].as_u64().map(Duration::from_millis);
     let locks = Locks::builder_shared(under_test.backend(&text("place")?)).options(options).build();
     let client = Client { locks, api: Api::Blocking };
-    let fenced = task_json["fenced"] == json!(true) && !matches!(kind, Kind::Upgradeable | Kind::All(_));
+    let fenced = task_json["fenced"] == json!(true) && !matches!(kind, Kind::Upgradeable | Kind::MultiMutex(_));
     let mut lock = client.lock(kind, &text("name")?);
     if fenced {
         lock = lock.fenced();

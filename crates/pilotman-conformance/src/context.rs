@@ -104,7 +104,7 @@ impl Ctx {
 
     /// Registers a lock for the leak check, which verifies after the case that the lock is free.
     pub(crate) fn track(&self, kind: Kind, name: &str) {
-        if let Kind::All(others) = &kind {
+        if let Kind::MultiMutex(others) = &kind {
             for other in others.iter().map(String::as_str).chain([name]) {
                 self.track(Kind::Mutex, other);
             }
@@ -147,7 +147,7 @@ impl Ctx {
     /// Forces a hold to be lost. Returns `false` if that is impossible for this kind of lock.
     pub(crate) fn lose(&self, lock: &Lock, hold: &Hold) -> bool {
         let kind = match lock.kind() {
-            Kind::All(_) => &Kind::Mutex,
+            Kind::MultiMutex(_) => &Kind::Mutex,
             kind => kind,
         };
         let (name, other) = (hold.guard().name().to_owned(), self.client());

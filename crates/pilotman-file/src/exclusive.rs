@@ -14,7 +14,7 @@ use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock};
-use crate::turns::Turns;
+use crate::turns::FreeTurnMarker;
 use crate::waiters::{OtherWaiters, Waiters};
 
 /// An exclusive lock file. All attempts and all holds share one open file description.
@@ -26,9 +26,9 @@ pub(crate) struct ExclusiveFile {
     /// The content for a new lock file: the lock's kind and name.
     note: Option<String>,
     is_rw_lock: bool,
-    /// The *free turns*: intervals in which a mutex is left free for programs that poll. `None` for a reader-writer
-    /// lock.
-    pub(crate) turns: Option<Turns>,
+    /// Tracks the *free turns*: intervals in which a mutex is left free for programs that poll. `None` for a
+    /// reader-writer lock.
+    pub(crate) free_turn_marker: Option<FreeTurnMarker>,
     state: Mutex<State>,
 }
 
@@ -48,16 +48,22 @@ struct OpenFile {
 }
 
 impl ExclusiveFile {
-    pub(crate) fn new(lock_path: LockPath, note: Option<String>, turns: Option<Turns>) -> Self {
+    pub(crate) fn new(lock_path: LockPath, note: Option<String>, free_turn_marker: Option<FreeTurnMarker>) -> Self {
         let state = State { open: None, holder: None, must_check_path: false, loss_subscription: None };
         // Only a mutex has free turns.
-        let is_rw_lock = turns.is_none();
-        Self { key: lock_path.key(), lock_path, note, is_rw_lock, turns, state: Mutex::new(state) }
+        let is_rw_lock = free_turn_marker.is_none();
+        Self { key: lock_path.key(), lock_path, note, is_rw_lock, free_turn_marker, state: Mutex::new(state) }
     }
 
-    /// Makes one attempt. `no_retry` means that the caller won't retry. `waits` means that the caller is willing to
-    /// wait, and so must not get the lock during a free turn.
-    pub(crate) fn acquire(&self, shared: &Shared, id: AttemptId, no_retry: bool, waits: bool) -> Result<bool> {
+    /// Makes one attempt. `no_retry` means that the caller won't retry. `caller_will_wait` means that the caller is
+    /// willing to wait, and so must not get the lock during a free turn.
+    pub(crate) fn acquire(
+        &self,
+        shared: &Shared,
+        id: AttemptId,
+        no_retry: bool,
+        caller_will_wait: bool,
+    ) -> Result<bool> {
         let fail = |errno: Errno| failed("can't lock", &self.lock_path.path, errno);
         let state = &mut *lock(&self.state);
         if state.holder.is_some() {
@@ -87,11 +93,11 @@ impl ExclusiveFile {
             };
             let (now, must_check_path) = (shared.now(), !locked || std::mem::take(&mut state.must_check_path));
             // Checking for a free turn costs a system call, so do it only when the path is checked too.
-            let should_check_free_turn = waits && locked && (must_check_path || file.is_path_check_due(now));
+            let should_check_free_turn = caller_will_wait && locked && (must_check_path || file.is_path_check_due(now));
             match file.is_in_place(&self.lock_path.raw, now, must_check_path) {
                 Ok(true) => {
                     // If a free turn is in progress, unlock the file again.
-                    if should_check_free_turn && self.turns.as_ref().is_some_and(Turns::refresh) {
+                    if should_check_free_turn && self.free_turn_marker.as_ref().is_some_and(FreeTurnMarker::refresh) {
                         state.must_check_path = true;
                         return match file.unlock() {
                             Ok(()) => Ok(false),
@@ -103,8 +109,8 @@ impl ExclusiveFile {
                         };
                     }
                     state.holder = locked.then_some(id);
-                    if let Some(turns) = self.turns.as_ref().filter(|_| locked) {
-                        turns.record_acquire();
+                    if let Some(marker) = self.free_turn_marker.as_ref().filter(|_| locked) {
+                        marker.record_acquire();
                     }
                     return Ok(locked);
                 }
@@ -131,8 +137,8 @@ impl ExclusiveFile {
         let file = &*open.file;
         let now = shared.now();
         let loss = if file.is_path_check_due(now) { file.loss(&self.lock_path.raw) } else { None };
-        if let Some(turns) = &self.turns {
-            turns.begin_if_due(shared, || open.waiters.peek(self.key) != OtherWaiters::Nobody);
+        if let Some(marker) = &self.free_turn_marker {
+            marker.begin_if_due(shared, || open.waiters.peek(self.key) != OtherWaiters::Nobody);
         }
         if let Err(errno) = file.unlock() {
             // Closing the file also unlocks it, unless another process has the descriptor.
@@ -177,11 +183,11 @@ impl ExclusiveFile {
 
     /// Returns whether the lock is left free now, or will be when the current hold is released.
     pub(crate) fn is_left_free(&self) -> bool {
-        let Some(turns) = &self.turns else { return false };
+        let Some(marker) = &self.free_turn_marker else { return false };
         let is_held = lock(&self.state).holder.is_some();
         // Only the first waiter in the queue makes attempts, so only that waiter notices a free turn by itself. The
         // others must call `refresh`, which reads the file that marks the turn.
-        turns.remaining().is_some() || if is_held { turns.schedule_if_due() } else { turns.refresh() }
+        marker.remaining().is_some() || if is_held { marker.schedule_if_due() } else { marker.refresh() }
     }
 
     /// Starts watching the lock file, so that the hold is reported as lost if the file is no longer at its path.

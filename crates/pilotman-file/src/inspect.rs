@@ -120,7 +120,8 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
             continue;
         }
         let exact_name = file.to_str().filter(|_| shared.options.names == NameRule::Exact).map(str::to_owned);
-        let base = BaseName { directory: directory.clone(), file, is_exact: shared.options.names == NameRule::Exact };
+        let base =
+            BaseName { directory: directory.clone(), file, is_user_path: shared.options.names == NameRule::Exact };
         let mut inspection = match inspect_base(shared, &base, &holders) {
             Ok(inspection) => inspection,
             Err(error) if error.is_retryable() => return Err(error),
@@ -180,7 +181,7 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
         // A file that the user chose may have valuable content. Keep it if it contains anything but a lock's name,
         // which is all that this backend writes.
         let has_content = || std::fs::symlink_metadata(&file.path).is_ok_and(|metadata| metadata.len() > 0);
-        if base.is_exact && has_content() && stored_name(shared, &file).is_none() {
+        if base.is_user_path && has_content() && stored_name(shared, &file).is_none() {
             return Err(unusable(
                 &file.path,
                 "is not empty, and breaking the lock would delete it",

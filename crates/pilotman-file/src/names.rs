@@ -34,7 +34,7 @@ pub(crate) struct BaseName {
     pub(crate) directory: PathBuf,
     pub(crate) file: OsString,
     /// Whether the user chose the path.
-    pub(crate) is_exact: bool,
+    pub(crate) is_user_path: bool,
 }
 
 impl BaseName {
@@ -80,7 +80,7 @@ pub(crate) fn map(directory: &Path, rule: NameRule, name: &str) -> Result<BaseNa
         NameRule::Exact => return exact(directory, name),
         _ => return Err(Error::unsupported("the file backend does not support this naming rule")),
     };
-    Ok(BaseName { directory: directory.to_owned(), file: file.into(), is_exact: false })
+    Ok(BaseName { directory: directory.to_owned(), file: file.into(), is_user_path: false })
 }
 
 /// Returns how many bytes a file name in `directory` can have before its path exceeds [`PATH_MAX`].
@@ -142,7 +142,7 @@ fn exact(directory: &Path, name: &str) -> Result<BaseName> {
     if file.len() + MAX_SUFFIX_BYTES > NAME_MAX || path.as_os_str().len() + MAX_SUFFIX_BYTES > PATH_MAX {
         return refuse(&format!("it is too long: a file name can have at most {} bytes", NAME_MAX - MAX_SUFFIX_BYTES));
     }
-    Ok(BaseName { directory: parent.to_owned(), file: file.to_owned(), is_exact: true })
+    Ok(BaseName { directory: parent.to_owned(), file: file.to_owned(), is_user_path: true })
 }
 
 #[cfg(test)]

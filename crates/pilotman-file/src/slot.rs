@@ -19,7 +19,7 @@ use crate::read::Readers;
 use crate::semaphore::Permits;
 use crate::shared::Shared;
 use crate::token::Counter;
-use crate::turns::Turns;
+use crate::turns::FreeTurnMarker;
 
 #[derive(Debug)]
 pub(crate) struct FileSlot {
@@ -47,8 +47,8 @@ pub(crate) fn lock_path(base: &BaseName, primitive: Primitive) -> Result<LockPat
         Primitive::Read | Primitive::Write | Primitive::UpgradeableRead => base.with_suffix(names::RW),
     };
     let mut lock_path = LockPath::new(&base.directory, name)?;
-    lock_path.is_user_chosen = base.is_exact && primitive == Primitive::Mutex;
-    lock_path.may_be_foreign = base.is_exact;
+    lock_path.is_user_chosen = base.is_user_path && primitive == Primitive::Mutex;
+    lock_path.may_be_foreign = base.is_user_path;
     Ok(lock_path)
 }
 
@@ -59,16 +59,16 @@ impl FileSlot {
         let lock_path = lock_path(&base, target.primitive)?;
         let gate = |lock_path: &LockPath| lock_path.sibling(base.with_suffix(names::GATE));
         // A new lock file gets a note with the lock's name, unless the caller chose the path and so owns the file.
-        let has_note = !base.is_exact && !target.name.is_physical();
+        let has_note = !base.is_user_path && !target.name.is_physical();
         let note = |kind: &str| has_note.then(|| format!("pilotman {kind}\n{}\n", json!(name)));
         let counter = Counter::new(lock_path.with_suffix(names::TOKEN)?);
         let max_holders = target.primitive.limit().filter(|_| byte_locks::IS_SUPPORTED);
         let queue = max_holders.map(|max_holders| Queue::new(&lock_path, max_holders)).transpose()?;
         let files = match target.primitive {
             Primitive::Mutex => {
-                let turns = FreeTurns::with_share(shared.options.leave_free)?;
-                let turns = Turns::new(lock_path.with_suffix(names::FREE_TURN)?, turns);
-                Files::Mutex(ExclusiveFile::new(lock_path, note("mutex"), Some(turns)))
+                let schedule = FreeTurns::with_share(shared.options.leave_free)?;
+                let marker = FreeTurnMarker::new(lock_path.with_suffix(names::FREE_TURN)?, schedule);
+                Files::Mutex(ExclusiveFile::new(lock_path, note("mutex"), Some(marker)))
             }
             Primitive::Write => Files::Write {
                 gate: Gate::new(gate(&lock_path)?),
@@ -86,21 +86,22 @@ impl FileSlot {
         Ok(Self { files, queue, counter, needs_token: options.token })
     }
 
-    /// Makes one attempt. `waits` means that the caller is willing to wait. It equals `attempt.waits`, except in the
-    /// first attempt of a wait, where `waits` is always set.
-    pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, waits: bool) -> Result<Outcome> {
+    /// Makes one attempt. `caller_will_wait` is true for the first attempt of a wait, and otherwise equals
+    /// `attempt.waits`.
+    pub(crate) fn try_acquire(&self, shared: &Shared, attempt: &Attempt, caller_will_wait: bool) -> Result<Outcome> {
         // A waiter that can't open some of the permit files bypasses the queue, so that its queue ticket expires.
-        // Otherwise it would keep the waiters behind it from taking a free permit that only they can open.
-        let uses_queue = waits && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
+        // Otherwise its ticket would block later waiters, even when a permit that only they can open is free.
+        let uses_queue =
+            caller_will_wait && !matches!(&self.files, Files::Permit(permits) if permits.has_inaccessible_permits());
         if uses_queue && self.queue.as_ref().is_some_and(|queue| queue.has_earlier_waiter(shared, attempt)) {
             return Ok(Outcome::Contended { retry_after: None });
         }
         let no_retry = !attempt.waits;
         // `None`: contended. `Some(None)`: acquired a mutex or write lock, which needs no `OpenFileHold`.
         let hold = match &self.files {
-            Files::Mutex(file) => file.acquire(shared, attempt.id, no_retry, waits)?.then_some(None),
+            Files::Mutex(file) => file.acquire(shared, attempt.id, no_retry, caller_will_wait)?.then_some(None),
             Files::Write { file, gate } => {
-                let locked = file.acquire(shared, attempt.id, no_retry, waits)?;
+                let locked = file.acquire(shared, attempt.id, no_retry, caller_will_wait)?;
                 // A writer that holds the lock no longer needs the gate. The next waiting writer can have it.
                 if locked && gate.open(attempt.id) {
                     file.wake(shared);
@@ -112,7 +113,7 @@ impl FileSlot {
         };
         let Some(hold) = hold else {
             let free_turn_left = match &self.files {
-                Files::Mutex(file) => file.turns.as_ref().and_then(Turns::remaining),
+                Files::Mutex(file) => file.free_turn_marker.as_ref().and_then(FreeTurnMarker::remaining),
                 _ => None,
             };
             return Ok(Outcome::Contended { retry_after: free_turn_left });

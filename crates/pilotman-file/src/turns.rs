@@ -15,9 +15,10 @@ use crate::shared::{Shared, unix_millis};
 
 const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 
-/// The free turns of one mutex. Times are Unix milliseconds, which are the same in all time namespaces.
+/// The marker file and free-turn state of one mutex. Times are Unix milliseconds, which are the same in all time
+/// namespaces.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub(crate) struct FreeTurnMarker {
     marker_path: LockPath,
     /// The milliseconds from the start of one free turn to the start of the next. `None` if this process starts none.
     period: Option<u64>,
@@ -31,10 +32,10 @@ pub(crate) struct Turns {
     begins_on_release: AtomicBool,
 }
 
-impl Turns {
+impl FreeTurnMarker {
     /// Creates the state for a mutex.
-    pub(crate) fn new(marker_path: LockPath, turns: Option<FreeTurns>) -> Self {
-        let period = turns.map(|turns| turns.period().as_millis() as u64);
+    pub(crate) fn new(marker_path: LockPath, schedule: Option<FreeTurns>) -> Self {
+        let period = schedule.map(|schedule| schedule.period().as_millis() as u64);
         Self {
             period_offset: period.map_or(0, |period| marker_path.key() % period),
             marker_path,

@@ -218,7 +218,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
 /// Acquires and releases a lock with a random key.
 async fn test_lock(session: &mut PostgresSession) -> Result<()> {
     let key = PostgresKey::Big(session.connector.environment.random().cast_signed());
-    let request = PostgresRequest { key, mode: Mode::Exclusive, token: false, scope: session.scope() };
+    let request = PostgresRequest { key, mode: Mode::Exclusive, wants_token: false, scope: session.scope() };
     if let Attempted::Granted(granted) = session.try_lock(&request, &[]).await? {
         session.unlock(&[(request, granted.cookie)]).await.inspect_err(|_| session.mark_lost())?;
     }

@@ -53,7 +53,7 @@ impl PostgresSession {
     /// Tries to acquire a lock without waiting. `held` has a cookie for each hold that this session already has on the
     /// lock. A cookie is the index of a permit, or 0 for other locks.
     async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        if request.token {
+        if request.wants_token {
             self.ensure_sequence().await?;
         }
         let attempted = match self.scope() {
@@ -117,7 +117,7 @@ impl PostgresSession {
                 }
             };
         }
-        self.try_single_key(request, request.token).await
+        self.try_single_key(request, request.wants_token).await
     }
 
     async fn try_in_transaction(&self, request: &PostgresRequest) -> Result<Attempted<Cookie>> {
@@ -147,7 +147,7 @@ impl PostgresSession {
     /// Builds the grant, with a fencing token if the request asks for one. Releases the hold if drawing the token
     /// fails.
     async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
-        if !request.token {
+        if !request.wants_token {
             return Ok(Granted { cookie, token: None });
         }
         match self.token().await {
@@ -193,7 +193,7 @@ impl Session for PostgresSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        match self.can_use_fast_path(request) && !request.token {
+        match self.can_use_fast_path(request) && !request.wants_token {
             true => Ok(fast_path_result(self.try_lock_fast(&[request.key]).await? == [true])),
             // Boxing the slow path keeps this future small for the fast path.
             false => Box::pin(self.attempt(request, held)).await,
@@ -201,7 +201,7 @@ impl Session for PostgresSession {
     }
 
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
-        if requests.iter().all(|(request, _)| self.can_use_fast_path(request) && !request.token) {
+        if requests.iter().all(|(request, _)| self.can_use_fast_path(request) && !request.wants_token) {
             let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
             // An error, such as a full lock table, may concern only some attempts, so retry each one separately.
             match self.try_lock_fast(&keys).await {
@@ -223,7 +223,7 @@ impl Session for PostgresSession {
     }
 
     async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
-        if request.token {
+        if request.wants_token {
             self.within_heartbeat(Box::pin(self.ensure_sequence())).await?;
         }
         let cookie = match (self.scope(), request.mode) {

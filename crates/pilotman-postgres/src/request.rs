@@ -23,7 +23,7 @@ pub(crate) struct PostgresRequest {
     pub(crate) key: PostgresKey,
     pub(crate) mode: Mode,
     /// Whether the caller wants a fencing token.
-    pub(crate) token: bool,
+    pub(crate) wants_token: bool,
     pub(crate) scope: Scope,
 }
 
@@ -35,7 +35,7 @@ impl PostgresRequest {
             Primitive::Read => Mode::Shared,
             Primitive::Permit(permits) => Mode::Permit(permits.get()),
         };
-        Self { key, mode, token: wants_token, scope }
+        Self { key, mode, wants_token, scope }
     }
 }
 

@@ -189,8 +189,9 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     );
     let mark_is_free =
         format!("({check} or {check} or case when pg_catalog.pg_sleep(0.002) is null then false else {check} end)");
-    // `granted` is the result of a first slice that got the lock. Null means that `rw_ordering` must decide.
-    let (rw_ordering, granted) = match mode {
+    // `sql_after_grant` computes the result of a first slice that got the lock. Null means that `rw_ordering` must
+    // decide.
+    let (rw_ordering, sql_after_grant) = match mode {
         Mode::Shared => {
             let earlier_places = format!(
                 "select from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 and classid::int8={places} \
@@ -210,7 +211,7 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     // Use one statement, so that the server plans everything before it waits.
     let first_wait = format!(
         "select case when pg_catalog.set_config('lock_timeout','{SLICE_MILLIS}',true) is null then false \
-         when not {mark_is_free} then false when {wait} is null then false when {mark_is_free} then {granted} \
+         when not {mark_is_free} then false when {wait} is null then false when {mark_is_free} then {sql_after_grant} \
          else not {unlock} end"
     );
     // The `DO` blocks refer to these entries by position: 1 is the base of the places' keys, 2 orders readers and

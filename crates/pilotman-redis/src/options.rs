@@ -352,8 +352,8 @@ impl RedisNode {
     /// Shares reader-writer locks with the .NET library DistributedLock by using its key layout. Waiters then poll and
     /// are served in no particular order, and a dead reader blocks writers until all readers have left. Default:
     /// `false`.
-    pub fn dotnet_rw(mut self, shared: bool) -> Self {
-        self.dotnet_rw = shared;
+    pub fn dotnet_rw(mut self, on: bool) -> Self {
+        self.dotnet_rw = on;
         self
     }
 

@@ -128,7 +128,7 @@ mutex! {
     MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast",
         batch ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
     MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
-        batch ["local IDS = 0\n", RELEASE_BATCH];
+        batch ["local IDS_OFFSET = 0\n", RELEASE_BATCH];
     MUTEX_NEXT_TOKEN = "mutex_next_token";
     MUTEX_BREAK = "mutex_break";
     MUTEX_INSPECT = "mutex_inspect";

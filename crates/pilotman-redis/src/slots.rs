@@ -7,7 +7,7 @@ pub(crate) const SLOTS: usize = 16384;
 
 /// Returns the part of a key that determines its slot: the text between the first `{` and the next `}`, or the whole
 /// key if that text is missing or empty.
-pub(crate) fn hashed(key: &str) -> &str {
+pub(crate) fn hashed_part(key: &str) -> &str {
     if let Some(open) = key.find('{')
         && let Some(length) = key[open + 1..].find('}')
         && length > 0
@@ -19,16 +19,16 @@ pub(crate) fn hashed(key: &str) -> &str {
 
 /// The slot of a key.
 pub(crate) fn slot(key: &str) -> u16 {
-    crc16(hashed(key).as_bytes()) % SLOTS as u16
+    crc16(hashed_part(key).as_bytes()) % SLOTS as u16
 }
 
 /// Returns `key` with a hash tag, so that keys built from the result share its slot.
 pub(crate) fn tagged(key: &str) -> String {
-    match hashed(key) {
+    match hashed_part(key) {
         // An inner brace would end the tag early, so use a substitute tag with the same slot.
-        hashed if hashed.contains('}') => format!("{{{}}}:{key}", tag(slot(key))),
-        hashed if hashed.len() == key.len() => format!("{{{key}}}"),
-        hashed => format!("{{{hashed}}}:{key}"),
+        part if part.contains('}') => format!("{{{}}}:{key}", tag(slot(key))),
+        part if part.len() == key.len() => format!("{{{key}}}"),
+        part => format!("{{{part}}}:{key}"),
     }
 }
 
@@ -66,9 +66,9 @@ mod tests {
         assert_eq!(crc16(b"123456789"), 0x31c3);
         assert_eq!(slot("foo"), 12182);
         assert_eq!(slot("{user1000}.following"), slot("user1000"));
-        assert_eq!(hashed("foo{}{bar}"), "foo{}{bar}");
-        assert_eq!(hashed("foo{{bar}}zap"), "{bar");
-        assert_eq!(hashed("foo{bar}{zap}"), "bar");
+        assert_eq!(hashed_part("foo{}{bar}"), "foo{}{bar}");
+        assert_eq!(hashed_part("foo{{bar}}zap"), "{bar");
+        assert_eq!(hashed_part("foo{bar}{zap}"), "bar");
     }
 
     #[test]

@@ -41,7 +41,7 @@ fn acquire<'a>(client: &Client, kind: &Kind, name: &str, wait: Wait) -> BoxedFut
             Kind::Permit(permits) => {
                 drop(locks.semaphore(name, permits).try_acquire_for(limit).await.expect("acquire failed"))
             }
-            Kind::All(others) => {
+            Kind::MultiMutex(others) => {
                 let names = others.iter().chain([&name]);
                 drop(locks.try_acquire_all_for(names, limit).await.expect("acquire failed"));
             }

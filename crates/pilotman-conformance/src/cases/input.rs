@@ -38,7 +38,7 @@ fn supported_kinds(ctx: &Ctx) -> Vec<Kind> {
     let capabilities = &ctx.capabilities;
     [
         (capabilities.mutex, Kind::Mutex),
-        (capabilities.mutex, Kind::All(vec!["fine".into()])),
+        (capabilities.mutex, Kind::MultiMutex(vec!["fine".into()])),
         (capabilities.rw_lock, Kind::Reader),
         (capabilities.rw_lock, Kind::Writer),
         (capabilities.upgradeable, Kind::Upgradeable),

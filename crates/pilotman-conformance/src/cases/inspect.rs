@@ -41,7 +41,7 @@ fn wait_for_holders(client: &Client, kind: &Kind, name: &str, count: usize) {
 fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     let kind = match primitive.kind(&name) {
-        Kind::All(_) => Kind::Mutex,
+        Kind::MultiMutex(_) => Kind::Mutex,
         kind => kind,
     };
     // With `Semaphore5`, another client already holds four of the five permits.
@@ -112,12 +112,12 @@ fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
     let hold = primitive.lock(&client, &name).take();
     let kind = match primitive.kind(&name) {
-        Kind::All(_) => Kind::Mutex,
+        Kind::MultiMutex(_) => Kind::Mutex,
         kind => kind,
     };
     let evicted = other.force_release(&kind, &name).unwrap();
     assert_eq!(evicted.len(), 1, "{evicted:?}");
-    if primitive == Exclusive::All {
+    if primitive == Exclusive::MultiMutex {
         other.mutex(&name).take().release();
     } else {
         let next = primitive.lock(&other, &name).take();

@@ -36,13 +36,13 @@ pub(super) const CASES: &[Case] = &[
 /// Applies the short test lease, except to multi-mutex locks, which take no options.
 fn with_short_lease(ctx: &Ctx, lock: Lock) -> Lock {
     match lock.kind() {
-        crate::api::Kind::All(_) => lock,
+        crate::api::Kind::MultiMutex(_) => lock,
         _ => lock.lease(ctx.lease()),
     }
 }
 
 fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
-    if primitive == Exclusive::All {
+    if primitive == Exclusive::MultiMutex {
         return ctx.skip("a list of mutexes has no lease option");
     }
     let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));

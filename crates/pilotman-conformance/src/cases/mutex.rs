@@ -163,7 +163,7 @@ fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
         Exclusive::Upgradeable => drop(client.locks.rw_lock(&name).upgradeable_read()),
         Exclusive::Semaphore1 => drop(client.locks.semaphore(&name, 1).acquire()),
         Exclusive::Semaphore5 => drop(client.locks.semaphore(&name, 5).acquire()),
-        Exclusive::All => drop(client.locks.acquire_all([&name])),
+        Exclusive::MultiMutex => drop(client.locks.acquire_all([&name])),
     }
     primitive.lock(&ctx.client(), &name).try_once().expect("the lock should still be free").release();
 }

@@ -29,7 +29,7 @@ fn assert_increasing(tokens: &[u64]) {
 }
 
 fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
-    if matches!(primitive, Exclusive::Upgradeable | Exclusive::All) {
+    if matches!(primitive, Exclusive::Upgradeable | Exclusive::MultiMutex) {
         // These primitives have no `fenced` method, so they only get tokens if the backend always issues them
         // (`Fencing::Always`).
         if ctx.capabilities.fencing != pilotman_core::Fencing::Always {
@@ -40,7 +40,7 @@ fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
     let mut tokens = Vec::new();
     for round in 0..30 {
         let mut lock = primitive.lock(&clients[round % 2], &name);
-        if !matches!(primitive, Exclusive::Upgradeable | Exclusive::All) {
+        if !matches!(primitive, Exclusive::Upgradeable | Exclusive::MultiMutex) {
             lock = lock.fenced();
         }
         let hold = lock.take();

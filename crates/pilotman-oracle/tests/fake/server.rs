@@ -155,7 +155,7 @@ impl Database {
     }
 
     /// Makes the next block fail with this error after all its calls have run.
-    pub(crate) fn fail_after_next(&self, code: u32, message: &str) {
+    pub(crate) fn fail_next_after_running(&self, code: u32, message: &str) {
         self.state().error_after_block = Some(OraError(code, message.to_owned()));
     }
 

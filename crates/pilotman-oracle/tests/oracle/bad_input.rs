@@ -124,7 +124,7 @@ async fn attempt_that_fails_after_its_grant_leaves_no_lock() {
     let other = locks.mutex("other").acquire().await.unwrap();
     locks.mutex("known").acquire().await.unwrap().release().await.unwrap();
     for name in ["known", "new"] {
-        database.fail_after_next(2393, "ORA-02393: exceeded call limit on CPU usage");
+        database.fail_next_after_running(2393, "ORA-02393: exceeded call limit on CPU usage");
         locks.mutex(name).try_acquire().await.unwrap_err();
         assert!(database.holders(name).is_empty(), "{name}");
     }

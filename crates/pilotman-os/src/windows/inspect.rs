@@ -8,9 +8,9 @@ use pilotman_core::{Error, NameRule, Primitive, Result};
 use super::directory;
 use super::failure::failed;
 use super::lock_thread::LockThread;
+use super::lock_thread_loop::MAX_TRIED_PERMITS;
 use super::object::Object;
 use super::physical::{self, AUXILIARY_PREFIX, LOCAL, Layout, PERMIT, Physical, STRICT_PREFIX};
-use super::thread::MAX_TRIED_PERMITS;
 use crate::names::GLOBAL;
 use crate::options::{OsOptions, Scope};
 

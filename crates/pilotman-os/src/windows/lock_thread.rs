@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex};
 use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, Result};
 
-use super::cell::Cell;
 use super::failure::failed;
+use super::lock_thread_loop::{LockLoop, wait_object_count};
 use super::object::{Class, MAX_WAIT_OBJECTS, Object};
 use super::physical::Physical;
 use super::security::Security;
-use super::thread::{LockLoop, wait_object_count};
+use super::wait_result::Cell;
 use crate::sync::lock;
 
 /// A lock thread and its queue of commands.

@@ -1,15 +1,15 @@
 //! The Windows implementation, based on named kernel objects.
 
 mod backend;
-mod cell;
 mod directory;
 mod failure;
 mod inspect;
 mod lock_thread;
+mod lock_thread_loop;
 mod object;
 mod physical;
 mod security;
-mod thread;
 mod token;
+mod wait_result;
 
 pub use backend::OsBackend;

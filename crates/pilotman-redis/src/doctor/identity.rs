@@ -1,4 +1,5 @@
-//! Detects a server that is listed under two addresses, even without permission to read its run id.
+//! Detects when two addresses lead to the same server. This works even if the Redis user isn't allowed to read the
+//! server's run id.
 //!
 //! Each connection subscribes to a channel of its own. If a later connection sees a subscriber on that channel, both
 //! are connected to the same server.

@@ -69,7 +69,7 @@ impl Redlock {
     }
 
     /// Sets the longest lease that a lock may have, which is also the length of a quarantine. Default: 60 s. The nodes
-    /// record the first client's setting, and refuse clients with a larger one.
+    /// record the first client's setting. While they are in use, they refuse clients with a larger setting.
     pub fn longest_lease(mut self, lease: Duration) -> Self {
         self.longest_lease = lease;
         self
@@ -101,8 +101,8 @@ impl Redlock {
     ///
     /// All programs that share a lock must use the same setting, because holders that use different layouts don't
     /// exclude each other.
-    pub fn dotnet_rw(mut self, shared: bool) -> Self {
-        self.nodes.iter_mut().for_each(|node| node.dotnet_rw = shared);
+    pub fn dotnet_rw(mut self, on: bool) -> Self {
+        self.nodes.iter_mut().for_each(|node| node.dotnet_rw = on);
         self
     }
 
@@ -175,7 +175,7 @@ impl Redlock {
         Ok(())
     }
 
-    /// Returns the id under which the nodes' membership records store this node set.
+    /// Returns the id of this node set. Each node stores the id in its membership record.
     pub(super) fn node_set_id(&self) -> String {
         let count = self.nodes.len();
         if let Some(name) = &self.name {

@@ -20,7 +20,7 @@ local function micros_now()
 end
 
 -- Makes a key live for at least `ms` more. Waiters refresh the queue's keys, so these expire once all waiters are dead.
-local function keep(key, ms)
+local function extend_expiry(key, ms)
   if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
 end
 
@@ -37,8 +37,8 @@ local function enqueue(entry, ms)
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('HSET', WAITERS, entry, string.format('%.0f', math.floor(micros_now() / 1000) + ms))
-  keep(QUEUE, 2 * ms)
-  keep(WAITERS, 2 * ms)
+  extend_expiry(QUEUE, 2 * ms)
+  extend_expiry(WAITERS, 2 * ms)
   return ticket
 end
 
@@ -49,8 +49,8 @@ end
 
 -- Returns whether a process is subscribed on this server. Call this before publishing a grant. The result of PUBLISH
 -- omits a subscriber on a replica, but that process would get the message and believe that it holds the lock.
-local function listens(publish, channel)
-  return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
+local function listens(publish_command, channel)
+  return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
 -- Returns the first live waiter from position `at` on, and its ticket. Removes dead waiters.

@@ -19,7 +19,7 @@ local function leave_free_if_due(token, period, shift, length)
 end
 
 -- Hands the free lock to the first live, subscribed waiter. `count` is the number of consecutive hand-offs so far.
-local function hand_off(publish, count)
+local function hand_off(publish_command, count)
   if left_free() > 0 then return end
   local now = math.floor(micros_now() / 1000)
   local at = 0
@@ -27,8 +27,8 @@ local function hand_off(publish, count)
     local entry, ticket = first_alive(at, now)
     if not entry then return end
     local id, ms, channel, owner = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)$')
-    local token = listens(publish, channel) and next_token()
-    if token and redis.call(publish, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) > 0 then
+    local token = listens(publish_command, channel) and next_token()
+    if token and redis.call(publish_command, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) > 0 then
       leave(entry)
       redis.call('SET', LOCK, id .. ':' .. token .. ':' .. count .. ':' .. owner, 'PX', ms)
       return
@@ -39,14 +39,14 @@ local function hand_off(publish, count)
 end
 
 -- Notifies the first waiter that the lock is free, without reserving it.
-local function wake(publish)
+local function wake(publish_command)
   local now = math.floor(micros_now() / 1000)
   local at = 0
   while true do
     local entry, ticket = first_alive(at, now)
     if not entry then return end
     local id, channel = string.match(entry, '^([^|]*)|%d+|(.*)|[^|]*$')
-    if redis.call(publish, channel, 'free ' .. id .. ' ' .. ticket) > 0 then return end
+    if redis.call(publish_command, channel, 'free ' .. id .. ' ' .. ticket) > 0 then return end
     at = at + 1
   end
 end

@@ -3,8 +3,8 @@
 -- Modes: r(ead), w(rite), p(ermit). The hash DETAILS maps each member of the set to <token>:<owner>.
 -- An entry of the queue is <member>|<initial lease in ms>|<channel>|<owner>|<permits>.
 
--- In the .NET layout, HOLDERS is the lock's plain name. A semaphore's key always has an expiry, so a key without an
--- expiry is application data.
+-- HOLDERS is the key of the sorted set. In the .NET layout, that key is the lock's name without a suffix, so it can
+-- collide with an application's key. A semaphore's key always has an expiry, so a key without one is application data.
 if string.find(DETAILS, 'pilotman:dotnet:', 1, true) and redis.call('PTTL', HOLDERS) == -1 then
   return redis.error_reply('WRONGTYPE a key without an expiry is not a lock')
 end
@@ -30,23 +30,24 @@ end
 local function hold(member, owner, ms, now, token)
   redis.call('ZADD', HOLDERS, string.format('%.0f', now + ms), member)
   redis.call('HSET', DETAILS, member, token .. ':' .. owner)
-  keep(HOLDERS, ms)
-  keep(DETAILS, ms)
+  extend_expiry(HOLDERS, ms)
+  extend_expiry(DETAILS, ms)
 end
 
 -- Admits waiters in order while the lock has room for them. Returns whether a subscribed waiter is still blocked.
-local function hand_off(publish, now)
+local function hand_off(publish_command, now)
   local at = 0
   while true do
     local entry, ticket = first_alive(at, now)
     if not entry then return false end
     local member, ms, channel, owner, permits = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)|(%d+)$')
-    local is_subscribed = listens(publish, channel)
+    local is_subscribed = listens(publish_command, channel)
     local admitted = admits(string.sub(member, 1, 1), tonumber(permits))
     -- A waiter that isn't subscribed may be dead, so it doesn't block others.
     if is_subscribed and not admitted then return true end
     local token = is_subscribed and admitted and next_token()
-    if token and redis.call(publish, channel, 'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) > 0 then
+    if token and redis.call(publish_command, channel,
+        'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) > 0 then
       leave(entry)
       hold(member, owner, tonumber(ms), now, token)
     else

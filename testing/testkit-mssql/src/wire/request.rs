@@ -48,11 +48,11 @@ pub(crate) enum TransactionRequest {
 pub(crate) fn batch(body: &[u8]) -> io::Result<Request> {
     let mut bytes = Bytes::new(body);
     let transaction = read_headers(&mut bytes, body)?;
-    let mut units = Vec::new();
+    let mut utf16_bytes = Vec::new();
     while !bytes.is_empty() {
-        units.push(bytes.u8()?);
+        utf16_bytes.push(bytes.u8()?);
     }
-    Ok(Request { transaction, body: Body::Batch(utf16(&units)?) })
+    Ok(Request { transaction, body: Body::Batch(utf16(&utf16_bytes)?) })
 }
 
 pub(crate) fn call(body: &[u8]) -> io::Result<Request> {

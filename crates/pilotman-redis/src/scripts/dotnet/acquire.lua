@@ -11,12 +11,12 @@ if is_held(member) or no_other_writer and (is_reader(member) or readers == 0) th
   local token = next_token()
   if is_reader(member) then
     redis.call('SADD', READERS, member)
-    keep(READERS, lease)
+    extend_expiry(READERS, lease)
   else
     redis.call('SET', WRITER, member, 'PX', lease)
   end
   redis.call('HSET', DETAILS, member, token .. ':' .. owner)
-  keep(DETAILS, lease)
+  extend_expiry(DETAILS, lease)
   return token
 end
 -- A waiting writer puts a mark in WRITER, which keeps new readers out. The mark expires if that writer dies.

@@ -12,7 +12,8 @@
 -- - {1, seconds, microseconds, quarantined, token, ms the lock is still left free} if granted
 -- - {0, seconds, microseconds, quarantined, ms the holder has left, place, kind of holder, holder, position}; see
 --   enqueue() for the place and holder() for the kinds. Kind 3 means that the lock is left free.
-local member, owner, ms, publish, permits, entry = ARGV[3], ARGV[4], tonumber(ARGV[5]), ARGV[6], ARGV[7], ARGV[8]
+local member, owner, ms, publish_command, permits, entry =
+  ARGV[3], ARGV[4], tonumber(ARGV[5]), ARGV[6], ARGV[7], ARGV[8]
 local is_single, free = entry == '' or ARGV[12], left_free()
 if entry == '' then entry = nil end
 local ticket = entry and tonumber(ARGV[9])
@@ -27,13 +28,13 @@ local place = '0'
 if entry and not token then place = enqueue(entry, ticket, ARGV[10], ms) end
 local first_waiter, first_ticket
 if redis.call('EXISTS', QUEUE) == 1 then
-  first_waiter, first_ticket = hand_off(publish)
+  first_waiter, first_ticket = hand_off(publish_command)
   if token and entry and tonumber(ARGV[11]) >= NOW and first_waiter and is_ahead_of_us(first_waiter, first_ticket) then
     -- Pass our grant to the earlier waiter. Either both clients lack a quorum, or that waiter has one and is copying
     -- its hold to this node (fill.lua).
     release(member)
     place = enqueue(entry, ticket, ARGV[10], ms)
-    hand_off(publish)
+    hand_off(publish_command)
   end
   token = token_of(member)
 end

@@ -1,13 +1,13 @@
 -- The uncontended acquire of a mutex. It runs first, to save the time that the rest of the script spends on defining
 -- functions. If it grants the lock with the proposed token, it returns the node's time in microseconds. Otherwise
 -- it falls through to acquire.lua.
-local call, prefix, token = redis.call, ARGV[1], ARGV[2]
-if prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
+local call, record_prefix, token = redis.call, ARGV[1], ARGV[2]
+if record_prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
   -- A user without the right to MGET takes the general path.
   local found = redis.pcall('MGET', KEYS[5], KEYS[4])
   local record, last = found[1], found[2]
-  -- The field after the prefix is the end of the quarantine, or 0 if the node is not quarantined.
-  if record and record:sub(1, #prefix + 2) == prefix .. '0|' then
+  -- The field after `record_prefix` is the end of the quarantine, or 0 if the node is not quarantined.
+  if record and record:sub(1, #record_prefix + 2) == record_prefix .. '0|' then
     local time = call('TIME')
     local now = time[1] * 1000000 + time[2]
     -- A token is a 16-digit time in microseconds. It must be at most 60 s ahead, and exceed the last token.

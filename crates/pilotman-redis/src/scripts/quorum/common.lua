@@ -54,8 +54,8 @@ local function enqueue(entry, ticket, place, ms)
   end
   redis.call('ZADD', QUEUE, ticket, entry)
   redis.call('HSET', WAITERS, entry, string.format('%.0f|%s|%.0f', NOW + ms, place, ms))
-  keep(QUEUE, 2 * ms)
-  keep(WAITERS, 2 * ms)
+  extend_expiry(QUEUE, 2 * ms)
+  extend_expiry(WAITERS, 2 * ms)
   on_wait(string.match(entry, '^[^|]*'), ms)
   return place
 end
@@ -68,8 +68,8 @@ end
 
 -- Returns whether a process is subscribed on this server. A message can also reach a process through a replica, and
 -- PUBLISH doesn't count that. The process would then act on a grant that never happened.
-local function listens(publish, channel)
-  return redis.call('PUBSUB', publish == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
+local function listens(publish_command, channel)
+  return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
 -- Returns entry, ticket, place and initial lease of the first live waiter at or after position `at`. Removes dead
@@ -90,14 +90,14 @@ local function parts(entry)
 end
 
 -- Grants the lock to waiters in order. Returns entry and ticket of the first subscribed waiter that must still wait.
-local function hand_off(publish)
+local function hand_off(publish_command)
   if left_free() > 0 then return nil end
   local at = 0
   while true do
     local entry, ticket, place, ms = first_alive(at)
     if not entry then return nil end
     local member, channel, owner, permits = parts(entry)
-    local is_listening = listens(publish, channel)
+    local is_listening = listens(publish_command, channel)
     local admitted = admits(member, permits)
     -- A waiter that isn't subscribed may be dead, so it blocks nobody.
     if is_listening and not admitted then
@@ -105,9 +105,9 @@ local function hand_off(publish)
       return entry, ticket
     end
     local token = is_listening and next_token()
-    local message = token and (is_quarantined(publish == 'SPUBLISH') and 'aside ' or 'granted ')
+    local message = token and (is_quarantined(publish_command == 'SPUBLISH') and 'aside ' or 'granted ')
       .. string.match(member, 'pq:%x+') .. ' ' .. place .. ' ' .. token
-    if message and redis.call(publish, channel, message) > 0 then
+    if message and redis.call(publish_command, channel, message) > 0 then
       leave(entry)
       grant(member, owner, tonumber(ms), token)
     else
@@ -118,13 +118,13 @@ local function hand_off(publish)
 end
 
 -- Notifies the first waiter that the lock is free, without granting it.
-local function wake(publish)
+local function wake(publish_command)
   local at = 0
   while true do
     local entry = first_alive(at)
     if not entry then return end
     local member, channel = parts(entry)
-    if redis.call(publish, channel, 'free ' .. string.match(member, 'pq:%x+')) > 0 then return end
+    if redis.call(publish_command, channel, 'free ' .. string.match(member, 'pq:%x+')) > 0 then return end
     at = at + 1
   end
 end

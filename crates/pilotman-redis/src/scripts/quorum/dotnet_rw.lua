@@ -26,8 +26,8 @@ local function admits(member)
 end
 
 local function extend(member, ms)
-  keep(key_of(member), ms)
-  keep(DETAILS, ms)
+  extend_expiry(key_of(member), ms)
+  extend_expiry(DETAILS, ms)
 end
 
 local function grant(member, owner, ms, token)

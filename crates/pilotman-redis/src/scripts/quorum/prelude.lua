@@ -2,7 +2,7 @@ local time = redis.call('TIME')
 local NOW = time[1] * 1000 + math.floor(time[2] / 1000)
 
 -- Makes a key last for at least `ms`.
-local function keep(key, ms)
+local function extend_expiry(key, ms)
   if redis.call('PTTL', key) < ms then redis.call('PEXPIRE', key, ms) end
 end
 

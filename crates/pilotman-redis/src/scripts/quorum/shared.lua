@@ -21,8 +21,8 @@ end
 local function grant(member, owner, ms, token)
   redis.call('ZADD', LOCK, string.format('%.0f', NOW + ms), member)
   redis.call('HSET', DETAILS, member, token .. ':' .. owner)
-  keep(LOCK, ms)
-  keep(DETAILS, ms)
+  extend_expiry(LOCK, ms)
+  extend_expiry(DETAILS, ms)
 end
 
 local function token_of(member)
@@ -34,7 +34,7 @@ local function extend(member, ms)
   -- Write with PEXPIRE first. A server that is out of memory still allows it, and then allows the script's other
   -- writes too.
   redis.call('PEXPIRE', LOCK, math.max(redis.call('PTTL', LOCK), ms))
-  keep(DETAILS, ms)
+  extend_expiry(DETAILS, ms)
   local ends = math.max(redis.call('ZSCORE', LOCK, member) + 0, NOW + ms)
   redis.call('ZADD', LOCK, 'XX', string.format('%.0f', ends), member)
 end

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, Result};
 
-use super::cell::Cell;
 use super::failure::failed;
 use super::lock_thread::{Command, LockThread};
 use super::object::{self, Class, MAX_WAIT_OBJECTS, Object, Waited};
 use super::physical::{Layout, Physical};
+use super::wait_result::Cell;
 use crate::panics::catch_panic;
 use crate::sync::lock;
 
