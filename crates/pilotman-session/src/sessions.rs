@@ -432,10 +432,14 @@ impl<D: Driver> Sessions<D> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
         let (reply, answer) = oneshot::channel();
-        match handle.send(Command::Upgrade { id: hold.attempt.id, waits, reply }) {
-            true => answer.await.unwrap_or_else(|_| Err(gone())),
-            false => Err(gone()),
+        if !handle.send(Command::Upgrade { id: hold.attempt.id, waits, reply }) {
+            return Err(gone());
         }
+        let is_upgraded = answer.await.map_err(|_| gone())??;
+        if is_upgraded && let Some((_, primitive)) = self.0.registry.attempts().get_mut(&hold.attempt.id) {
+            *primitive = Primitive::Write;
+        }
+        Ok(is_upgraded)
     }
 
     /// Implements [`Backend::verify`](pilotman_core::backend::Backend::verify): returns a reason if the session has

@@ -139,7 +139,10 @@ impl AcquireTask {
                     }
                     let until = if self.lock_queue.should_retry(&error) { Time::NEVER } else { retry_until };
                     match error.is_outage() && now < until {
-                        true => self.wait_out_outage(attempt, until, &mut pause).await,
+                        true => {
+                            self.lock_queue.note_failure(error);
+                            self.wait_out_outage(attempt, until, &mut pause).await;
+                        }
                         false => self.fail(attempt, &error, round_began).await,
                     }
                 }

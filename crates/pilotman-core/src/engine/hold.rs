@@ -185,16 +185,11 @@ impl Hold {
             status.loss = Some(reason.clone());
             status.wakers.take()
         };
-        // Make `close` wait. Otherwise the woken holder could call `close` and exit before `after_loss` has started the
-        // release.
-        let _pending = self.engine().releaser.begin();
-        self.lock_queue.hold_ended();
         self.remove_from_gauge();
         self.lock_queue.metrics.lost(reason.as_str());
-        // Wake the holder first, because a tracing subscriber may block.
-        wake_all(wakers);
+        self.lock_queue.on_loss(self, &reason, || wake_all(wakers));
+        // Log last, because a tracing subscriber may block.
         self.log_loss(&reason);
-        self.lock_queue.after_loss(self, &reason);
     }
 
     /// Counts and logs a loss that the release detected, unless the loss is already known.

@@ -39,8 +39,8 @@
 //! # A loss
 //!
 //! 1. A deadline passes ([deadlines]), a renewal finds the hold gone ([renewer]), or the backend reports a loss.
-//! 2. [`Hold::lose`] records the reason and wakes the holder.
-//! 3. [`LockQueue::after_loss`] cleans up, and lets the next waiter ask the backend.
+//! 2. [`Hold::lose`] records the reason.
+//! 3. [`LockQueue::on_loss`] wakes the holder, cleans up, and lets the next waiter ask the backend.
 
 use std::fmt;
 use std::future::Future;

@@ -59,8 +59,12 @@ impl LockQueue {
         result
     }
 
-    /// Lets the next waiter proceed after the holder has been notified of a loss.
-    pub(super) fn after_loss(self: &Arc<Self>, hold: &Arc<Hold>, reason: &LossReason) {
+    /// Wakes the holder of a lost hold, then cleans up and lets the next waiter proceed.
+    pub(super) fn on_loss(self: &Arc<Self>, hold: &Arc<Hold>, reason: &LossReason, wake_holder: impl FnOnce()) {
+        // Make `close` wait. Otherwise the woken holder could call `close` and exit before the release has started.
+        let _pending = self.engine.releaser.begin();
+        self.hold_ended();
+        wake_holder();
         if *reason == LossReason::HoldLimit {
             return drop(self.release(hold, false));
         }

@@ -24,7 +24,11 @@ async fn full_pool_is_contention_only_if_its_holds_exclude_the_attempt() {
     assert_error(&lock.try_read().await.unwrap_err(), ErrorKind::Unavailable, &["all 1 sessions"]);
     assert!(lock.try_write().await.unwrap().is_none());
     reader.release().await.unwrap();
-    let _writer = lock.write().await.unwrap();
+    let writer = lock.write().await.unwrap();
+    assert!(lock.try_read().await.unwrap().is_none());
+    writer.release().await.unwrap();
+    let mut upgraded = lock.upgradeable_read().await.unwrap();
+    upgraded.upgrade().await.unwrap();
     assert!(lock.try_read().await.unwrap().is_none());
 }
 
