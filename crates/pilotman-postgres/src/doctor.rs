@@ -34,6 +34,17 @@ const SETTINGS_QUERY: &str = "select least(\
                         where lanname='plpgsql') and pg_catalog.has_table_privilege('pg_catalog.pg_locks','SELECT') \
                         and pg_catalog.has_function_privilege('pg_catalog.pg_sleep(float8)','EXECUTE')";
 
+/// Queries whether the role may end its own sessions. `pg_terminate_backend` has a second parameter from version 14 on.
+/// A session that has switched roles needs further privileges to find and end the sessions of its login role.
+const MAY_TERMINATE_QUERY: &str = "select pg_catalog.has_function_privilege(coalesce(\
+                                     pg_catalog.to_regprocedure('pg_catalog.pg_terminate_backend(int4,int8)'),\
+                                     pg_catalog.to_regprocedure('pg_catalog.pg_terminate_backend(int4)'))::oid,\
+                                     'EXECUTE') \
+                                   and (pg_catalog.pg_has_role(session_user,'USAGE') \
+                                     or pg_catalog.pg_has_role('pg_read_all_stats','USAGE') \
+                                     and pg_catalog.pg_has_role('pg_signal_backend','USAGE') \
+                                     and not (select rolsuper from pg_catalog.pg_roles where rolname=session_user))";
+
 const STANDBYS_QUERY: &str = "select count(*) from pg_catalog.pg_stat_replication";
 
 /// Queries whether fewer synchronous standbys are connected than a commit needs. A standby whose state this role can't
@@ -118,6 +129,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let record_rights = query_if_permitted(session, &record_privileges_query(&session.connector.postgres)).await?;
     let standbys = query_if_permitted(session, STANDBYS_QUERY).await?;
     let lacks_standby = query_if_permitted(session, LACKS_STANDBY_QUERY).await?;
+    let may_terminate = query_if_permitted(session, MAY_TERMINATE_QUERY).await?;
     // This test comes last, because it makes a pooler in statement mode close the connection.
     let lock_test = test_lock(session).await;
     let row = crate::statements::first_row(&messages);
@@ -153,6 +165,20 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
                  CREATE INDEX CONCURRENTLY",
             )
             .advice("grant usage on language plpgsql, select on pg_locks and execute on pg_sleep to this role"),
+        );
+    }
+    // Behind a pooler, the client never ends a session.
+    if !session.identity.is_pooled() && may_terminate.as_deref() == Some("f") {
+        findings.push(
+            Finding::warning(
+                "silent sessions",
+                "the role lacks permission to end its own sessions, so a session that stops answering keeps its locks \
+                 until the server notices that the connection is gone",
+            )
+            .advice(
+                "grant execute on function pg_terminate_backend to this role; if its sessions switch roles, also \
+                 grant pg_read_all_stats and pg_signal_backend, and don't log in as a superuser",
+            ),
         );
     }
     if postgres.tls == TlsMode::Prefer && postgres.certificates.authorities.is_some() {

@@ -8,10 +8,14 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_ports, unique, with_timeout};
+use crate::common::{SqlSession, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HEARTBEAT: Duration = Duration::from_secs(2);
+/// A heartbeat that is longer than [`LOAD_ALLOWANCE`], so that the allowance can't hide a further heartbeat.
+const LONG_HEARTBEAT: Duration = Duration::from_secs(6);
+/// The time that a busy machine may add to a limit.
+const LOAD_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Returns the time from `start` until the loss is reported.
 async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
@@ -92,25 +96,31 @@ async fn silent_network_is_reported_within_two_heartbeats() {
     mostly_within("a network that is cut, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-/// The server grants the lock to a waiter whose connection delivers nothing. Others must not wait forever.
+/// The server grants the lock to a waiter whose connection delivers nothing. Within two heartbeats, the next waiter has
+/// had the lock, and so has the silent one, over a new connection.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it waits for a heartbeat of 6 s on each server"]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
-    let (port, name) = (mariadb(), unique("silent"));
-    let proxy = Proxy::in_front_of(port).unwrap();
-    let (silent_client, others) = (locks_with(with_short_heartbeat(options(proxy.port()))), locks(port));
-    let held = others.mutex(&name).acquire().await.unwrap();
-    let wait = |locks: &pilotman_core::Locks| {
-        let mutex = locks.mutex(&name);
-        tokio::spawn(async move { mutex.acquire().await.unwrap().release().await.unwrap() })
-    };
-    let waiting = wait(&silent_client);
-    tokio::time::sleep(SECOND).await;
-    proxy.stall_existing();
-    held.release().await.unwrap();
-    let (next, start) = (wait(&locks(port)), Instant::now());
-    for waiter in [waiting, next] {
-        assert_eq!(with_timeout("the waiter gets the lock", waiter).await.unwrap(), Release::Released);
+    for (port, flavour) in server_ports().into_iter().zip(["MariaDB", "MySQL"]) {
+        let (name, mut admin) = (unique("silent"), SqlSession::admin(port).await);
+        let (proxy, mut sessions) = (Proxy::in_front_of(port).unwrap(), SessionOptions::default());
+        sessions.heartbeat = LONG_HEARTBEAT;
+        let (silent_client, others) = (locks_with(options(proxy.port()).sessions(sessions)), locks(port));
+        let held = others.mutex(&name).acquire().await.unwrap();
+        let wait = |locks: &pilotman_core::Locks| {
+            let mutex = locks.mutex(&name);
+            tokio::spawn(async move { mutex.acquire().await.unwrap().release().await.unwrap() })
+        };
+        let waiting = wait(&silent_client);
+        until("the waiter queues", async || admin.count_lock_rows(&name, "PENDING").await == 1).await;
+        proxy.stall_existing();
+        held.release().await.unwrap();
+        let (next, start) = (wait(&locks(port)), Instant::now());
+        for waiter in [waiting, next] {
+            assert_eq!(with_timeout("the waiter gets the lock", waiter).await.unwrap(), Release::Released);
+        }
+        let time = start.elapsed();
+        println!("{flavour}: both waiters had the lock after {time:?}");
+        assert!(time < LONG_HEARTBEAT * 2 + LOAD_ALLOWANCE, "{flavour}: {time:?}");
     }
-    println!("free again after {:?}", start.elapsed());
-    assert!(start.elapsed() < HEARTBEAT * 5, "{:?}", start.elapsed());
 }

@@ -55,6 +55,28 @@ async fn findings_appear_and_vanish_with_their_causes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn role_that_cannot_end_its_own_sessions_is_a_warning() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    admin.batch_execute("create role plain login password 'x';create role app;grant app to plain").await.unwrap();
+    for (sql, is_reported) in [
+        ("select 1", false),
+        ("revoke execute on function pg_terminate_backend from public", true),
+        ("grant execute on function pg_terminate_backend to app", false),
+        ("alter role plain set role app", true),
+        ("grant pg_signal_backend to app", true),
+        ("grant pg_read_all_stats to app", false),
+        ("alter role plain superuser", true),
+    ] {
+        admin.batch_execute(sql).await.unwrap();
+        let findings = locks(options_for_port(server.port()).user("plain").password("x")).diagnose().await.unwrap();
+        let found = findings.iter().find(|finding| finding.about == "silent sessions");
+        assert_eq!(found.map(|found| found.severity), is_reported.then_some(Severity::Warning), "{sql}");
+        assert!(found.is_none_or(|found| found.to_string().contains("pg_terminate_backend")), "{found:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tokens_work_with_the_rights_that_the_doctor_asks_for() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
@@ -122,13 +144,14 @@ async fn user_defaults_to_postgres_with_a_warning() {
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested in `pooler.rs` and `versions.rs`.
-const TESTED_FINDINGS: [(&str, &str, &str); 11] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 12] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("environment", "PGSSLMODE is set, but sslmode is not", "sslmode is set"),
     ("failover", "always reported, with or without a standby", "never"),
     ("locks", "no permission to run the lock functions (otherwise it is a note)", "the grant"),
     ("pooler", "PgBouncer in transaction mode, or pooler=session", "a direct connection"),
     ("records", "no permission to use or create the record table", "grants as advised"),
+    ("silent sessions", "no permission to run pg_terminate_backend, or a switch of roles", "grants as advised"),
     ("tls", "ca-file with sslmode=prefer, or verify-ca without ca-file", "verify-ca with ca-file"),
     ("tokens", "no permission to use, raise or create the sequence", "grants as advised"),
     ("user", "neither a user nor a database is given", "one of them is given"),
