@@ -2,10 +2,11 @@
 // No test binary uses every helper.
 #![allow(dead_code)]
 
+use std::any::Any;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,7 @@ pub(crate) struct Script {
     record_faults: Mutex<Vec<RecordFault>>,
     release_delay: Mutex<Duration>,
     log: Mutex<Vec<&'static str>>,
+    prepared: Mutex<Vec<Weak<dyn Any + Send + Sync>>>,
 }
 
 /// A fault that is injected right after a record has been written.
@@ -110,6 +112,16 @@ impl Script {
         self.log.lock().unwrap().clone()
     }
 
+    /// Returns the number of successful calls of `prepare`.
+    pub(crate) fn prepare_calls(&self) -> usize {
+        self.prepared.lock().unwrap().len()
+    }
+
+    /// Returns how many results of `prepare` have not been dropped.
+    pub(crate) fn prepared_alive(&self) -> usize {
+        self.prepared.lock().unwrap().iter().filter(|prepared| prepared.strong_count() > 0).count()
+    }
+
     fn log_call(&self, operation: &'static str) {
         self.log.lock().unwrap().push(operation);
     }
@@ -172,7 +184,9 @@ impl Backend for Scripted {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         self.script.maybe_panic("prepare");
-        self.inner.prepare(target, options)
+        let prepared = self.inner.prepare(target, options)?;
+        self.script.prepared.lock().unwrap().push(Arc::downgrade(&prepared));
+        Ok(prepared)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

@@ -5,6 +5,7 @@ mod common;
 mod election;
 mod engine;
 mod fence;
+mod idle;
 mod jobs;
 mod leaks;
 mod loss;
