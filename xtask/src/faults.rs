@@ -25,10 +25,10 @@ const SUITES: [Suite; 7] = [
     ("os", "os", &["kill::"]),
     ("elections", "cli", &["elections::"]),
     ("command", "cli", &["load::"]),
-    ("quorum", "redis", &["redlock::minority::", "redlock::faults::"]),
-    ("redis", "redis", &["hung::", "failover::", "lost_replies::"]),
-    ("postgres", "postgres", &["loss::", "faults::"]),
-    ("mysql", "mysql", &["loss::", "faults::"]),
+    ("quorum", "redis", &["redlock::minority::", "redlock::faults::", "redlock::checklist::loss::"]),
+    ("redis", "redis", &["hung::", "failover::", "lost_replies::", "connections::", "discovery::", "tokens::"]),
+    ("postgres", "postgres", &["loss::", "faults::", "stopped::"]),
+    ("mysql", "mysql", &["loss::", "faults::", "stopped::"]),
 ];
 
 pub(crate) fn run(options: &Options) -> Result<()> {

@@ -1,12 +1,16 @@
 //! Tests finding and following the primary through lists of servers, Sentinels and cluster seeds.
 
+use futures_util::future::join_all;
 use pilotman_core::backend::Severity;
-use pilotman_core::{ErrorKind, Release};
+use pilotman_core::{ErrorKind, Guard, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::proxy::Proxy;
-use pilotman_testkit::servers::redis::{Cluster, Node, SERVICE, Sentinels};
+use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, SERVICE, Sentinels};
 
-use crate::common::{LONG, assert_error, at, cluster_at, eventually, get, locks, ms, replica_set, within};
+use crate::common::{
+    LONG, assert_error, at, cluster_at, eventually, get, granted, keys, locks, locks_at, ms, nothing_left, queued,
+    replica_set, run_isolated, waiter, within,
+};
 
 fn ports(nodes: &[Node]) -> Vec<u16> {
     nodes.iter().map(Node::port).collect()
@@ -135,4 +139,75 @@ async fn primary_that_is_listed_under_two_addresses_is_one_primary() {
     let node = Node::start(&[]).unwrap();
     let alias = Proxy::in_front_of(node.port()).unwrap();
     locks(replica_set(&[node.port(), alias.port()])).check().await.unwrap();
+}
+
+/// The Sentinel keeps naming the same primary, so only the client can notice the fault.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts Sentinels, and a request has to time out"]
+async fn silent_connection_to_a_primary_found_through_sentinel_is_replaced() {
+    let (set, node) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap());
+    let (sentinel, proxy) = (&set.sentinels[0], Proxy::in_front_of(node.port()).unwrap());
+    sentinel.cli(&["SENTINEL", "MONITOR", "other", "127.0.0.1", &proxy.port().to_string(), "2"]).unwrap();
+    let ours = locks(sentinels_at(&[sentinel.port()], "other").client_name("ours").unwrap());
+    let held = ours.mutex("held").lease(LONG * 20).acquire().await.unwrap();
+    let awaited = locks_at(node.port()).mutex("awaited").acquire().await.unwrap();
+    let waiting = waiter(&ours.mutex("awaited").retry_unreachable());
+    queued(&node, "awaited", 1).await;
+    let clients = || node.cli(&["CLIENT", "LIST"]).unwrap().to_string();
+    let old = clients().lines().find(|line| line.contains("name=ours")).unwrap().split(' ').next().unwrap().to_owned();
+    let renewals = held.renewals();
+
+    proxy.stall_existing();
+    let stuck = ours.mutex("stuck").retry_unreachable().acquire_timeout(LONG).await.unwrap();
+    assert!(clients().lines().all(|line| line.split(' ').next() != Some(&old)), "the old connection is still open");
+    eventually("the hold is renewed early", LONG, || held.renewals() > renewals).await;
+    assert_eq!(awaited.release().await.unwrap(), Release::Released);
+    let awaited = granted("the waiter gets the lock", LONG, waiting).await;
+    for guard in [stuck, held, awaited] {
+        assert_eq!(guard.release().await.unwrap(), Release::Released);
+    }
+    proxy.resume_existing();
+    nothing_left(&node, LONG).await;
+}
+
+/// Causes a fault, and asserts that the next connection renews every hold.
+async fn assert_all_renewed_after(locks: &Locks, guards: &[Guard], fault: impl FnOnce()) {
+    let before: Vec<_> = guards.iter().map(Guard::renewals).collect();
+    fault();
+    within("the client reconnects", LONG, async {
+        while locks.check().await.is_err() {
+            tokio::time::sleep(ms(50)).await;
+        }
+    })
+    .await;
+    let all_renewed = || guards.iter().zip(&before).all(|(guard, before)| guard.renewals() > *before);
+    eventually("all holds are renewed early", LONG * 2, all_renewed).await;
+    guards.iter().for_each(|guard| guard.ensure_held().unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: ten thousand holds"]
+async fn ten_thousand_holds_are_renewed_early_after_a_reconnect_and_a_change_of_primary() {
+    const HOLDS: usize = 10_000;
+    if !run_isolated(module_path!(), "ten_thousand_holds_are_renewed_early_after_a_reconnect_and_a_change_of_primary") {
+        return;
+    }
+    let mut set = Replicated::start(1, &[]).unwrap();
+    let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
+    // No regular renewal is due for ten minutes.
+    let mutexes: Vec<_> = (0..HOLDS).map(|nth| locks.mutex(format!("m{nth}")).lease(LONG * 60)).collect();
+    let mut guards = Vec::new();
+    for chunk in mutexes.chunks(100) {
+        guards.extend(join_all(chunk.iter().map(|mutex| mutex.acquire())).await.into_iter().map(Result::unwrap));
+    }
+    let disconnect = || drop(set.primary.cli(&["CLIENT", "KILL", "USER", "default"]).unwrap());
+    assert_all_renewed_after(&locks, &guards, disconnect).await;
+
+    eventually("the replica has all locks", LONG, || keys(&set.replicas[0]).len() == HOLDS).await;
+    let fail_over = || {
+        set.primary.kill().unwrap();
+        set.replicas[0].cli(&["REPLICAOF", "NO", "ONE"]).unwrap();
+    };
+    assert_all_renewed_after(&locks, &guards, fail_over).await;
+    assert_eq!(keys(&set.replicas[0]).len(), HOLDS);
 }
