@@ -8,17 +8,65 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use pilotman_core::{HoldState, Locks, Release, blocking};
+use pilotman_redis::Redlock;
 use pilotman_testkit::proxy::{Cut, Proxy};
-use pilotman_testkit::servers::redis::Node;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::common::{LONG, SHORT_TIMEOUT, eventually, get, locks_at, ms, nothing_left};
+use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, locks_at, ms, nothing_left};
+use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock};
 
 const WORKER: &str = "borrower";
+/// A lease that is not renewed during a test.
+const ENDLESS_LEASE: Duration = LONG.saturating_mul(100);
+
+/// Runs each function as two tests: on a single Redis, and on a quorum.
+macro_rules! on_both_backends {
+    ($($test:ident),* $(,)?) => {$(
+        mod $test {
+            #[test]
+            fn single() {
+                super::$test(super::TestNodes::start(1));
+            }
+
+            #[test]
+            fn quorum() {
+                super::$test(super::start_quorum());
+            }
+        }
+    )*};
+}
+
+on_both_backends!(
+    holds_survive_a_blocked_borrower,
+    holds_survive_a_starved_borrower,
+    holds_survive_a_borrower_that_is_gone,
+    loss_is_reported_while_the_borrower_is_blocked,
+    release_never_overtakes_the_acquire_that_it_undoes,
+    borrowed_connection_is_replaced_after_a_cut_and_ends_with_close,
+    callers_of_all_kinds_share_a_connection,
+);
+
+fn quorum_at(ports: &[u16]) -> Redlock {
+    redlock(ports.iter().copied().map(at)).longest_lease(ENDLESS_LEASE)
+}
+
+fn start_quorum() -> TestNodes {
+    let nodes = TestNodes::start(3);
+    runtime().block_on(nodes.initialize_with(quorum_at(&nodes.ports())));
+    nodes
+}
+
+/// Connects to a single Redis, or to a quorum if there are several ports.
+fn connect(ports: &[u16]) -> Locks {
+    match ports {
+        [port] => locks_at(*port),
+        _ => runtime().block_on(checked(quorum_locks(quorum_at(ports)))),
+    }
+}
 
 fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(1).thread_name(WORKER).enable_all().build().unwrap()
@@ -70,9 +118,8 @@ enum Fault {
     Gone,
 }
 
-fn assert_holds_survive(fault: Fault) {
-    let node = Node::start(&[]).unwrap();
-    let (locks, borrower, other) = (locks_at(node.port()), runtime(), runtime());
+fn assert_holds_survive(nodes: &TestNodes, fault: Fault) {
+    let (locks, borrower, other) = (connect(&nodes.ports()), runtime(), runtime());
     let other_guard = other.block_on(locks.mutex("beside").lease(ms(6000)).acquire()).unwrap();
     let ((send_guard, receive_guard), (_stop_on_drop, stop)) = (mpsc::channel(), mpsc::channel::<()>());
     let borrower_locks = locks.clone();
@@ -97,32 +144,31 @@ fn assert_holds_survive(fault: Fault) {
     }
 }
 
-#[test]
-fn holds_survive_a_blocked_borrower() {
-    assert_holds_survive(Fault::Blocked);
+fn holds_survive_a_blocked_borrower(nodes: TestNodes) {
+    assert_holds_survive(&nodes, Fault::Blocked);
 }
 
-#[test]
-fn holds_survive_a_starved_borrower() {
-    assert_holds_survive(Fault::Starved);
+fn holds_survive_a_starved_borrower(nodes: TestNodes) {
+    assert_holds_survive(&nodes, Fault::Starved);
 }
 
-#[test]
-fn holds_survive_a_borrower_that_is_gone() {
-    assert_holds_survive(Fault::Gone);
+fn holds_survive_a_borrower_that_is_gone(nodes: TestNodes) {
+    assert_holds_survive(&nodes, Fault::Gone);
 }
 
-#[test]
-fn loss_is_reported_while_the_borrower_is_blocked() {
-    let node = Node::start(&[]).unwrap();
+fn loss_is_reported_while_the_borrower_is_blocked(nodes: TestNodes) {
+    let locks = connect(&nodes.ports());
     run_task(&runtime(), async move {
-        let locks = locks_at(node.port());
         // Use a long lease, so that no renewal ends the loan.
-        let guard = locks.mutex("m").lease(100 * LONG).acquire().await.unwrap();
-        let value = get(&node, "m").unwrap();
-        let [_, id, _, _, owner] = value.splitn(5, ':').collect::<Vec<_>>()[..] else { panic!("{value}") };
+        let guard = locks.mutex("m").lease(ENDLESS_LEASE).acquire().await.unwrap();
+        nodes.held_on("m", nodes.0.len()).await;
+        let value = get(&nodes.0[0], "m").unwrap();
+        let [kind, id, .., host, pid, random] = value.split(':').collect::<Vec<_>>()[..] else { panic!("{value}") };
+        let channel = format!("pilotman:push:{host}:{pid}:{random}");
         borrow_connection(&locks).await;
-        node.cli(&["PUBLISH", &format!("pilotman:push:{owner}"), &format!("lost pm:{id}")]).unwrap();
+        for node in &nodes.0 {
+            assert_eq!(node.cli(&["PUBLISH", &channel, &format!("lost {kind}:{id}")]).unwrap().integer(), Some(1));
+        }
         let start = Instant::now();
         while guard.state() != HoldState::Lost {
             assert!(start.elapsed() < LONG, "nobody reads the connection");
@@ -131,11 +177,9 @@ fn loss_is_reported_while_the_borrower_is_blocked() {
     });
 }
 
-#[test]
-fn release_never_overtakes_the_acquire_that_it_undoes() {
-    let node = Node::start(&[]).unwrap();
+fn release_never_overtakes_the_acquire_that_it_undoes(nodes: TestNodes) {
+    let locks = connect(&nodes.ports());
     run_task(&runtime(), async move {
-        let locks = locks_at(node.port());
         for yields in 0..6 {
             borrow_connection(&locks).await;
             let mutex = locks.mutex(format!("cancelled:{yields}"));
@@ -146,29 +190,28 @@ fn release_never_overtakes_the_acquire_that_it_undoes() {
             }
         }
         locks.check().await.unwrap();
-        nothing_left(&node, SHORT_TIMEOUT).await;
+        match &nodes.0[..] {
+            [node] => nothing_left(node, SHORT_TIMEOUT).await,
+            _ => nodes.nothing_left(SHORT_TIMEOUT).await,
+        }
     });
 }
 
-#[test]
-fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close() {
-    let node = Node::start(&[]).unwrap();
-    let proxy = Proxy::in_front_of(node.port()).unwrap();
+fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close(nodes: TestNodes) {
+    let proxies = nodes.proxies().0;
+    let locks = connect(&proxies.iter().map(Proxy::port).collect::<Vec<_>>());
     run_task(&runtime(), async move {
-        let locks = locks_at(proxy.port());
         borrow_connection(&locks).await;
-        proxy.cut(Cut::Reset);
+        proxies.iter().for_each(|proxy| proxy.cut(Cut::Reset));
         borrow_connection(&locks).await;
         locks.close().await;
-        eventually("the connection ends", LONG, || proxy.open_connections() == 0).await;
+        eventually("the connections end", LONG, || proxies.iter().all(|proxy| proxy.open_connections() == 0)).await;
     });
 }
 
-#[test]
-fn callers_of_all_kinds_share_a_connection() {
+fn callers_of_all_kinds_share_a_connection(nodes: TestNodes) {
     const PAIRS: usize = 100;
-    let node = Node::start(&[]).unwrap();
-    let locks = locks_at(node.port());
+    let locks = connect(&nodes.ports());
     let without_io = Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let runtimes = [without_io, Builder::new_current_thread().build().unwrap(), runtime(), runtime()];
     let pairs_on = |runtime: &Runtime| {

@@ -1,12 +1,18 @@
 //! Tests that a hold survives the failure of any minority of its nodes at any time.
 
+use std::fmt::Debug;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use pilotman_core::{HoldState, Release, Vote};
+use pilotman_testkit::proxy::Flow;
 use pilotman_testkit::servers::redis::Reply;
 use pilotman_testkit::timing::Stalls;
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::common::{LONG, eventually, granted, ms, run_isolated, waiter};
+use crate::common::{LONG, SAFE_LEASE, eventually, get, granted, ms, run_isolated, waiter};
 use crate::redlock::faults::Rival;
 use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, queued};
@@ -108,4 +114,95 @@ async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials() {
     for batch in 0..40 {
         trials(batch * 5..batch * 5 + 5).await;
     }
+}
+
+/// A hand-off reaches its quorum while one node's push is still on the way. The follow-up makes that node a vote.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_whose_push_is_late_counts_before_the_first_renewal() {
+    const LEASE: Duration = Duration::from_secs(30);
+    let quorum = TestNodes::start_initialized(3).await;
+    let proxies = quorum.proxies();
+    let (locks, others) = (proxies.ready().await, quorum.ready().await);
+    let previous_guard = others.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    quorum.held_on("m", 3).await;
+    let next = waiter(&locks.mutex("m").lease(LEASE));
+    for node in &quorum.0 {
+        queued(node, "m", 1).await;
+    }
+    let stalls = Stalls::watch();
+    proxies.0[2].replies(Flow::Hold);
+    previous_guard.release().await.unwrap();
+    let guard = granted("two pushes are enough", LONG, next).await;
+    let vote_count = || guard.votes().unwrap().granted();
+    // A hand-off grants a third of the lease, so a longer expiry shows that a round has reached the node.
+    let time_left = || ms(quorum.0[2].cli(&["PTTL", "m"]).unwrap().integer().unwrap().max(0) as u64);
+    eventually("a round reaches the late node", LONG, || time_left() > LEASE / 2).await;
+    assert_eq!(vote_count(), 2);
+    proxies.0[2].pass().unwrap();
+    eventually("the late node counts", LONG, || vote_count() == 3).await;
+    assert!(guard.renewals() == 0 || stalls.longest() > MAX_STALL, "it took a regular renewal");
+    // The hold now depends on the late node's vote.
+    quorum.0[0].cli(&["FLUSHALL"]).unwrap();
+    let before = guard.renewals();
+    eventually("the hold is renewed, or lost", LONG, || guard.renewals() > before || guard.ensure_held().is_err())
+        .await;
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+}
+
+/// The errors of failed renewals, which only appear in the log.
+static RENEWAL_ERRORS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct RenewalErrorLog;
+
+impl Subscriber for RenewalErrorLog {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        event.record(&mut |_: &Field, value: &dyn Debug| {
+            let text = format!("{value:?}");
+            if text.contains("too few nodes have renewed the lease") {
+                RENEWAL_ERRORS.lock().unwrap().push(text);
+            }
+        });
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+/// Three of five nodes have the lock, but one of them doesn't count. The error must not claim a quorum.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: several renewals have to fail"]
+async fn failed_renewal_counts_only_the_votes_that_renewed() {
+    // The subscriber is global, because the I/O thread writes the log.
+    if !run_isolated(module_path!(), "failed_renewal_counts_only_the_votes_that_renewed") {
+        return;
+    }
+    tracing::subscriber::set_global_default(RenewalErrorLog).unwrap();
+    let mut quorum = TestNodes::start_initialized(5).await;
+    let locks = quorum.ready().await;
+    quorum.0[4].cli(&["SET", "m", "theirs", "PX", "60000"]).unwrap();
+    let guard = locks.mutex("m").lease(2 * SAFE_LEASE).acquire().await.unwrap();
+    eventually("four nodes count", LONG, || guard.votes().unwrap().granted() == 4).await;
+    quorum.0[1].kill().unwrap();
+    quorum.0[0].cli(&["DEL", "m"]).unwrap();
+    eventually("a renewal fails", LONG, || guard.state() == HoldState::AtRisk).await;
+    // As if a fill had arrived only now. The node can't count, because a voter has lost the lock.
+    quorum.0[4].cli(&["SET", "m", &get(&quorum.0[2], "m").unwrap(), "PX", "60000"]).unwrap();
+    let errors = || RENEWAL_ERRORS.lock().unwrap().clone();
+    // The next error may come from a round that was already running.
+    let before = errors().len();
+    eventually("two more renewals fail", LONG, || errors().len() >= before + 2).await;
+    let error = errors().pop().unwrap();
+    assert!(error.contains("2 of 5 nodes granted it, 3 needed"), "{error}");
+    assert_eq!(error.matches(": granted").count(), 2, "{error}");
+    assert!(error.contains(&format!("{}: {}", quorum.0[4].port(), Vote::SetAside)), "{error}");
 }
