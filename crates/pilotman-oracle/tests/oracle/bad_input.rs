@@ -112,7 +112,8 @@ async fn failed_attempt_leaves_no_lock() {
     assert!(error.has_no_effect() && error.to_string().contains("ORA-20001"), "{error}");
     database.fail_next(600, "ORA-00600: internal error code");
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
-    database.fail_next(60, "ORA-00060: deadlock detected while waiting for resource");
+    // Name the call, because the block that ends the old session may still be on its way.
+    database.fail_at_with_message("DBMS_LOCK.REQUEST", 60, "ORA-00060: deadlock detected while waiting for resource");
     assert_eq!(locks.mutex("m").try_acquire().await.unwrap_err().kind(), ErrorKind::Deadlock);
     database.until("nothing is held", |database| database.locks.entries().is_empty());
 }
