@@ -8,7 +8,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
 use crate::failure::{self, catch_panic};
@@ -132,6 +132,11 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
             // `GET_LOCK` was lost.
             Ok(Some(_)) if is_idle && max_age.is_zero() => return,
             Ok(Some(_)) => failed_checks = 0,
+            // The password may have changed. More failed logins could make the server lock the account.
+            Err(error) if error.kind() == ErrorKind::Misconfigured => {
+                tracing::warn!(lock.backend = "mysql", %error, "a wait continues without checks of its connection");
+                return std::future::pending().await;
+            }
             // The server may have no free connection for this check.
             Err(error) => {
                 tracing::debug!(%error, "can't check a wait");
@@ -178,6 +183,11 @@ pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, ident
         let ended = async { ControlConnection::open(&connector, &server).await?.end_session(&identity).await };
         match ended.await {
             Ok(()) => return,
+            // Retrying a refused login could make the server lock the account.
+            Err(error) if error.kind() == ErrorKind::Misconfigured => {
+                tracing::warn!(lock.backend = "mysql", connection = identity.id, %error, "can't end a session");
+                return;
+            }
             Err(error) => tracing::debug!(%error, "can't end a session"),
         }
         drop(connector);

@@ -96,7 +96,7 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
             .with_advice("use a read-write transaction on the primary, and turn off transaction_read_only"),
         // The database is missing; a column is missing, too small or required; the table is a read-only view; or
         // the table's storage engine can't be used.
-        UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1288 | 1471 | 1286 | 1665 | 3161 => {
+        UNKNOWN_DATABASE | 1054 | 1264 | 1364 | 1406 | 1288 | 1471 | 1814 | 1286 | 1665 | 3161 => {
             Error::misconfigured(with_cause("the table can't be used"))
                 .with_advice("compare the table's name and definition with the backend's documentation")
         }

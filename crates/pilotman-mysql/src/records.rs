@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, ErrorKind, Name, Result};
 use pilotman_session::{from_hex, hex, record_id};
 
 use crate::backend::MySqlBackend;
@@ -12,7 +12,8 @@ use crate::session::MySqlSession;
 use crate::statements::{number, text};
 use crate::tokens::NOW_MICROS;
 
-async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Record>> {
+async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Record>> {
+    let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();
     // Use signed numbers: after the server's clock was set back, a record's timestamp can be in the future.
     let sql = format!(
@@ -38,7 +39,8 @@ async fn read(session: &mut MySqlSession, key: &RecordKey) -> Result<Option<Reco
         .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
 }
 
-async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) -> Result<bool> {
+async fn write(session: &mut MySqlSession, key: RecordKey, record: &NewRecord) -> Result<bool> {
+    let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();
     let (id, NewRecord { version: RecordVersion { token, revision }, value, .. }) = (record_id(key), record);
     // An SQL condition: the new record's version is at least the stored one.
@@ -79,14 +81,22 @@ async fn write(session: &mut MySqlSession, key: &RecordKey, record: &NewRecord) 
     Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))
 }
 
+/// Adds the prefix to the key's name, so that applications with separate locks also have separate records.
+fn with_prefix(session: &MySqlSession, key: RecordKey) -> Result<RecordKey> {
+    if key.name.is_physical() {
+        return Ok(key);
+    }
+    Ok(RecordKey { name: Name::new(format!("{}{}", session.mysql().prefix, key.name.as_str()))?, kind: key.kind })
+}
+
 impl RecordStore for MySqlBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         let key = key.clone();
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { read(session, &key).await })))
+        Box::pin(self.sessions.visit(move |session| Box::pin(read(session, key))))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         let (key, record) = (key.clone(), record.clone());
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { write(session, &key, &record).await })))
+        Box::pin(self.sessions.visit(move |session| Box::pin(async move { write(session, key, &record).await })))
     }
 }

@@ -106,6 +106,10 @@ impl<D: Driver> Pool<D> {
         self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
     }
 
+    pub(crate) fn has_session_without_holds(&self) -> bool {
+        self.registry.handles().iter().any(|handle| !handle.is_over() && !handle.state().has_holds())
+    }
+
     pub(crate) fn closed_error(&self) -> Error {
         Error::new(ErrorKind::Closed, "the locks are closed")
     }

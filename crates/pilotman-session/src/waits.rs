@@ -28,7 +28,7 @@ enum QueueResult<'a> {
 /// Why a wait failed.
 struct WaitFailure {
     error: Error,
-    /// Whether the server had accepted the wait.
+    /// Whether the server had accepted the wait, or a session that could run it.
     reached_server: bool,
 }
 
@@ -144,7 +144,12 @@ impl<D: Driver> Sessions<D> {
                         Err(error) => return Err(WaitFailure { error, reached_server }),
                     }
                 }
-                Err(error) => return Err(WaitFailure { error, reached_server }),
+                Err(error) => {
+                    // The server may refuse a second connection while the first is only busy with a query. That one
+                    // shows that the server works, so the wait is worth retrying.
+                    let reached_server = reached_server || self.0.has_session_without_holds();
+                    return Err(WaitFailure { error, reached_server });
+                }
             };
             let (reply, answer) = oneshot::channel();
             let (id, request) = (attempt.id, request.clone());

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, NameRule};
+use pilotman_core::{ErrorKind, JobOutcome, NameRule, Primitive};
 use pilotman_mysql::{MySqlBackend, SessionOptions, TlsMode};
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
@@ -288,4 +288,53 @@ async fn wait_has_no_time_limit() {
         guard.release().await.unwrap();
         with_timeout("the lock is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
+}
+
+/// Regression: the applications shared one record, so only the first one's job ran.
+#[tokio::test]
+async fn prefix_separates_the_records_of_jobs() {
+    let (port, name) = (mariadb(), unique("job"));
+    for (prefix, should_run) in [("shop:", true), ("blog:", true), ("shop:", false)] {
+        let job = locks_with(options(port).prefix(prefix)).mutex(&name).job().at_least(Duration::from_secs(3600));
+        let outcome = job.run(|_| async {}).await.unwrap();
+        assert_eq!(matches!(outcome, JobOutcome::Ran(())), should_run, "{prefix} {outcome:?}");
+    }
+}
+
+/// Regression: the checks of a wait repeated the refused login until the server blocked the account.
+#[tokio::test]
+async fn waiter_with_an_old_password_does_not_block_the_account() {
+    let server = Server::start(Flavour::MariaDb, &["--max-password-errors=5"]).unwrap();
+    let (mut admin, mut sessions) = (SqlSession::admin(server.port()).await, SessionOptions::default());
+    admin.value("SELECT GET_LOCK('m',0)").await;
+    sessions.heartbeat = Duration::from_secs(1);
+    let mutex = locks_with(options(server.port()).sessions(sessions)).mutex("m");
+    let waiter = tokio::spawn(async move { mutex.acquire().await.map(drop) });
+    until("the waiter is queued", async || admin.count_lock_rows("m", "PENDING").await == 1).await;
+    admin.value("ALTER USER 'locker'@'%' IDENTIFIED BY 'new'").await;
+    // Long enough for three checks, which would make six failed logins.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    admin.value("SELECT RELEASE_LOCK('m')").await;
+    with_timeout("the waiter gets the lock", waiter).await.unwrap().unwrap();
+    locks_with(options(server.port()).password("new")).check().await.unwrap();
+}
+
+/// Regression: the wait tried to open a second connection, and failed when the server refused it.
+#[tokio::test]
+async fn wait_outlasts_a_slow_query_on_the_only_connection() {
+    let server = Server::start(Flavour::MariaDb, &["--max-user-connections=1"]).unwrap();
+    let mut admin = SqlSession::admin(server.port()).await;
+    admin.value("SELECT GET_LOCK('other',0)").await;
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let locks = locks(proxy.port());
+    locks.check().await.unwrap();
+    proxy.delay(Duration::from_millis(50), Duration::from_millis(50));
+    let mutex = locks.mutex("m");
+    let acquire = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        mutex.acquire().await
+    };
+    let (inspection, guard) = tokio::join!(locks.inspect("other", Primitive::Mutex), acquire);
+    assert_eq!(inspection.unwrap().holders.len(), 1);
+    guard.unwrap().release().await.unwrap();
 }
