@@ -60,6 +60,10 @@ fn replace_guardian(owner: &str) -> Option<String> {
     let after_prefix = owner.strip_prefix("pid ")?;
     let end = after_prefix.find(|c: char| !c.is_ascii_digit()).unwrap_or(after_prefix.len());
     let (pid, rest) = after_prefix.split_at(end);
+    // A database names its own process as `pid 4711 of the database server`.
+    if rest.starts_with(" of ") {
+        return None;
+    }
     let is_unrecorded_file_holder = rest.starts_with(" on ") && rest.ends_with(GUARDIAN_COMMAND);
     if let Some(host) = rest.strip_prefix(" on ") {
         let uname = nix::sys::utsname::uname().ok()?;

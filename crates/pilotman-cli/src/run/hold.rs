@@ -103,6 +103,11 @@ impl Hold {
         self.guards().iter().filter_map(|guard| guard.remaining()).max()
     }
 
+    /// Returns whether one of the locks was never renewed and has no more than `needed` left.
+    pub(crate) fn needs_first_renewal(&self, needed: Duration) -> bool {
+        self.guards().iter().any(|guard| guard.renewals() == 0 && guard.remaining().is_some_and(|left| left <= needed))
+    }
+
     /// Returns why the hold was lost, if it was.
     pub(crate) fn loss(&self) -> Option<LossReason> {
         self.guards().iter().find_map(|guard| loss_reason(guard.ensure_held()))

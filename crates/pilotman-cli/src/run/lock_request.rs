@@ -19,6 +19,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How many polls in a row may fail before the wait gives up.
 const MAX_FAILED_CHECKS: u32 = 3;
 
+/// How long polls may go on failing once the lock was seen held. The library's waits survive an outage of this length.
+const SHORT_OUTAGE: Duration = Duration::from_secs(5);
+
 /// The locks to acquire, and their options.
 #[derive(Debug, Clone)]
 pub(crate) struct LockRequest {
@@ -105,7 +108,11 @@ impl LockRequest {
         let until = Moment::now().checked_add(limit);
         let time_left = || until.map_or(Duration::MAX, Moment::remaining);
         let (mut pause, mut failed_checks) = (MIN_POLL_INTERVAL, 0);
+        let mut seen_held_at: Option<Moment> = None;
         loop {
+            let may_fail = failed_checks < MAX_FAILED_CHECKS
+                || seen_held_at.is_some_and(|seen| seen.elapsed() < SHORT_OUTAGE + MAX_POLL_INTERVAL)
+                || retries_unreachable(locks);
             let outage = match self.is_free(locks) {
                 Ok(None) => match self.acquire_hold(locks, Some(time_left())) {
                     // One lock was lost during the wait for another. All have been released, so start over.
@@ -114,12 +121,10 @@ impl LockRequest {
                 },
                 Ok(Some(true)) => return Ok(Some(Hold::Free)),
                 Ok(Some(false)) => {
-                    failed_checks = 0;
+                    (failed_checks, seen_held_at) = (0, Some(Moment::now()));
                     None
                 }
-                Err(error)
-                    if is_outage(&error) && (failed_checks < MAX_FAILED_CHECKS || retries_unreachable(locks)) =>
-                {
+                Err(error) if is_outage(&error) && may_fail => {
                     failed_checks += 1;
                     Some(error)
                 }

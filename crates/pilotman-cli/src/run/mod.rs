@@ -222,6 +222,12 @@ impl Job<'_> {
             Ok(hold) => hold,
             Err(ending) => return Ok((ending, true)),
         };
+        if let Some(signal) = self.await_full_lease(&hold, locks, grace, signals)? {
+            locks.shorten_cleanup_time(interrupt::CANCEL_TIMEOUT);
+            // Ignore errors, because the process is about to exit. At worst, the lease expires.
+            let _ = hold.release(locks);
+            return Ok((Ending::Signal(signal as i32), true));
+        }
         let value = self.campaign.as_ref().map(|campaign| campaign.value.as_str());
         let deadline = WaitLimit::from(self.wait_options()).deadline(start);
         let (record, hold) = match Record::begin(&self.args, value, hold, locks, signals, self.wrapper, deadline)? {
@@ -396,6 +402,26 @@ impl Job<'_> {
             Some(_) => self.lease(locks),
             None => hold.lease_left(),
         }
+    }
+
+    /// Waits for the first renewal if the lease is so short that the child would be signalled at once. A hand-off may
+    /// grant only a part of the lease. Returns the signal that interrupted the wait, if any.
+    fn await_full_lease(
+        &self,
+        hold: &Hold,
+        locks: &Locks,
+        grace: Duration,
+        signals: &Signals,
+    ) -> Result<Option<Signal>, Failure> {
+        // The time left also counts the URL's hold limit, which no renewal extends.
+        let hold_limit = locks.as_async().default_options().hold_at_most.unwrap_or(Duration::MAX);
+        let needed = grace.saturating_add(grace / 2).min(hold_limit / 2);
+        while self.lease(locks).is_some() && hold.needs_first_renewal(needed) && hold.loss().is_none() {
+            if let Some(signal) = self.sleep_until_elapsed(Duration::from_millis(10), Moment::now(), signals)? {
+                return Ok(Some(signal));
+            }
+        }
+        Ok(None)
     }
 
     /// Waits for `--hold-at-least`, releases the lock, and returns the exit status.

@@ -108,6 +108,46 @@ fn unanswered_release_promises_the_lease_and_not_the_hold_limit() {
     assert!(stderr_text.contains("the lock is free within 5 min"), "{stderr_text}");
 }
 
+/// Regression: a hand-off grants a third of the lease, which was less than the grace period.
+#[test]
+fn job_that_waited_survives_a_long_grace_period() {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
+    let server = Node::start(&[]).unwrap();
+    let mut command = command_for(&server.url(), &["run", "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    command.stdin(Stdio::piped());
+    let mut holder = Running::start(command, "held");
+    let waiter = Waiter::start(command_for(&server.url(), &["run", "--grace", "12s", "x", "sleep", "0.5"]));
+    let status = || out(&command_for(&server.url(), &["status", "--json", "x"]).output().unwrap());
+    until("the waiter is queued", || serde_json::from_str::<Value>(&status()).unwrap()["waiters"] == 1);
+    drop(holder.wrapper.stdin.take());
+    let output = waiter.finish();
+    assert_eq!(code(&output), 0, "{output:?}");
+}
+
+#[test]
+fn wait_survives_a_short_restart() {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
+    let mut server = Node::start(&[]).unwrap();
+    server.cli(&["SET", "x", "other", "EX", "600"]).unwrap();
+    let commands = |server: &Node| server.info("total_commands_processed").unwrap().parse::<u64>().unwrap();
+    let waiter = Waiter::start(command_for(&server.url(), &["wait", "x"]));
+    // Each check adds one command of its own, so require more than that.
+    let (before, mut checks) = (commands(&server), 0);
+    until("the waiter polls", || {
+        checks += 1;
+        commands(&server) > before + checks + 40
+    });
+    server.kill().unwrap();
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    server.restart().unwrap();
+    let output = waiter.finish();
+    assert_eq!(code(&output), 0, "{output:?}");
+}
+
 #[test]
 fn refused_release_is_not_reported_as_release() {
     if pilotman_testkit::servers::is_skipped("redis") {

@@ -2,12 +2,17 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::{Hold, LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Holding, drift};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Fencing, Result};
+
+/// When to renew a lease that the backend granted for less time than was requested. A hold that ends sooner costs no
+/// renewal.
+const SHORTENED_LEASE_DELAY: Duration = Duration::from_millis(100);
 
 impl LockQueue {
     /// Creates the hold for a granted attempt, whose request went out at `sent`. The caller must already have
@@ -39,7 +44,9 @@ impl LockQueue {
             let hold = ownership.hold();
             let weak_hold: Weak<Hold> = Arc::downgrade(hold);
             engine.deadlines.watch(hold.id(), weak_hold, deadline);
-            engine.renewer.schedule(hold, lease_start.after(lease / 3));
+            let is_shortened = Some(lease) < self.spec.lease;
+            let delay = if is_shortened { SHORTENED_LEASE_DELAY.min(lease / 3) } else { lease / 3 };
+            engine.renewer.schedule(hold, lease_start.after(delay));
         }
         ownership.start_hold_limit();
         Ok(ownership)
