@@ -262,6 +262,9 @@ async fn one_of_three_nodes_hung_during_contended_rounds() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the same again with more nodes"]
 async fn one_hung_node_during_contended_rounds_with_three_and_five_nodes() {
+    if !run_isolated(module_path!(), "one_hung_node_during_contended_rounds_with_three_and_five_nodes") {
+        return;
+    }
     one_node_hung_during_contended_rounds(&[3, 5]).await;
 }
 
