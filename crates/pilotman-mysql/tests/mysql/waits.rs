@@ -101,13 +101,11 @@ async fn waiter_that_crashed_is_skipped() {
 
 #[tokio::test]
 async fn concurrent_acquires_share_sessions() {
-    let (port, base) = (mariadb(), unique("many"));
-    // A session that spends 500 ms on one command seems hung, and waiters then open their own. A loaded machine can
-    // cause that, so three of ten rounds suffice.
-    let mut counts = Vec::new();
-    for round in 0..10 {
-        let backend = std::sync::Arc::new(MySqlBackend::new(options(port)).unwrap());
-        let locks = Locks::builder_shared(backend.clone()).build();
+    let port = mariadb();
+    let backend = std::sync::Arc::new(MySqlBackend::new(options(port)).unwrap());
+    let locks = Locks::builder_shared(backend.clone()).build();
+    let base = unique("many");
+    for round in 0..5 {
         let waits = (0..100).map(|number| {
             let mutex = locks.mutex(format!("{base}-{round}-{number}"));
             tokio::spawn(async move { mutex.acquire().await.unwrap() })
@@ -118,12 +116,8 @@ async fn concurrent_acquires_share_sessions() {
             guards.push(with_timeout("it is free", wait).await.unwrap());
         }
         // One session is enough, unless the server is so slow that waiters open a second one to check that it responds.
-        counts.push(backend.open_sessions());
-        if counts.iter().filter(|count| **count <= 5).count() == 3 {
-            return;
-        }
+        assert!(backend.open_sessions() <= 5, "{} in round {round}", backend.open_sessions());
     }
-    panic!("too many sessions in most rounds: {counts:?}");
 }
 
 /// Administrators and tools kill long-running queries. That must not fail the acquire.
