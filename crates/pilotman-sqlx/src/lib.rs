@@ -1,0 +1,1 @@
+//! Locks and fences inside your sqlx transactions.
