@@ -55,7 +55,7 @@ pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<So
             let connected = connect_with(postgres, TlsMode::Disable, host, address).await?;
             Ok(Connected { tls_error: Some(error), ..connected })
         }
-        connected => Ok(connected?),
+        connected => connected.map_err(ConnectError::into_error),
     }
 }
 
@@ -72,10 +72,11 @@ impl From<Error> for ConnectError {
     }
 }
 
-impl From<ConnectError> for Error {
-    fn from(failed: ConnectError) -> Self {
-        match failed {
-            ConnectError::Tls(error) | ConnectError::Other(error) => error,
+impl ConnectError {
+    // Not `From`: even an impl for a private type stops users' programs from inferring `Error` behind a `?`.
+    fn into_error(self) -> Error {
+        match self {
+            Self::Tls(error) | Self::Other(error) => error,
         }
     }
 }
@@ -87,7 +88,7 @@ pub(crate) async fn connect_with(
     host: &Host,
     address: Option<SocketAddr>,
 ) -> Result<Connected> {
-    Ok(open_stream(postgres, tls, host, address).await?)
+    open_stream(postgres, tls, host, address).await.map_err(ConnectError::into_error)
 }
 
 async fn open_stream(
