@@ -36,7 +36,7 @@ enum Task {
     Bench(bench::Options),
     /// Run the long fault-injection tests.
     Faults(faults::Options),
-    /// Check that code and scripts written for the first release still work.
+    /// Check that code and scripts written for the releases still work.
     Compat(compat::Options),
     /// Build the API documentation with warnings denied, and update the generated tables.
     Docs(docs::Options),
