@@ -30,14 +30,14 @@ pilotman_core::url_options! {
     /// The path of a Unix socket, instead of hosts.
     SOCKET = "socket" | "unix_socket";
     /// `disabled`, `preferred`, `required`, `verify-ca` or `verify-identity`.
-    SSL_MODE = "ssl-mode" | "ssl_mode" | "sslMode", default "`preferred`";
+    SSL_MODE = "ssl-mode" | "ssl_mode" | "sslMode" | "sslmode", default "`preferred`";
     /// The file with the trusted certificate authorities or the server's own certificate, in PEM or DER.
     /// The TLS files are read for each session.
-    CA_FILE = "ca-file" | "ssl-ca" | "ssl_ca", default "the system's";
+    CA_FILE = "ca-file" | "ssl-ca" | "ssl_ca" | "sslca", default "the system's";
     /// The file with the client's certificate.
-    CERT_FILE = "cert-file" | "ssl-cert" | "ssl_cert";
+    CERT_FILE = "cert-file" | "ssl-cert" | "ssl_cert" | "sslcert";
     /// The file with the key of that certificate.
-    KEY_FILE = "key-file" | "ssl-key" | "ssl_key";
+    KEY_FILE = "key-file" | "ssl-key" | "ssl_key" | "sslkey";
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name" | "tls-name", default "the host";
     /// The time limit for connecting to one host, including TLS and login.
@@ -56,7 +56,7 @@ pilotman_core::url_options! {
     RECORD_TABLE = "record-table", default "`pilotman_record`";
     /// From other clients: accepted but ignored, because they don't affect locks.
     IGNORED = "charset" | "collation" | "characterEncoding" | "useUnicode" | "parseTime" | "loc" | "timezone" |
-        "serverTimezone";
+        "serverTimezone" | "time-zone" | "statement-cache-capacity";
 }
 
 impl MySql {
@@ -189,6 +189,16 @@ mod tests {
         assert_parses("mysql:///db?socket=/run/m.sock", host("/run/m.sock").database("db"));
         assert_parses("mysql://h?ssl-mode=verify-identity", host("h").tls(TlsMode::VerifyFull));
         assert_parses("mysql://h?ssl-mode=VERIFY_IDENTITY&username=u", host("h").tls(TlsMode::VerifyFull).user("u"));
+    }
+
+    #[test]
+    fn sqlx_options_are_accepted() {
+        let url = "mysql://h/db?sslmode=REQUIRED&charset=utf8mb4&statement-cache-capacity=100&time-zone=%2B00:00";
+        assert_parses(url, MySql::host("h").unwrap().database("db").tls(TlsMode::Require));
+        for files in ["sslca=/nowhere", "sslcert=/nowhere&sslkey=/nowhere"] {
+            let error = parsed(&format!("mysql://h?{files}")).unwrap_err().to_string();
+            assert!(error.contains("' names "), "{files}: {error}");
+        }
     }
 
     #[test]

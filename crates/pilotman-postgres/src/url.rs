@@ -35,14 +35,14 @@ pilotman_core::url_options! {
     /// From libpq: one port for all hosts, or a comma-separated list with one for each.
     PORT = "port";
     /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`.
-    SSLMODE = "sslmode", default "`prefer`";
+    SSLMODE = "sslmode" | "ssl-mode", default "`prefer`";
     /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
     /// `sslrootcert=system` selects the default, and implies `sslmode=verify-full`.
-    CA_FILE = "ca-file" | "sslrootcert", default "the system's";
+    CA_FILE = "ca-file" | "sslrootcert" | "ssl-root-cert" | "ssl-ca", default "the system's";
     /// The file with the client's certificate.
-    CERT_FILE = "cert-file" | "sslcert";
+    CERT_FILE = "cert-file" | "sslcert" | "ssl-cert";
     /// The file with the key of that certificate.
-    KEY_FILE = "key-file" | "sslkey";
+    KEY_FILE = "key-file" | "sslkey" | "ssl-key";
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name", default "the host";
     /// The time limit for connecting to one host. The next address is tried after 250 ms, the next host after a second.
@@ -53,7 +53,8 @@ pilotman_core::url_options! {
     POOLER = "pooler";
     /// The name of the sessions in `pg_stat_activity`.
     APPLICATION_NAME = "application-name" | "application_name", default "`pilotman`";
-    /// Command-line options for the server, such as `-c search_path=app`.
+    /// Command-line options for the server, such as `-c search_path=app`. As in sqlx, `options[search_path]=app`
+    /// means the same. Can be repeated.
     SERVER_OPTIONS = "options";
     /// How lock names become keys: `dotnet`, `strict` or `exact`.
     NAMES = "names", default "`dotnet`";
@@ -84,6 +85,8 @@ pilotman_core::url_options! {
     /// From libpq: accepted but ignored. The backend keeps its sessions alive itself.
     IGNORED = "keepalives" | "keepalives_idle" | "keepalives_interval" | "keepalives_count" | "tcp_user_timeout" |
         "sslsni" | "sslcompression" | "fallback_application_name";
+    /// From sqlx: accepted but ignored.
+    STATEMENT_CACHE_CAPACITY = "statement-cache-capacity";
 }
 
 impl Postgres {
@@ -189,14 +192,23 @@ fn read(address: &mut Address) -> Result<Postgres> {
     if let Some(table) = query.take(RECORD_TABLE) {
         postgres = postgres.record_table(table)?;
     }
-    if let Some(options) = query.take(SERVER_OPTIONS) {
-        postgres = postgres.options(options);
+    let options: Vec<_> = query.take_keyed(SERVER_OPTIONS).into_iter().map(server_option).collect();
+    if !options.is_empty() {
+        postgres = postgres.options(options.join(" "));
     }
+    query.take(STATEMENT_CACHE_CAPACITY);
     postgres.skips_read_only = query.take_exact("target_session_attrs", "read-write");
     take_libpq_options(query)?;
     postgres = with_tls(postgres, query)?;
     postgres = with_scope_and_pooler(postgres, query)?;
     Ok(postgres.sessions(take_sessions(query)?))
+}
+
+/// Converts `options=text` or `options[key]=text` into command-line options for the server.
+fn server_option((key, text): (Option<String>, String)) -> String {
+    let Some(key) = key else { return text };
+    // The server splits the options at unescaped spaces.
+    format!("-c {}", format!("{key}={text}").replace('\\', "\\\\").replace(' ', "\\ "))
 }
 
 /// Accepts a libpq option only if its value matches what the backend does anyway.
@@ -329,6 +341,22 @@ mod tests {
             Postgres::from_url("postgres://h?connect_timeout=7&application_name=app&options=-c%20a%3Db").unwrap();
         assert_eq!(postgres.connect_timeout, Duration::from_secs(7));
         assert_eq!((&*postgres.application_name, postgres.startup_options.as_deref()), ("app", Some("-c a=b")));
+    }
+
+    #[test]
+    fn sqlx_options_are_applied() {
+        let url = "postgres://h/db?ssl-mode=require&statement-cache-capacity=0&options[search_path]=app,%20public\
+                   &options=-c%20a%3Db&options%5Bx.y%5D=c%5Cd";
+        let postgres = Postgres::from_url(url).unwrap();
+        assert_eq!(postgres.tls, TlsMode::Require);
+        assert_eq!(postgres.startup_options.unwrap(), r"-c search_path=app,\ public -c a=b -c x.y=c\\d");
+        for files in ["ssl-root-cert=/nowhere", "ssl-ca=/nowhere", "ssl-cert=/nowhere&ssl-key=/nowhere"] {
+            let error = parsed(&format!("postgres://h?{files}")).unwrap_err().to_string();
+            assert!(error.contains("' names "), "{files}: {error}");
+        }
+        for invalid in ["options[]=a", "options[a=b", "sslmode=require&ssl-mode=disable"] {
+            assert!(parsed(&format!("postgres://h?{invalid}")).is_err(), "{invalid}");
+        }
     }
 
     #[test]

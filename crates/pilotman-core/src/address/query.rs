@@ -58,6 +58,23 @@ impl Query {
         taken
     }
 
+    /// Takes all occurrences of `name` and `name[key]`, and returns their keys and values in order.
+    #[doc(hidden)]
+    pub fn take_keyed(&mut self, option: UrlOption) -> Vec<(Option<String>, String)> {
+        self.known.extend(option.names);
+        let mut taken = Vec::new();
+        self.remaining.retain_mut(|(given, value)| {
+            let (name, key) = match given.strip_suffix(']').and_then(|rest| rest.split_once('[')) {
+                Some((name, key)) if !key.is_empty() => (name, Some(key.to_owned())),
+                _ => (given.as_str(), None),
+            };
+            let is_match = option.names.contains(&name);
+            taken.extend(is_match.then(|| (key, std::mem::take(value))));
+            !is_match
+        });
+        taken
+    }
+
     /// Takes an option. Returns the name that the URL uses for it, and its value.
     pub(super) fn take_named(&mut self, option: UrlOption) -> Option<(&'static str, String)> {
         let taken = self.take_all(option);
