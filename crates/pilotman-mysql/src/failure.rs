@@ -14,7 +14,6 @@ const UNKNOWN_DATABASE: u16 = 1049;
 const UNKNOWN_TABLE: u16 = 1146;
 const LOCK_TIMEOUT: u16 = 1205;
 const INTERRUPTED: u16 = 1317;
-const CHANGED_SINCE_SNAPSHOT: u16 = 1020;
 const NEEDS_TLS: u16 = 3159;
 const ACCOUNT_LIMIT: u16 = 1226;
 /// The error numbers with which a server refuses a connection only temporarily.
@@ -79,11 +78,6 @@ pub(crate) fn is_access_denied(error: &ClientError) -> bool {
 /// Returns whether the user lacks a permission for a statement.
 pub(crate) fn lacks_permission(error: &ClientError) -> bool {
     matches!(code(error), Some(DATABASE_DENIED | 1095 | 1142 | 1143 | 1227 | 1370))
-}
-
-/// Returns whether MariaDB's `innodb_snapshot_isolation` refused a row that another transaction has changed.
-pub(crate) fn is_snapshot_conflict(error: &ClientError) -> bool {
-    code(error) == Some(CHANGED_SINCE_SNAPSHOT)
 }
 
 /// Returns whether the server refuses the name of a lock.

@@ -25,24 +25,9 @@
 //!
 //! # Other database libraries
 //!
-//! The SQL is public, for use with sqlx, Diesel and other libraries. Run [`ADMIT`] first in the transaction, then
-//! [`NEWEST`]. Ignore the number of affected rows: MySQL doesn't count rows that stay the same.
-//!
-//! ```ignore
-//! sqlx::query(fence::ADMIT)
-//!     .bind(fence.lock())
-//!     .bind(fence.source())
-//!     .bind(fence.epoch())
-//!     .bind(fence.token())
-//!     .execute(&mut *transaction)
-//!     .await?;
-//! let (epoch, token): (u32, u64) = sqlx::query_as(fence::NEWEST)
-//!     .bind(fence.lock())
-//!     .bind(fence.source())
-//!     .fetch_one(&mut *transaction)
-//!     .await?;
-//! fence.ensure_current(epoch, token)?; // an error if a newer holder has written: roll back
-//! ```
+//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx). With Diesel and other libraries, run
+//! [`ADMIT`] first in the transaction, then [`NEWEST`]. Ignore the number of affected rows: MySQL doesn't count rows
+//! that stay the same.
 //!
 //! # Rows that contain the token
 //!
@@ -71,43 +56,28 @@
 
 use mysql_async::Transaction;
 use mysql_async::prelude::Queryable;
-use pilotman_core::{Error, ErrorKind, Fence, Result};
-use pilotman_session::fence::{check_length, missing_table};
+use pilotman_core::{Error, Fence, Result};
+use pilotman_session::fence::mysql as shared;
 
 use crate::failure;
 
-/// The longest lock name that fits the table, in bytes.
-const MAX_LOCK_NAME: usize = 512;
-
 /// Creates the table `pilotman_fence`, unless it exists. It has a row for each combination of lock and
 /// [`source`](Fence::source) that a write has used.
-pub const CREATE_TABLE: &str = "\
-CREATE TABLE IF NOT EXISTS pilotman_fence (
-    lock_name VARBINARY(512) NOT NULL,
-    source VARBINARY(64) NOT NULL,
-    epoch INT UNSIGNED NOT NULL,
-    token BIGINT UNSIGNED NOT NULL,
-    PRIMARY KEY (lock_name, source)
-) ENGINE=InnoDB";
+pub const CREATE_TABLE: &str = shared::CREATE_TABLE;
 
 /// Stores a fence, unless a newer one is stored, and blocks other writers until the transaction ends. Run it first in
 /// the transaction, before [`NEWEST`].
 ///
 /// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and
 /// [`token`](Fence::token) as unsigned numbers.
-pub const ADMIT: &str = "\
-INSERT INTO pilotman_fence (lock_name, source, epoch, token) VALUES (?, ?, ?, ?)
-ON DUPLICATE KEY UPDATE
-    token = IF(epoch < VALUES(epoch) OR epoch = VALUES(epoch) AND token < VALUES(token), VALUES(token), token),
-    epoch = GREATEST(epoch, VALUES(epoch))";
+pub const ADMIT: &str = shared::ADMIT;
 
 /// Returns the epoch and token of the newest fence. Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as
 /// text.
 ///
 /// If the result differs from the transaction's own fence, a newer holder has written, and you must roll back.
 /// [`Fence::ensure_current`] compares the two.
-// A locking read sees what others have committed since the transaction began.
-pub const NEWEST: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = ? AND source = ? FOR UPDATE";
+pub const NEWEST: &str = shared::NEWEST;
 
 /// The part of an `UPDATE` that stores the fence in the row. Parameters: epoch and token, as unsigned numbers.
 pub const SET_ROW: &str = "fence_epoch = ?, fence_token = ?";
@@ -154,30 +124,19 @@ pub async fn create_table(connection: &mut mysql_async::Conn) -> Result<()> {
 ///
 /// Two round trips, and two more for the first call on a connection. No durable write beyond that of the commit.
 pub async fn admit(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<()> {
-    let add_lock_name = |error: Error| error.with_lock(fence.lock());
-    check_length(fence.lock().len(), MAX_LOCK_NAME, "bytes").map_err(add_lock_name)?;
+    admit_in(transaction, fence).await.map_err(|error| error.with_lock(fence.lock()))
+}
+
+async fn admit_in(transaction: &mut Transaction<'_>, fence: &Fence) -> Result<()> {
+    shared::check(fence)?;
     let key = (fence.lock(), fence.source());
-    let stored = transaction.exec_drop(ADMIT, (key.0, key.1, fence.epoch(), fence.token())).await;
-    stored.map_err(|error| add_lock_name(convert_error(error)))?;
-    let newest: Option<(u32, u64)> =
-        transaction.exec_first(NEWEST, key).await.map_err(|error| add_lock_name(convert_error(error)))?;
-    let (epoch, token) = newest.ok_or_else(|| {
-        add_lock_name(
-            Error::unavailable("the row of the fence was removed meanwhile").with_advice("run the transaction again"),
-        )
-    })?;
-    fence.ensure_current(epoch, token)
+    transaction.exec_drop(ADMIT, (key.0, key.1, fence.epoch(), fence.token())).await.map_err(convert_error)?;
+    shared::ensure_current(fence, transaction.exec_first(NEWEST, key).await.map_err(convert_error)?)
 }
 
 fn convert_error(error: mysql_async::Error) -> Error {
-    match error {
-        error if failure::is_missing_table(&error) => missing_table("mysql"),
-        error if failure::is_snapshot_conflict(&error) => {
-            Error::new(ErrorKind::Deadlock, "another transaction has written the fence since this one first read")
-                .with_advice("roll back, and run the transaction again")
-                .with_source(error)
-                .no_effect(true)
-        }
-        error => failure::statement_error(error),
+    match failure::code(&error).and_then(shared::error_for) {
+        Some(known) => known.with_source(error),
+        None => failure::statement_error(error),
     }
 }

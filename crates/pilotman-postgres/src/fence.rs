@@ -21,20 +21,8 @@
 //!
 //! # Other database libraries
 //!
-//! The SQL is public, for use with sqlx, Diesel and other libraries. Run [`ADMIT`] first in the transaction:
-//!
-//! ```ignore
-//! let admitted = sqlx::query(fence::ADMIT)
-//!     .bind(fence.lock())
-//!     .bind(fence.source())
-//!     .bind(i64::from(fence.epoch()))
-//!     .bind(fence.token() as i64)
-//!     .execute(&mut *transaction)
-//!     .await?;
-//! if admitted.rows_affected() == 0 {
-//!     return Err("a newer holder has written".into()); // and roll back
-//! }
-//! ```
+//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx). With Diesel and other libraries, run
+//! [`ADMIT`] first in the transaction.
 //!
 //! # Rows that hold the token themselves
 //!
@@ -62,44 +50,29 @@
 //! ```
 
 use pilotman_core::{Error, Fence, Result};
-use pilotman_session::fence::{check_length, missing_table, signed_token};
+use pilotman_session::fence::postgres as shared;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};
 
 use crate::{failure, user_connection};
 
-/// The longest lock name that fits the table's index, in bytes.
-const MAX_LOCK_NAME: usize = 2048;
-
 /// Creates the table `pilotman_fence`, unless it exists. It has one row for each combination of lock and token
 /// [`source`](Fence::source) that a write has used.
-pub const CREATE_TABLE: &str = "\
-CREATE TABLE IF NOT EXISTS pilotman_fence (
-    lock_name text COLLATE \"C\" NOT NULL,
-    source text COLLATE \"C\" NOT NULL,
-    epoch bigint NOT NULL,
-    token bigint NOT NULL,
-    PRIMARY KEY (lock_name, source)
-)";
+pub const CREATE_TABLE: &str = shared::CREATE_TABLE;
 
 /// Stores a fence, unless a newer one is stored. Run it first in the transaction.
 ///
 /// Parameters: [`lock`](Fence::lock) and [`source`](Fence::source) as text, [`epoch`](Fence::epoch) and
 /// [`token`](Fence::token) as `bigint`. The statement affects one row if the transaction is allowed to write, and none
 /// if the transaction must be rolled back.
-pub const ADMIT: &str = "\
-INSERT INTO pilotman_fence AS seen (lock_name, source, epoch, token) VALUES ($1, $2, $3, $4)
-ON CONFLICT (lock_name, source) DO UPDATE SET epoch = excluded.epoch, token = excluded.token
-WHERE (seen.epoch, seen.token) <= (excluded.epoch, excluded.token)";
+pub const ADMIT: &str = shared::ADMIT;
 
 /// The part of an `UPDATE` that stores the fence in the row. Parameters: epoch and token, as `bigint`.
 pub const SET_ROW: &str = "fence_epoch = $1, fence_token = $2";
 
 /// The condition that goes with [`SET_ROW`]: no newer holder has written the row. It has the same parameters.
 pub const ROW_IS_NOT_NEWER: &str = "(fence_epoch, fence_token) <= ($1, $2)";
-
-const SELECT_STORED_FENCE: &str = "SELECT epoch, token FROM pilotman_fence WHERE lock_name = $1 AND source = $2";
 
 /// Creates the table `pilotman_fence` with [`CREATE_TABLE`], in the first schema of the connection's `search_path`.
 ///
@@ -151,28 +124,17 @@ pub async fn admit(transaction: &Transaction<'_>, fence: &Fence) -> Result<()> {
 }
 
 async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
-    let (lock, source, epoch) = (fence.lock(), fence.source(), i64::from(fence.epoch()));
-    check_length(lock.len(), MAX_LOCK_NAME, "bytes")?;
-    let token = signed_token(fence)?;
+    let (lock, source, (epoch, token)) = (fence.lock(), fence.source(), shared::parameters(fence)?);
     let values: [(&(dyn tokio_postgres::types::ToSql + Sync), Type); 4] =
         [(&lock, Type::TEXT), (&source, Type::TEXT), (&epoch, Type::INT8), (&token, Type::INT8)];
     if client.execute_typed(ADMIT, &values).await.map_err(convert_error)? > 0 {
         return Ok(());
     }
-    let stored = client.query_typed(SELECT_STORED_FENCE, &values[..2]).await.map_err(convert_error)?;
-    let number =
-        |index: usize| stored.first().and_then(|row| row.try_get::<_, i64>(index).ok()).unwrap_or(i64::MAX) as u64;
-    fence.ensure_current(number(0).try_into().unwrap_or(u32::MAX), number(1))
+    let stored = client.query_typed(shared::NEWEST, &values[..2]).await.map_err(convert_error)?;
+    shared::ensure_current(fence, stored.first().and_then(|row| row.try_get(0).ok().zip(row.try_get(1).ok())))
 }
 
 fn convert_error(error: tokio_postgres::Error) -> Error {
-    match error.code() {
-        Some(&SqlState::UNDEFINED_TABLE) => missing_table("postgres"),
-        Some(&SqlState::T_R_SERIALIZATION_FAILURE) => {
-            Error::unavailable("another transaction fenced by this lock has committed since this one began")
-                .with_advice("roll back, and run the transaction again")
-                .no_effect(true)
-        }
-        _ => user_connection::convert_error(error),
-    }
+    let known = error.code().and_then(|code| shared::error_for(code.code()));
+    known.unwrap_or_else(|| user_connection::convert_error(error))
 }

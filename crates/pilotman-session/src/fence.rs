@@ -2,6 +2,12 @@
 
 use pilotman_core::{Error, Fence, Result};
 
+// Shared by the backends and `pilotman-sqlx`, which use different drivers.
+#[doc(hidden)]
+pub mod mysql;
+#[doc(hidden)]
+pub mod postgres;
+
 /// Fails with `InvalidName` if a lock name is too long for `pilotman_fence`, the table that stores each lock's newest
 /// token. `length` and `max` are measured in `unit`.
 pub fn check_length(length: usize, max: usize, unit: &str) -> Result<()> {

@@ -11,10 +11,12 @@ use crate::{shell, workspace};
 const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
 
 /// Extra combinations for `--full`, besides those of [`single_features`].
-const EXTRA_COMBINATIONS: [&[&str]; 3] = [
+const EXTRA_COMBINATIONS: [&[&str]; 5] = [
     &["--workspace", "--all-targets"],
     &["--package", "pilotman-core", "--no-default-features"],
     &["--package", "pilotman", "--no-default-features"],
+    &["--package", "pilotman-sqlx", "--features=mysql"],
+    &["--package", "pilotman-sqlx", "--features=postgres"],
 ];
 
 /// Runs clippy with all features enabled. If `full` is set, also runs it on the other feature combinations. Returns
