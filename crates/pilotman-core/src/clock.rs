@@ -9,7 +9,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 mod system;
+mod tokio_time;
+
 pub use system::SystemClock;
+pub(crate) use tokio_time::TokioClock;
 
 /// A point in time on a [`Clock`], in nanoseconds since that clock's own start.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::backend::BoxFuture;
-use crate::primitives::{Guard, Mutex, RwLock, Semaphore};
+use crate::primitives::{Election, Guard, Mutex, RwLock, Semaphore};
 use crate::{Locks, Result};
 
 /// A source of locks, for applications that keep an `Arc<dyn LockProvider>`. Tests can use [`Locks::memory`],
@@ -38,6 +38,11 @@ pub trait LockProvider: fmt::Debug + Send + Sync + 'static {
 
     /// A semaphore; see [`Locks::semaphore`].
     fn semaphore(&self, name: &str, permits: u32) -> Semaphore;
+
+    /// A leader election on the [mutex](Self::mutex) of this name; see [`Locks::election`].
+    fn election(&self, name: &str) -> Election {
+        Election::new(&self.mutex(name))
+    }
 
     /// Acquires a mutex, waiting at most `timeout` for it. Shorthand for [`Self::mutex`] followed by
     /// [`Lock::try_acquire_for`](crate::Lock::try_acquire_for).

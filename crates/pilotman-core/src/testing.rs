@@ -42,35 +42,59 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::clock::ManualClock;
+use crate::clock::{ManualClock, TokioClock};
 use crate::memory::MemoryBackend;
 use crate::sync::lock;
-use crate::{Error, Guard, Locks, Primitive};
+use crate::{Error, Guard, Locks, LocksBuilder, Primitive};
 
 /// Maps a lock name to the error that its acquires fail with.
 pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
 
 /// In-memory [`Locks`] with simulated contention, losses and errors. The [module docs](self) have an example.
 ///
-/// Time stands still: waits, leases and time limits expire only when the test calls [`advance`](Self::advance).
+/// A hold is lost only by [`lose`](Self::lose) or at its time limit. Its lease always counts as just renewed.
 pub struct TestLocks {
     locks: Locks,
     /// The locks of a simulated second process.
     other_process: Locks,
-    clock: Arc<ManualClock>,
+    clock: TestClock,
     failures: Failures,
 }
 
+enum TestClock {
+    Manual(Arc<ManualClock>),
+    Tokio(Arc<TokioClock>),
+}
+
 impl TestLocks {
-    /// Creates test locks, all of which are free.
+    /// Creates test locks whose time stands still: waits and time limits expire only when the test calls
+    /// [`advance`](Self::advance).
     pub fn new() -> Self {
-        let (clock, failures) = (ManualClock::new(), Failures::default());
-        let backend = MemoryBackend::failing(failures.clone());
-        let other_process = Locks::builder(backend.sibling()).clock(clock.clone()).build();
-        Self { locks: Locks::builder(backend).clock(clock.clone()).build(), other_process, clock, failures }
+        let clock = ManualClock::new();
+        Self::build(TestClock::Manual(clock.clone()), |builder| builder.clock(clock.clone()))
+    }
+
+    /// Creates test locks that follow the time of the current tokio runtime. Under
+    /// `#[tokio::test(start_paused = true)]`, timeouts and pauses then take no real time.
+    ///
+    /// # Panics
+    ///
+    /// Outside a tokio runtime.
+    pub fn with_tokio_time() -> Self {
+        let (clock, runtime) = (TokioClock::start(), tokio::runtime::Handle::current());
+        // Paused time jumps whenever the runtime is idle, so no work may run on another thread.
+        Self::build(TestClock::Tokio(clock.clone()), |builder| builder.clock(clock.clone()).runtime(runtime.clone()))
+    }
+
+    fn build(clock: TestClock, configure: impl Fn(LocksBuilder) -> LocksBuilder) -> Self {
+        let failures = Failures::default();
+        let backend = MemoryBackend::for_tests(failures.clone());
+        let other_process = configure(Locks::builder(backend.sibling())).build();
+        Self { locks: configure(Locks::builder(backend)).build(), other_process, clock, failures }
     }
 
     /// The locks for the code under test. They are also a [`LockProvider`](crate::LockProvider).
@@ -90,14 +114,19 @@ impl TestLocks {
         guard.ok().flatten().unwrap_or_else(|| panic!("the mutex '{name}' is already held, or its name is invalid"))
     }
 
-    /// Makes the holder of a mutex lose it.
+    /// Makes the holders of a lock lose it: the mutex of this name or, if that is free, the reader-writer lock or the
+    /// semaphore.
     ///
     /// # Panics
     ///
-    /// If nobody holds the mutex.
+    /// If nobody holds a lock of this name.
     pub fn lose(&self, name: &str) {
-        let broken = pollster::block_on(self.other_process.force_release(name, Primitive::Mutex));
-        assert!(broken.is_ok_and(|holders| !holders.is_empty()), "nobody holds the mutex '{name}'");
+        let is_broken = |primitive| {
+            let broken = pollster::block_on(self.other_process.force_release(name, primitive));
+            broken.is_ok_and(|holders| !holders.is_empty())
+        };
+        let primitives = [Primitive::Mutex, Primitive::Write, Primitive::Permit(NonZeroU32::MIN)];
+        assert!(primitives.into_iter().any(is_broken), "nobody holds the lock '{name}'");
     }
 
     /// Makes every acquire of this name fail with `error`, until [`restore`](Self::restore) is called.
@@ -110,9 +139,12 @@ impl TestLocks {
         lock(&self.failures).remove(name);
     }
 
-    /// Advances the clock.
+    /// Advances the clock of the locks. Tokio's own timers don't notice.
     pub fn advance(&self, time: Duration) {
-        self.clock.advance(time);
+        match &self.clock {
+            TestClock::Manual(clock) => clock.advance(time),
+            TestClock::Tokio(clock) => clock.advance(time),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use pilotman_core::backend::BoxFuture;
-use pilotman_core::{LockProvider, Mutex, Result, RwLock, Semaphore};
+use pilotman_core::{Election, LockProvider, Mutex, Result, RwLock, Semaphore};
 
 use crate::Builder;
 
@@ -70,6 +70,12 @@ impl Locks {
     /// Creates in-process locks, shared only by clones of the returned value.
     pub fn memory() -> Self {
         pilotman_core::Locks::memory().into()
+    }
+
+    /// Returns a leader election among the processes that use this name; see [`pilotman_core::Locks::election`].
+    // Without this method, `LockProvider::election` would hide the one behind `Deref`, which also takes a `String`.
+    pub fn election(&self, name: impl AsRef<str>) -> Election {
+        self.0.election(name)
     }
 
     /// Returns the underlying [`pilotman_core::Locks`].

@@ -52,6 +52,8 @@ impl WaitQueue {
 pub(super) struct Context<'a> {
     pub(super) tokens: &'a AtomicU64,
     pub(super) now: Time,
+    /// The time from which a new lease counts.
+    pub(super) lease_start: Time,
 }
 
 /// A lock's state, borrowed for one operation.
@@ -96,7 +98,7 @@ impl State {
 impl Entry<'_> {
     fn grant(&mut self, attempt: &Attempt, events: Events) -> Grant {
         let token = self.next_token();
-        let expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.now.after(lease));
+        let expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.lease_start.after(lease));
         // Most locks have a single holder, so don't over-allocate.
         if self.state.holders.is_empty() {
             self.state.holders.reserve_exact(1);
@@ -109,7 +111,7 @@ impl Entry<'_> {
             since: SystemTime::now(),
             events,
         });
-        Grant { token: Some(token), valid_from: Some(self.context.now), ..Grant::default() }
+        Grant { token: Some(token), valid_from: Some(self.context.lease_start), ..Grant::default() }
     }
 
     fn next_token(&self) -> u64 {
@@ -253,7 +255,7 @@ impl Entry<'_> {
     pub(super) fn next_expiry_ahead_of(&self, id: AttemptId) -> Time {
         let attempts = self.state.queue.iter().flat_map(|queue| &queue.waiting).map(|waiter| &waiter.attempt);
         let leases = attempts.take_while(|attempt| attempt.id != id).filter_map(|attempt| attempt.spec.lease);
-        leases.map(|lease| self.context.now.after(lease)).fold(self.next_expiry(), Time::min)
+        leases.map(|lease| self.context.lease_start.after(lease)).fold(self.next_expiry(), Time::min)
     }
 
     pub(super) fn inspect(&self, name: &str, now: Time) -> Inspection {

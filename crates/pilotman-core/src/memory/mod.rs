@@ -64,9 +64,9 @@ impl MemoryBackend {
         Self { space, default_lease: None, environment: OnceLock::new(), failures: None }
     }
 
-    /// Creates a backend with a private namespace and injected failures.
-    pub(crate) fn failing(failures: Failures) -> Self {
-        Self { failures: Some(failures), ..Self::new() }
+    /// Creates a backend with a private namespace, injected failures, and leases that never run out.
+    pub(crate) fn for_tests(failures: Failures) -> Self {
+        Self { failures: Some(failures), ..Self::in_space(Arc::new(Space::always_renewed())) }
     }
 
     /// Returns another backend that shares these locks.
@@ -155,8 +155,7 @@ impl Backend for MemoryBackend {
             force_release_ends_session: false,
             records: true,
             physical_names: true,
-            may_ignore_case: false,
-            unverified: None,
+            ..Capabilities::default()
         }
     }
 

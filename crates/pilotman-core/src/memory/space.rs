@@ -16,6 +16,8 @@ use crate::{Primitive, Target};
 pub(super) struct Space {
     entries: Mutex<HashMap<Key, State>>,
     tokens: AtomicU64,
+    /// Whether leases behave as if every renewal came in time, however fast the clock moves.
+    is_always_renewed: bool,
     pub(super) records: Mutex<Records>,
     pub(super) record_written: tokio::sync::Notify,
 }
@@ -46,11 +48,19 @@ impl Key {
 }
 
 impl Space {
+    pub(super) fn always_renewed() -> Self {
+        Self { is_always_renewed: true, ..Self::default() }
+    }
+
+    fn context(&self, now: Time) -> Context<'_> {
+        Context { tokens: &self.tokens, now, lease_start: if self.is_always_renewed { Time::NEVER } else { now } }
+    }
+
     /// Runs `work` on a lock's entry. Creates the entry if necessary, and removes it afterwards if it has no holders or
     /// waiters. Expires leases and grants the lock to waiters both before and after `work`.
     pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut Entry<'_>) -> T) -> T {
         let mut entries = lock(&self.entries);
-        let context = Context { tokens: &self.tokens, now };
+        let context = self.context(now);
         if let Some(state) = entries.get_mut(key) {
             let mut entry = Entry { state, context };
             entry.expire_and_grant();
@@ -71,7 +81,7 @@ impl Space {
 
     pub(super) fn list(&self, now: Time) -> Vec<Inspection> {
         let mut entries = lock(&self.entries);
-        let context = Context { tokens: &self.tokens, now };
+        let context = self.context(now);
         entries.retain(|_, state| {
             Entry { state, context }.expire_and_grant();
             !state.is_idle()

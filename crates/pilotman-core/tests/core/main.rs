@@ -15,4 +15,5 @@ mod outage;
 mod refusal;
 mod release_first;
 mod shutdown;
+mod test_locks;
 mod trace;

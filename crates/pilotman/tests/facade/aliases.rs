@@ -23,3 +23,12 @@ fn max_poll_interval_sets_retry() {
     let locks = Locks::builder().use_memory().max_poll_interval(pause).build().unwrap();
     assert_eq!(locks.default_options().retry, Some(pause));
 }
+
+#[test]
+fn election_takes_an_owned_name_with_the_provider_trait_in_scope() {
+    use pilotman::LockProvider;
+
+    let (locks, shard) = (pilotman::Locks::memory(), 1);
+    assert_eq!(locks.election(format!("shard-{shard}")).name(), "shard-1");
+    assert_eq!(LockProvider::election(&locks, "a").name(), "a");
+}
