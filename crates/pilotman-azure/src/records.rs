@@ -111,8 +111,9 @@ impl RecordStore for AzureBackend {
             let blob = self.record_blob(key)?;
             let Some(properties) = self.read_properties(&blob).await? else { return Ok(None) };
             let Content { version, since, value } = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
-            // The service reports whole seconds. Subtract one, so that the age is never too high.
-            let age = Duration::from_secs(properties.reported_at.saturating_sub(since).saturating_sub(1));
+            // The service reports whole seconds. Round the start up, so that the age is never too high.
+            let since = Duration::from_secs(since.saturating_add(1));
+            let age = Record::age_at(since, Duration::from_secs(properties.reported_at));
             Ok(Some(Record { version, value, age }))
         })
     }

@@ -17,9 +17,6 @@ use crate::token::{flush, lock_briefly};
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
 const HEADER_BYTES: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;
-/// If a record is dated further in the future than this, the clock must have been set back. Such a record counts as
-/// infinitely old, so that its job isn't skipped for years.
-const MAX_CLOCK_ERROR_MICROS: u64 = 60_000_000;
 
 /// The content of a record's file.
 struct Content {
@@ -51,14 +48,6 @@ impl Content {
 fn now() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
-}
-
-fn age(since: u64) -> Duration {
-    match now().checked_sub(since) {
-        Some(age) => Duration::from_micros(age),
-        None if since - now() <= MAX_CLOCK_ERROR_MICROS => Duration::ZERO,
-        None => Duration::MAX,
-    }
 }
 
 /// Returns the mutex that a record belongs to.
@@ -104,6 +93,7 @@ impl FileBackend {
         let Some(file) = open::open_existing(lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
         lock_briefly(&file, lock_path, LockMode::Shared)?;
         let content = read(&file, lock_path)?;
+        let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(now()));
         Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since) }))
     }
 
@@ -176,12 +166,5 @@ mod tests {
             ErrorKind::Misconfigured
         );
         assert_eq!(std::fs::read(&path).unwrap(), b"something else");
-    }
-
-    #[test]
-    fn records_count_as_old_after_a_large_clock_change() {
-        assert_eq!(age(now() + 1_000_000), Duration::ZERO);
-        assert_eq!(age(now() + 2 * MAX_CLOCK_ERROR_MICROS), Duration::MAX);
-        assert!(age(now() - 5_000_000) >= Duration::from_secs(5));
     }
 }

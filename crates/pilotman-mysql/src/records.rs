@@ -16,12 +16,7 @@ use crate::tokens::NOW_MICROS;
 async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Record>> {
     let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();
-    // Use signed numbers: after the server's clock was set back, a record's timestamp can be in the future.
-    let sql = format!(
-        "SELECT token,revision,GREATEST(0,CAST({NOW_MICROS} AS SIGNED)-CAST(since AS SIGNED)),\
-         HEX(value) FROM {table} WHERE id='{}'",
-        record_id(key)
-    );
+    let sql = format!("SELECT token,revision,since,{NOW_MICROS},HEX(value) FROM {table} WHERE id='{}'", record_id(key));
     let rows = match session.rows(&sql).await {
         Ok(rows) => rows,
         Err(error) if failure::is_missing_table(&error) => return Ok(None),
@@ -31,8 +26,8 @@ async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Recor
     let record = || {
         Some(Record {
             version: RecordVersion { token: number(row, 0)?, revision: number(row, 1)?.try_into().ok()? },
-            value: String::from_utf8(from_hex(&text(row, 3)?)?).ok()?,
-            age: Duration::from_micros(number(row, 2)?),
+            value: String::from_utf8(from_hex(&text(row, 4)?)?).ok()?,
+            age: Record::age_at(Duration::from_micros(number(row, 2)?), Duration::from_micros(number(row, 3)?)),
         })
     };
     record()

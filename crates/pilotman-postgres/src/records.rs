@@ -11,6 +11,7 @@ use crate::backend::PostgresBackend;
 use crate::failure;
 use crate::session::PostgresSession;
 use crate::statements;
+use crate::tokens::NOW_MICROS;
 
 /// The maximum number of characters of a name that the table keeps for display.
 const MAX_SHOWN_CHARS: usize = 200;
@@ -19,7 +20,7 @@ impl PostgresSession {
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
         let sql = format!(
             "select where {} is null;\
-             select token,revision,greatest(0,extract(epoch from pg_catalog.clock_timestamp()-since)*1000000)::int8,\
+             select token,revision,(extract(epoch from since)*1000000)::int8,{NOW_MICROS},\
              pg_catalog.encode(value,'hex') from {} where id='{}'",
             self.lock_timeout_sql(),
             self.connector.postgres.quoted_record_table(),
@@ -35,8 +36,8 @@ impl PostgresSession {
             let number = |index: usize| row.get(index)?.parse::<u64>().ok();
             Some(Record {
                 version: RecordVersion { token: number(0)?, revision: number(1)?.try_into().ok()? },
-                value: String::from_utf8(from_hex(row.get(3)?)?).ok()?,
-                age: Duration::from_micros(number(2)?),
+                value: String::from_utf8(from_hex(row.get(4)?)?).ok()?,
+                age: Record::age_at(Duration::from_micros(number(2)?), Duration::from_micros(number(3)?)),
             })
         };
         record()

@@ -75,7 +75,7 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
     Some(Record {
         version: RecordVersion { token, revision: revision.try_into().ok()? },
         value: parts.next()?.to_owned(),
-        age: Duration::from_micros(now.saturating_sub(since)),
+        age: Record::age_at(Duration::from_micros(since), Duration::from_micros(now)),
     })
 }
 

@@ -98,10 +98,13 @@ impl ZooKeeperBackend {
         let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
         // Only jobs need the age, and reading the server's clock costs a write.
         let age = match key.kind {
-            RecordKind::Job => u64::try_from(self.server_time(client, &node).await?).unwrap_or(0).saturating_sub(since),
-            _ => 0,
+            RecordKind::Job => {
+                let now = u64::try_from(self.server_time(client, &node).await?).unwrap_or(0);
+                Record::age_at(Duration::from_millis(since), Duration::from_millis(now))
+            }
+            _ => Duration::ZERO,
         };
-        Ok(Some(Record { version, value, age: Duration::from_millis(age) }))
+        Ok(Some(Record { version, value, age }))
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {

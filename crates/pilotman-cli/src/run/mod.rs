@@ -283,6 +283,11 @@ impl Job<'_> {
                 ));
             }
         };
+        if let Record::Job(run) = &record
+            && let Some(warning) = run.warning()
+        {
+            reporter.warn(warning);
+        }
         let waited = start.elapsed();
         let variables = LockVariables {
             name: hold.name(),
@@ -359,14 +364,6 @@ impl Job<'_> {
         let Run { hold_at_most, at_least, lease, on_lost, grace, .. } = &self.args;
         if at_least.is_some_and(|least| least.is_zero()) {
             return Err(Failure::usage("--at-least must be greater than 0"));
-        }
-        if let (Some(least), Some(most)) = (at_least, hold_at_most)
-            && least > most
-        {
-            return Err(Failure::usage(
-                "--at-least is longer than --at-most; shorten --at-least: \
-                 it only needs to cover the difference in start times between machines",
-            ));
         }
         if hold_at_most.is_some_and(|most| most.is_zero()) {
             return Err(Failure::usage("--hold-at-most must be greater than 0"));

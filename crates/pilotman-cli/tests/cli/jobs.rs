@@ -72,9 +72,22 @@ fn last_run_is_shown_with_pid_of_wrapper() {
 }
 
 #[test]
-fn at_least_longer_than_at_most_is_refused_with_advice() {
-    let output = Scratch::new().run(&["run", "--at-least", "24h", "--at-most", "1h", "x", "--", "true"]);
-    assert!(err(&output).contains("shorten --at-least"), "{output:?}");
+fn interval_may_be_longer_than_the_time_limit() {
+    let scratch = Scratch::new();
+    let job = ["run", "--at-least", "24h", "--at-most", "1h", "x", "--", "true"];
+    assert_eq!([code(&scratch.run(&job)), code(&scratch.run(&job))], [0, 75]);
+}
+
+#[cfg(all(target_os = "linux", feature = "redis"))]
+#[test]
+fn last_run_in_the_future_is_ignored_with_a_warning() {
+    let node = pilotman_testkit::servers::redis::Node::start_with_clock(&[]).unwrap();
+    let job = || Scratch::new().run(&["--backend", &node.url(), "run", "--at-least", "1h", "x", "--", "true"]);
+    assert_eq!(err(&job()), "");
+    node.step_clock(-8 * 3600).unwrap();
+    let output = job();
+    assert!(code(&output) == 0 && err(&output).contains("dated in the future"), "{output:?}");
+    assert_eq!(code(&job()), 75);
 }
 
 /// A job that is killed at any moment of its run must not run twice in its `--at-least` interval.
@@ -102,8 +115,8 @@ fn killed_job_does_not_run_twice() {
 #[test]
 fn invalid_durations_and_backends_without_records_are_refused() {
     let scratch = Scratch::new();
-    for options in [&["--at-least", "0"][..], &["--at-least", "2h", "--at-most", "1h"], &["--at-most", "0"]] {
-        let output = scratch.run(&[&["run"], options, &["x", "--", "true"]].concat());
+    for options in [["--at-least", "0"], ["--at-most", "0"]] {
+        let output = scratch.run(&[&["run"], &options[..], &["x", "--", "true"]].concat());
         assert_eq!(code(&output), 64, "{output:?}");
     }
     let output = scratch.run(&["--backend", "memory://", "run", "--at-least", "1h", "x", "--", "true"]);

@@ -232,11 +232,8 @@ fn is_dropped_after_its_limit(ctx: &Ctx) {
         let outcome = job.run(async |_| std::future::pending::<JobResult>().await).await.unwrap();
         assert!(matches!(outcome, JobOutcome::Overran(None)), "{outcome:?}");
         assert!(matches!(job.at_most(HOUR).run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
-        for job in [
-            locks.mutex(&name).job().at_least(HOUR).at_most(STEP_TIMEOUT),
-            locks.mutex(&name).job().at_least(Duration::ZERO),
-            locks.mutex(&name).job().at_most(Duration::ZERO),
-        ] {
+        for job in [locks.mutex(&name).job().at_least(Duration::ZERO), locks.mutex(&name).job().at_most(Duration::ZERO)]
+        {
             assert_eq!(job.run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Misconfigured);
         }
     });

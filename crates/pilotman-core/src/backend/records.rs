@@ -51,8 +51,20 @@ pub struct Record {
     /// Its text.
     pub value: String,
     /// The time since this version's author first wrote the record, on the server's clock. Later revisions with the
-    /// same token don't reset the age.
+    /// same token don't reset the age. Compute it with [`Self::age_at`].
     pub age: Duration,
+}
+
+impl Record {
+    /// Returns the age of a record that was first written at `since`, when the server's clock shows `now`.
+    ///
+    /// A record that is dated more than a minute ahead was written before the clock was corrected. Its age is unknown,
+    /// and is returned as [`Duration::MAX`], so that its job isn't skipped until the clock has caught up.
+    pub fn age_at(since: Duration, now: Duration) -> Duration {
+        // The clocks of a primary and its successor differ a little.
+        const MAX_CLOCK_ERROR: Duration = Duration::from_secs(60);
+        if since.saturating_sub(now) > MAX_CLOCK_ERROR { Duration::MAX } else { now.saturating_sub(since) }
+    }
 }
 
 /// A record to write.
@@ -89,5 +101,19 @@ pub trait RecordStore: Sync {
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         let _ = (key, seen);
         Box::pin(std::future::pending())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_counts_as_old_only_after_a_large_clock_change() {
+        let age = |since, now| Record::age_at(Duration::from_secs(since), Duration::from_secs(now));
+        assert_eq!(
+            [age(95, 100), age(160, 100), age(161, 100)],
+            [Duration::from_secs(5), Duration::ZERO, Duration::MAX]
+        );
     }
 }

@@ -20,6 +20,8 @@ const WRITE_RETRY_PERIOD: Duration = Duration::from_secs(1);
 const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The least time for which the record of an unfinished run is kept.
 const RUNNING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const FUTURE_RUN_WARNING: &str =
+    "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 
 /// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
@@ -172,6 +174,7 @@ pub struct JobRun {
     record: Option<(Records, Duration)>,
     token: u64,
     pid: u32,
+    warning: Option<&'static str>,
 }
 
 /// The result of `Job::begin`.
@@ -202,8 +205,8 @@ impl Job {
     /// same job. The interval starts when the job gets the lock, and is measured by the server's clock. All callers
     /// should use the same interval.
     ///
-    /// The interval is not the period of the schedule. It only has to cover the spread of start times across machines,
-    /// so a few minutes are enough for a nightly job. The interval must not exceed [`at_most`](Self::at_most).
+    /// The interval must cover the spread of start times across machines, and be shorter than the period of the
+    /// schedule. A few minutes are enough for a nightly job.
     ///
     /// A run starts the interval even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
     #[must_use]
@@ -240,10 +243,6 @@ impl Job {
             (_, Some(Duration::ZERO)) => {
                 refuse("at_most is zero, so the job could never run", "leave it out for no limit")
             }
-            (Some(least), Some(most)) if least > most => refuse(
-                "at_least is longer than at_most",
-                "shorten at_least: it only has to cover the spread of start times across machines",
-            ),
             _ => Ok(()),
         }
     }
@@ -311,10 +310,15 @@ impl Job {
         let token = guard.token().unwrap_or_default();
         let pid = self.owner_pid.unwrap_or_else(std::process::id);
         let Some(at_least) = self.at_least else {
-            return guard.ensure_held().map(|()| JobStart::Started(JobRun { record: None, token, pid }));
+            return guard.ensure_held().map(|()| JobStart::Started(JobRun { record: None, token, pid, warning: None }));
         };
         let records = Records::new(&self.mutex, RecordKind::Job)?;
-        if let Some(record) = records.read().await?
+        let record = records.read().await?;
+        let warning = record.as_ref().filter(|record| record.age == Duration::MAX).map(|_| FUTURE_RUN_WARNING);
+        if let Some(warning) = warning {
+            tracing::warn!(lock.name = guard.name(), lock.backend = guard.backend_kind(), "{warning}");
+        }
+        if let Some(record) = record
             && record.age < at_least
             && !record.value.starts_with(State::Withdrawn.as_str())
         {
@@ -324,7 +328,7 @@ impl Job {
             }
         }
         guard.ensure_held()?;
-        let run = JobRun { record: Some((records, at_least)), token, pid };
+        let run = JobRun { record: Some((records, at_least)), token, pid, warning };
         let error = match (run.write_with_retries(State::Running).await, guard.ensure_held()) {
             (Ok(true), Ok(())) => return Ok(JobStart::Started(run)),
             (Ok(false), Ok(())) => return Err(newer_record_error(token).with_lock(self.mutex.name())),
@@ -344,7 +348,7 @@ impl Job {
     /// # Errors
     ///
     /// Any error of [`Lock::acquire`](crate::Lock::acquire). `Lost` if the lock is lost, in which case the work is
-    /// dropped. `Misconfigured` for zero or contradictory durations. `Unsupported` for [`at_least`](Self::at_least) on
+    /// dropped. `Misconfigured` for a zero duration. `Unsupported` for [`at_least`](Self::at_least) on
     /// a backend without records. An outage is an error, never a reason to skip.
     ///
     /// # Cancel safety
@@ -389,6 +393,12 @@ impl Job {
 }
 
 impl JobRun {
+    /// Returns what an operator should know about this start, such as a last run that was ignored because it is dated
+    /// in the future. The warning is also logged.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning
+    }
+
     /// Records how the run ended. Call it before the guard is released.
     ///
     /// The release may then report that the lock was lost. For that case, keep a clone of this `JobRun` and call

@@ -69,10 +69,24 @@ async fn job_does_not_start_with_a_lost_guard() {
 #[test]
 fn end_of_a_long_run_does_not_restart_the_interval() {
     let test = TestLocks::new();
-    // Time jumps during the work, so the lease must outlast the run without a renewal.
-    let (interval, lease) = (Duration::from_secs(1), Duration::from_secs(30));
-    let job = blocking::Locks::from(test.locks()).mutex("a").lease(lease).job().at_least(interval);
+    let interval = Duration::from_secs(1);
+    let job = blocking::Locks::from(test.locks()).mutex("a").job().at_least(interval);
     assert!(matches!(job.run(|_, _| test.advance(2 * interval)).unwrap(), JobOutcome::Ran(())));
     assert!(matches!(job.run(|_, _| ()).unwrap(), JobOutcome::Ran(())));
     assert!(job.run(|_, _| ()).unwrap().is_skipped());
+}
+
+#[tokio::test]
+async fn interval_may_be_longer_than_the_time_limit() {
+    let test = TestLocks::new();
+    let job = test.locks().mutex("a").job().at_least(24 * INTERVAL).at_most(INTERVAL);
+    let overrun = async |_| {
+        test.advance(INTERVAL);
+        std::future::pending::<()>().await;
+    };
+    assert!(matches!(job.run(overrun).await.unwrap(), JobOutcome::Overran(None)));
+    test.advance(22 * INTERVAL);
+    assert!(job.run(async |_| ()).await.unwrap().is_skipped());
+    test.advance(INTERVAL);
+    assert!(matches!(job.run(async |_| ()).await.unwrap(), JobOutcome::Ran(())));
 }

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -54,8 +55,8 @@ impl RecordStore for RedlockBackend {
             };
             let found = self.quorum.query_majority(request).await?.into_iter().flatten();
             // Among copies of the latest version, take the one with the greatest age: a node that received the record
-            // late reports too low an age.
-            Ok(found.max_by_key(|record| (record.version, record.age)))
+            // late reports too low an age. A node whose clock was corrected doesn't know the age, so the others decide.
+            Ok(found.max_by_key(|record| (record.version, record.age != Duration::MAX, record.age)))
         })
     }
 
