@@ -1,4 +1,7 @@
 //! Acquires and releases leases, and creates and deletes their blobs.
+//!
+//! Only empty blobs with the metadata entry `__DistributedLock` are deleted. A retried request carries the same lease
+//! id, so a lost response doesn't lose the lease.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -6,6 +6,8 @@
 //!
 //! Clients can configure different limits (numbers of permits) for the same semaphore. A caller gets a permit only
 //! while the number of holders is below that caller's limit.
+//!
+//! Above the caller's limit, counting stops after 32 consecutive free permits.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Fencing tokens from a sequence that follows the server's clock.
+//!
+//! Before its first token, each session advances the sequence to the server's time with `sp_sequence_get_range`, which
+//! needs only `UPDATE`. An application lock lets one session at a time do that.
 
 use pilotman_core::{Error, ErrorKind, Result};
 

@@ -1,4 +1,9 @@
 //! Control connections, which monitor waiting sessions and send `KILL QUERY` and `KILL CONNECTION`.
+//!
+//! A waiting session can't send heartbeats, so once per heartbeat another connection looks for it in the process list.
+//! If the session is gone, its reply was lost, or the lookup fails three times in a row, the wait starts again. A
+//! lookup is skipped if the server has no connection to spare. A wait ends by `KILL QUERY`, or with its session if that
+//! races with the grant.
 
 use std::collections::HashMap;
 use std::sync::Arc;

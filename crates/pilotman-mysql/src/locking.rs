@@ -1,4 +1,7 @@
 //! Implements the session pool's traits: acquiring, waiting for and releasing locks on one session.
+//!
+//! The server grants a lock even to a stopped process. So a waiter lowers `wait_timeout` to one heartbeat, and restores
+//! it before it returns the guard. If it doesn't, the server ends the session, which has no other holds.
 
 use std::fmt;
 use std::future;

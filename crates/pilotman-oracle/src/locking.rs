@@ -1,4 +1,12 @@
 //! Implements the session pool's traits for acquiring, waiting and releasing on one session.
+//!
+//! A wait is a series of one-second requests, because the driver can't be interrupted and `DBMS_LOCK` takes whole
+//! seconds. The waiting block releases the lock as soon as it is granted, so that a stopped process doesn't keep it.
+//! The waiter then *claims* the lock with another request. After three failed claims it keeps the next grant, so that
+//! clients with a plain `REQUEST` have no lasting advantage.
+//!
+//! The database may forget a name that nobody has allocated for ten days, and map it to another lock. So the names in
+//! use are allocated again every 12 hours.
 
 use std::fmt;
 use std::future;

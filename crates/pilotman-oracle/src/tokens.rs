@@ -1,4 +1,8 @@
 //! Issues fencing tokens from a database sequence.
+//!
+//! A restore or a lossy failover reopens the database. So a sequence that is below `OPEN_TIME` is *raised* to the
+//! current time, by briefly changing its increment. A client that draws a token at that moment moves the sequence ahead
+//! of the clock; until the clock catches up, another restore could repeat tokens.
 
 use pilotman_core::{Error, ErrorKind, Result};
 

@@ -1,4 +1,8 @@
 //! Turns a node into a hold with a lease and a fencing token.
+//!
+//! A token is a transaction id. For a mutex or a writer, it is that of the last change to the children of the lock's
+//! node, which costs no request. Other holds, and local hand-offs, get one by a write to their own node, unless a
+//! reader's creation was itself that last change.
 
 use pilotman_core::backend::{Attempt, Grant};
 use pilotman_core::{Error, Result};

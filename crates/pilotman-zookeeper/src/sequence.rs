@@ -1,4 +1,7 @@
 //! Orders sequential nodes. Their numbers are signed 32-bit integers that wrap around.
+//!
+//! After 2 147 483 647 creations, ZooKeeper 3.5 continues with the lowest negative number, and newer servers repeat the
+//! highest. Nodes are then ordered by the transactions that created them.
 
 /// The 2³² numbers form a circle. If two neighbouring nodes are at least this far apart on the circle, they must be the
 /// newest node and the oldest.

@@ -3,6 +3,10 @@
 //! The table is a file in the lock directory. It contains only hints: a missing or stale entry causes a late or
 //! needless wake-up, but never breaks mutual exclusion. It is mapped into memory if that is safe, and otherwise
 //! accessed by system calls. Both methods see the same entries.
+//!
+//! Truncating a mapped file kills its users with `SIGBUS`, and so can a full disk on xfs and overlayfs. So the table is
+//! used only if no other user can write to it, and is mapped only on ext2 to ext4 and tmpfs. Without a table, each
+//! release causes a file event.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;

@@ -2,6 +2,11 @@
 //!
 //! The main modules, from the highest layer to the lowest: `backend`, `watch`, `shared`, `join`, `thread`, `entries`,
 //! `latch`, `process`, `table`, `layout`.
+//!
+//! The system's own primitives don't fit. A POSIX semaphore loses a dead holder's permits. A robust mutex belongs to a
+//! thread, so its guard couldn't move. A forked child keeps an `flock`. System V semaphores outlive their users, are
+//! limited in number, and need a thread for each waiter. One futex for each process, not for each hold, also avoids the
+//! kernel's limit of 2 048 futexes in a robust list.
 
 mod backend;
 mod directory;
