@@ -107,6 +107,8 @@ pilotman_core::url_options! {
     WAIT_TIMEOUT = "wait-timeout", default "1 s; 1.8 s for the disk";
     /// Accepted but ignored.
     NAMES = "names";
+    /// `resp2`, `resp3`, `2` or `3`, as in URLs for the `redis` crate. Accepted but ignored: locks use RESP3.
+    PROTOCOL = "protocol";
 }
 
 impl RedisNode {
@@ -146,6 +148,10 @@ fn with_options(
     let query = &mut address.query;
     // Ignored, because all naming rules produce the same key on Redis.
     query.take_names(NAMES)?;
+    if query.take(PROTOCOL).is_some_and(|version| !["2", "3", "resp2", "resp3"].contains(&version.as_str())) {
+        return Err(Error::misconfigured("the option 'protocol' has an unknown value")
+            .with_advice("use resp2, resp3, 2 or 3, or remove the option"));
+    }
 
     let username = secret::take_username(query, username)?;
     match (username, secret::find(query, PASSWORD, password)?) {
@@ -354,6 +360,17 @@ mod tests {
             "redis://h?key-format=app:{0}",
             RedisNode::endpoint("h").and_then(|node| node.key_format("app:{}")),
         );
+    }
+
+    #[test]
+    fn protocol_is_accepted_as_in_the_redis_crate() {
+        for version in ["2", "3", "resp2", "resp3", "4", "RESP3", "resp", ""] {
+            let url = format!("redis://h/1?protocol={version}");
+            let is_valid = redis::Client::open(url.as_str()).is_ok();
+            assert_eq!(read(&url).is_ok(), is_valid, "{url}");
+            assert_eq!(crate::Redlock::from_url(&format!("redlock://a,b,c?protocol={version}")).is_ok(), is_valid);
+        }
+        assert_parses("redis://h?protocol=resp3", RedisNode::endpoint("h"));
     }
 
     #[test]
