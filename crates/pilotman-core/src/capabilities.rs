@@ -77,6 +77,11 @@ pub struct Capabilities {
     pub fencing_scope: &'static str,
     /// How the backend waits for a lock.
     pub waiting: Waiting,
+    /// Waiters keep their place in the backend's queue, but get no notification, so they poll for their turn.
+    pub polls_queue: bool,
+    /// Renewals and releases need the program's runtime, because the backend uses the program's connections. A hold is
+    /// lost if that runtime is blocked until the deadline. Close the locks before the runtime ends.
+    pub needs_runtime: bool,
     /// The allowed lease durations, or `None` if holds don't expire.
     pub lease: Option<LeaseBounds>,
     /// A hold can be lost while its process is running, and the guard reports the loss.

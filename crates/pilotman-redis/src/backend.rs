@@ -194,6 +194,8 @@ impl Backend for RedisBackend {
         capabilities.fencing_scope = "Tokens keep increasing across restarts, failovers and data loss, as long as the \
                                       servers' clocks differ by less than the time between two grants.";
         capabilities.waiting = Waiting::Queue;
+        capabilities.polls_queue = self.node.spec.is_existing();
+        capabilities.needs_runtime = self.node.spec.is_existing();
         capabilities.lease =
             Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, Some(Self::DEFAULT_LEASE)));
         capabilities.loss = true;
@@ -209,7 +211,7 @@ impl Backend for RedisBackend {
 
     fn start(&self, environment: Environment) {
         let events = environment.events.clone();
-        let process = process::name(&environment);
+        let process = process::name(&environment, self.node.spec.is_existing());
         self.node.start(environment, process, move |id| events.lost(id, LossReason::Gone));
     }
 

@@ -64,7 +64,7 @@ impl Setup<'_> {
     fn fails_over(&self) -> bool {
         match &self.spec.topology {
             Topology::Endpoints(endpoints) => endpoints.len() > 1,
-            Topology::Client(_) => false,
+            Topology::Client(_) | Topology::Existing(_) => false,
             Topology::Sentinel { .. } | Topology::Cluster(_) | Topology::ClusterClient(_) => true,
         }
     }
@@ -119,8 +119,9 @@ pub(crate) async fn diagnose_quorum(
                     }
                 }
                 // Give two entries for the same server the same run id, so that `cross_node` reports the duplicate.
-                if let (false, Some(primary), Some(server)) =
-                    (node.spec.is_clustered(), examined.primaries.pop(), examined.facts.servers.first_mut())
+                let may_subscribe = !node.spec.is_clustered() && !node.spec.is_existing();
+                if let (true, Some(primary), Some(server)) =
+                    (may_subscribe, examined.primaries.pop(), examined.facts.servers.first_mut())
                     && let Err(error) =
                         with_admin_timeout(node, identities.assign(node, primary.connection, &mut server.run_id)).await
                 {
@@ -218,7 +219,8 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
         clock::measure(connection),
         rights::check(setup.spec, primary, user),
         access::is_default_user_open(connection),
-        cross_node::addresses(&connection.server),
+        // An existing connection doesn't reveal its address.
+        async { if setup.spec.is_existing() { Vec::new() } else { cross_node::addresses(&connection.server).await } },
     );
     let (server_info, clock, is_default_user_open) = (server_info?, clock?, is_default_user_open?);
     let mut findings = server_info.refused_checks(setup.role);
@@ -227,7 +229,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(cluster::check_shard(setup.spec, connection).await?);
     findings.extend(rights?);
     findings.extend(memory::check(&server_info));
-    findings.extend(keys::check(setup, &server_info));
+    findings.extend(keys::check(setup, primary.database, &server_info));
     findings.extend(persistence::check(setup, &server_info));
     findings.extend(replication::check(setup, &server_info));
     findings.extend(takeover::writable_replica(&server_info).filter(|_| setup.fails_over() && setup.replicas() == 0));

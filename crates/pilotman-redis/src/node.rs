@@ -27,6 +27,7 @@ mod confirm;
 mod connect;
 mod connector;
 mod dispatch;
+mod existing;
 mod health;
 mod loan;
 mod router;
@@ -38,6 +39,7 @@ mod survey;
 use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
 use dispatch::Dispatcher;
+pub(crate) use existing::Forwarder;
 use health::Health;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
@@ -127,6 +129,11 @@ struct Session {
 enum Conn {
     SingleServer(Dispatcher),
     Cluster(Cluster),
+    Existing {
+        forwarder: Forwarder,
+        /// The last argument of each script, if the scripts check which server they run on.
+        expected_server: Option<String>,
+    },
 }
 
 /// The answer of a script.
@@ -138,9 +145,25 @@ pub(crate) struct Answer {
     pub(crate) live: Arc<Live>,
 }
 
+/// A connection to a single server.
+trait Exchange: Sync {
+    /// Whether the backend opened the connection, and so may change its state.
+    const IS_OURS: bool;
+
+    fn request(&self, cmd: &Cmd) -> impl Future<Output = RedisResult<Value>> + Send;
+}
+
+impl Exchange for MultiplexedConnection {
+    const IS_OURS: bool = true;
+
+    async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
+        self.clone().send_packed_command(cmd).await
+    }
+}
+
 /// Sends one command. The driver returns server errors as values, so this function turns them into `Err`.
-async fn exchange(connection: &MultiplexedConnection, cmd: &Cmd) -> RedisResult<Value> {
-    connection.clone().send_packed_command(cmd).await?.extract_error()
+async fn exchange(connection: &impl Exchange, cmd: &Cmd) -> RedisResult<Value> {
+    connection.request(cmd).await?.extract_error()
 }
 
 fn closed_error() -> Error {
@@ -161,7 +184,19 @@ impl Live {
             }
             // Boxed to keep the future small in the single-server case.
             Conn::Cluster(cluster) => Box::pin(cluster.send(slot, cmd)).await,
+            Conn::Existing { forwarder, .. } => {
+                let answer = exchange(forwarder, cmd).await;
+                // The connection's own response timeout is no reply.
+                if !answer.as_ref().is_err_and(RedisError::is_timeout) {
+                    self.silence.record_reply();
+                }
+                answer
+            }
         }
+    }
+
+    fn expected_server(&self) -> Option<&str> {
+        if let Conn::Existing { expected_server, .. } = &self.conn { expected_server.as_deref() } else { None }
     }
 }
 
@@ -385,7 +420,8 @@ impl Node {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<Answer> {
-        let build = |name: &str, script: &str| {
+        let script = self.variant_of(script);
+        let build = |name: &str, script: &str, live: &Live| {
             let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 512);
             cmd.arg(name).arg(script).arg(keys.len());
             for key in keys {
@@ -394,9 +430,9 @@ impl Node {
             for argument in arguments {
                 cmd.arg(*argument);
             }
+            cmd.arg(live.expected_server());
             cmd
         };
-        let cmd = build("EVALSHA", &script.hash);
         let mut repeated = false;
         let mut retries_left = 1;
         let retry_until = self.spec.is_clustered().then(|| self.now().after(RETRY_LIMIT));
@@ -404,6 +440,7 @@ impl Node {
             // If this is a retry, the earlier request may have been executed.
             let live =
                 self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
+            let cmd = build("EVALSHA", &script.hash, &live);
             let mut result = self.send(&live, slot, &cmd, batch).await;
             if result.as_ref().is_err_and(batch::is_refusal) {
                 result = Box::pin(self.send(&live, slot, &cmd, None)).await;
@@ -412,7 +449,7 @@ impl Node {
                 && failure::code(error) == Some("NOSCRIPT")
             {
                 tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body), None)).await;
+                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body, &live), None)).await;
             }
             let error = match result {
                 Ok(value) => {
@@ -439,7 +476,7 @@ impl Node {
                 continue;
             }
             let broken = failure::is_broken(&error);
-            if broken || failure::is_misdirected(&error) {
+            if broken || failure::is_misdirected(&error) || existing::is_other_server(&error) {
                 self.drop_connection(&live, &error);
                 if retries_left > 0 && (script.repeatable || !broken) {
                     retries_left -= 1;
@@ -450,6 +487,11 @@ impl Node {
             let error = failure::failed(error);
             return Err(if repeated { error.may_have_taken_effect() } else { error });
         }
+    }
+
+    /// Returns the form of a script that this node runs.
+    fn variant_of<'a>(&self, script: &'a Script) -> &'a Script {
+        if self.spec.checks_server() { script.with_server_check() } else { script }
     }
 
     fn drop_connection(&self, live: &Live, error: &RedisError) {

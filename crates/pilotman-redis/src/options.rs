@@ -12,6 +12,12 @@ use redis::ConnectionAddr;
 use crate::incident::Incident;
 use crate::keys::KeyFormat;
 
+mod address;
+mod existing;
+
+use address::parse_all;
+pub(crate) use existing::Existing;
+
 /// The default time limit for connecting.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of a client name.
@@ -31,6 +37,7 @@ pub(crate) enum Topology {
     Cluster(Vec<ConnectionAddr>),
     Client(Box<redis::Client>),
     ClusterClient(Box<redis::cluster::ClusterClient>),
+    Existing(Existing),
 }
 
 /// One Redis or Valkey deployment: a server, a primary with its replicas, or a cluster. It has one vote in a quorum.
@@ -380,6 +387,9 @@ impl RedisNode {
             return Err(Error::misconfigured("a response timeout of zero would never get an answer"));
         }
         FreeTurns::with_share(self.leave_free)?;
+        if let Some(existing) = self.existing() {
+            return existing.check(self);
+        }
         let clustered = self.is_clustered();
         if clustered && self.database.is_some_and(|number| number != 0) {
             return Err(Error::misconfigured("a Redis Cluster has database 0 only"));
@@ -423,6 +433,7 @@ impl RedisNode {
             Topology::Cluster(nodes) => format!("cluster {}", first(nodes)),
             Topology::Client(client) => client.get_connection_info().addr().to_string(),
             Topology::ClusterClient(_) => "cluster of a client".to_owned(),
+            Topology::Existing(existing) => existing.label(),
         }
     }
 
@@ -438,14 +449,15 @@ impl RedisNode {
             Topology::Sentinel { sentinels, service, .. } => format!("{service}@{}", all(sentinels)),
             Topology::Cluster(nodes) => format!("cluster@{}", all(nodes)),
             Topology::Client(client) => client.get_connection_info().addr().to_string().to_lowercase(),
-            // The client doesn't expose its addresses.
-            Topology::ClusterClient(_) => "cluster of a client".to_owned(),
+            // These don't expose their addresses.
+            Topology::ClusterClient(_) | Topology::Existing(_) => self.label(),
         }
     }
 
     /// Returns whether the addresses show that both nodes are the same server or set of servers.
     pub(crate) fn has_same_address(&self, other: &Self) -> bool {
-        let has_known_address = |node: &Self| !matches!(node.topology, Topology::ClusterClient(_));
+        let has_known_address =
+            |node: &Self| !matches!(node.topology, Topology::ClusterClient(_) | Topology::Existing(_));
         has_known_address(self) && has_known_address(other) && self.canonical_address() == other.canonical_address()
     }
 
@@ -465,6 +477,7 @@ impl fmt::Debug for RedisNode {
             Topology::Cluster(nodes) => shown.field("cluster", &format_addresses(nodes)),
             Topology::Client(client) => shown.field("client", &client.get_connection_info().addr().to_string()),
             Topology::ClusterClient(_) => shown.field("cluster", &"caller-supplied cluster client"),
+            Topology::Existing(_) => shown.field("connection", &"caller-supplied connection"),
         };
         shown
             .field("username", &self.username)
@@ -485,90 +498,9 @@ fn format_addresses(addresses: &[ConnectionAddr]) -> Vec<String> {
     addresses.iter().map(ToString::to_string).collect()
 }
 
-fn parse_all(
-    addresses: impl IntoIterator<Item = impl AsRef<str>>,
-    default_port: u16,
-    noun: &str,
-) -> Result<Vec<ConnectionAddr>> {
-    let mut parsed: Vec<ConnectionAddr> = Vec::new();
-    for address in addresses {
-        let one = parse_address(address.as_ref(), default_port)?;
-        if parsed.contains(&one) {
-            return Err(Error::misconfigured(format!("the {noun} {one} is given twice")));
-        }
-        parsed.push(one);
-    }
-    match parsed.is_empty() {
-        true => Err(Error::misconfigured(format!("no {noun} is given")).with_advice("name one, as in 127.0.0.1:6379")),
-        false => Ok(parsed),
-    }
-}
-
-fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
-    // Don't quote an invalid address: it may be a misplaced password.
-    let refuse = |why: &str| {
-        Err(Error::misconfigured(format!("this Redis address {why}"))
-            .with_advice("write host:port, a host, or the full path of a Unix socket"))
-    };
-    if text.starts_with('/') {
-        return match cfg!(unix) {
-            true => Ok(ConnectionAddr::Unix(text.into())),
-            false => refuse("is the path of a Unix socket, which this system doesn't have"),
-        };
-    }
-    let (host, port) = match text.strip_prefix('[') {
-        Some(rest) => match rest.split_once(']') {
-            Some((_, port)) if !port.is_empty() && !port.starts_with(':') => {
-                return refuse("has no colon before its port");
-            }
-            Some((host, port)) if host.parse::<std::net::Ipv6Addr>().is_ok() => (host, port.strip_prefix(':')),
-            _ => return refuse("has a bracket but no IPv6 address in it"),
-        },
-        None => match text.split_once(':') {
-            Some((_, port)) if port.contains(':') => {
-                return refuse("has too many colons; put an IPv6 address in brackets");
-            }
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        },
-    };
-    let is_host_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '.' | '_' | ':' | '%');
-    if host.is_empty() || !host.chars().all(is_host_char) {
-        return refuse("has no host, or a host with invalid characters");
-    }
-    match port.map_or(Ok(default_port), str::parse) {
-        Ok(port) if port > 0 => Ok(ConnectionAddr::Tcp(host.to_owned(), port)),
-        _ => refuse("has a port that is not a number from 1 to 65535"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn address(text: &str) -> Result<String> {
-        parse_address(text, 6379).map(|address| address.to_string())
-    }
-
-    #[test]
-    fn addresses_are_read_as_people_write_them() {
-        for (text, read) in [
-            ("127.0.0.1:6380", "127.0.0.1:6380"),
-            ("localhost", "localhost:6379"),
-            ("redis-1.example.com:1", "redis-1.example.com:1"),
-            ("[::1]:7000", "::1:7000"),
-            ("[::1]", "::1:6379"),
-            ("/run/redis.sock", "/run/redis.sock"),
-        ] {
-            assert_eq!(address(text).unwrap(), read);
-        }
-        for bad in
-            ["", ":6379", "host:", "host:0", "host:70000", "a b", "::1", "[::1", "[::1]1", "[x]:1", "user:pass@host:1"]
-        {
-            let error = address(bad).unwrap_err().to_string();
-            assert!(!error.contains("pass@"), "{error}");
-        }
-    }
 
     #[test]
     fn contradictions_are_refused_before_anything_is_connected() {

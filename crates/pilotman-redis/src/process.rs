@@ -7,11 +7,20 @@ use pilotman_core::random::{Random, SystemRandom};
 /// Labels are ASCII, so they never contain this character themselves.
 const PIPE_SUBSTITUTE: &str = "\u{a6}";
 
+/// Ends the name of a process that gets no notifications. The scripts reserve a lock for its waiters, which poll.
+const POLLS_SUFFIX: &str = "-polls";
+
 /// Returns a unique, readable name: `<host>:<process id>:<random>`. Labels are appended to the host, so that older
 /// pilotman versions display them too.
-pub(crate) fn name(environment: &Environment) -> String {
+pub(crate) fn name(environment: &Environment, polls: bool) -> String {
     let host = environment.labelled(&host_name(), usize::MAX).replace('|', PIPE_SUBSTITUTE);
-    format!("{host}:{}:{:016x}", std::process::id(), SystemRandom::new().next())
+    let suffix = if polls { POLLS_SUFFIX } else { "" };
+    format!("{host}:{}:{:016x}{suffix}", std::process::id(), SystemRandom::new().next())
+}
+
+/// Returns whether the waiters of this process poll.
+pub(crate) fn polls(name: &str) -> bool {
+    name.ends_with(POLLS_SUFFIX)
 }
 
 /// Returns the name for display, without its random part.

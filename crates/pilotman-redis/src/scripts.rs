@@ -1,7 +1,7 @@
 //! The atomic server-side scripts. Each is a `.lua` file in `scripts/`, with its helper code prepended.
 
 use std::ops::Deref;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 /// One script and the hash by which a server knows it.
 #[derive(Debug)]
@@ -13,6 +13,8 @@ pub(crate) struct Script {
     pub(crate) repeatable: bool,
     /// The script that runs several calls of this one at once, if any.
     pub(crate) batch: Option<&'static BatchScript>,
+    /// The result of [`Self::with_server_check`].
+    pub(crate) checked: OnceLock<Box<Self>>,
 }
 
 /// A script that runs requests for several locks; see `batch.lua`.
@@ -36,7 +38,15 @@ impl Script {
     pub(crate) fn new(name: &'static str, parts: &[&str]) -> Self {
         let body = parts.concat();
         let hash = redis::Script::new(&body).get_hash().to_owned();
-        Self { name, body, hash, repeatable: true, batch: None }
+        Self { name, body, hash, repeatable: true, batch: None, checked: OnceLock::new() }
+    }
+
+    /// Returns this script, preceded by `check_server.lua`.
+    pub(crate) fn with_server_check(&self) -> &Self {
+        self.checked.get_or_init(|| {
+            let checked = Self::new(self.name, &[include_str!("scripts/check_server.lua"), &self.body]);
+            Box::new(Self { repeatable: self.repeatable, ..checked })
+        })
     }
 
     /// Adds a batch script with the fast path `run_all`. `keys` and `arguments` have one letter per position: `n` if

@@ -12,6 +12,7 @@ use pilotman_core::{Error, Result};
 
 use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, grant_deadline};
 use crate::node::{Live, Node};
+use crate::process;
 
 /// The time limit for one request, unless a sixth of the lease is shorter.
 pub(crate) const REQUEST_TIMEOUT: Duration = OPERATION_LIMIT;
@@ -28,6 +29,26 @@ pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(25);
 pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
 /// How long waiters leave a free lock to programs that don't use our queue, once such a program has been seen.
 pub(crate) const FOREIGN_HEAD_START: Duration = Duration::from_millis(15);
+
+/// Paces a waiter that keeps its place in the queue but gets no notifications.
+#[derive(Default)]
+pub(crate) struct QueuePoll {
+    pause: Duration,
+    position: u64,
+}
+
+impl QueuePoll {
+    /// Returns the pause before the next request, or [`Duration::MAX`] if this process gets notifications. The pause
+    /// grows only while the queue stands still, because a lock that is reserved for this waiter stays unused until then.
+    pub(crate) fn next(&mut self, node: &Node, position: u64, longest: Duration) -> Duration {
+        if !process::polls(node.process()) {
+            return Duration::MAX;
+        }
+        let has_moved = position < std::mem::replace(&mut self.position, position);
+        self.pause = next_pause(node.random(), if has_moved { POLL_FIRST } else { self.pause }, POLL_FIRST, longest);
+        self.pause
+    }
+}
 
 /// The reason why a waiter woke up.
 enum WakeReason {
@@ -48,6 +69,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     // While requests fail: when the first of them was sent, and the pause before the next retry.
     let mut outage: Option<(Time, Duration)> = None;
     let mut has_seen_foreign = false;
+    let mut queue_poll = QueuePoll::default();
     // Whether a queue entry or a hold may exist on the server.
     let mut may_have_state = false;
     loop {
@@ -72,7 +94,8 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 } else {
                     poll_interval = POLL_FIRST.min(longest_poll);
                     let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
-                    let refresh = sent.after((entry.initial_lease / 3).min(REFRESH_INTERVAL));
+                    let pause = queue_poll.next(node, position, longest_poll);
+                    let refresh = sent.after((entry.initial_lease / 3).min(REFRESH_INTERVAL).min(pause));
                     left.map_or(refresh, |left| refresh.min(clock.now().after(left + EXPIRY_DELAY + stagger)))
                 };
                 let last_reply = LastReply { sent, ticket, has_seen_foreign };

@@ -1,6 +1,7 @@
 //! Runs the conformance suite on each topology. The single-node and three-node quorum topologies run in both test
 //! tiers, the others only in the full tier.
 
+mod existing;
 mod quorum;
 mod suite;
 
@@ -14,8 +15,10 @@ use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::redis::{LOCKER, LOCKER_PASSWORD, SERVICE};
 
 fn main() -> std::process::ExitCode {
+    let three_nodes =
+        quorum::QuorumConfig { name: "", nodes: 3, down: 0, sentinel: false, dotnet_rw: false, node: suite::endpoint };
     let quorum = |name, nodes, down, sentinel| {
-        quorum::fixture(quorum::QuorumConfig { name, nodes, down, sentinel, dotnet_rw: false })
+        quorum::fixture(quorum::QuorumConfig { name, nodes, down, sentinel, ..three_nodes })
     };
     let both_tiers = [suite::single_node("redis"), quorum("redlock-3", 3, 0, false)];
     let full_tier = [
@@ -32,13 +35,10 @@ fn main() -> std::process::ExitCode {
         quorum("redlock-5-down-1", 5, 1, false),
         quorum("redlock-5-down-2", 5, 2, false),
         quorum("redlock-sentinel", 3, 0, true),
-        quorum::fixture(quorum::QuorumConfig {
-            name: "redlock-dotnet",
-            nodes: 3,
-            down: 0,
-            sentinel: false,
-            dotnet_rw: true,
-        }),
+        quorum::fixture(quorum::QuorumConfig { name: "redlock-dotnet", dotnet_rw: true, ..three_nodes }),
+        suite::single_node_with("redis-manager", "redis", existing::manager),
+        suite::single_node_with("redis-multiplexed", "redis", existing::multiplexed),
+        quorum::fixture(quorum::QuorumConfig { name: "redlock-manager", node: existing::manager, ..three_nodes }),
     ];
     let full_tier = full_tier.into_iter().flatten().map(|under_test| under_test.async_only().full_tier_only());
     pilotman_conformance::main_all(both_tiers.into_iter().flatten().chain(full_tier).collect::<Vec<UnderTest>>())

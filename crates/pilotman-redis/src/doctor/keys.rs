@@ -4,20 +4,15 @@ use pilotman_core::backend::Finding;
 
 use super::Setup;
 use super::server_info::ServerInfo;
-use crate::options::Topology;
 
 /// The number of our permanent keys: the token counter, the flush marker and the membership record.
 const OWN_PERMANENT_KEYS: u64 = 3;
 
-pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
+pub(super) fn check(setup: Setup<'_>, database: i64, server_info: &ServerInfo) -> Option<Finding> {
     // Skip clusters: each slot has its own permanent counter there, so the number of our keys is unknown.
     if setup.spec.key_format.to_string() != "{}" || setup.spec.is_clustered() {
         return None;
     }
-    let database = match &setup.spec.topology {
-        Topology::Client(client) => client.get_connection_info().redis_settings().db(),
-        _ => setup.spec.database.unwrap_or(0),
-    };
     let database = server_info.info(&format!("db{database}"))?;
     let number = |name: &str| {
         let field = database.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
@@ -48,7 +43,12 @@ mod tests {
         let prefixed = unprefixed.clone().key_format("app:{}").unwrap();
         let database_3 = unprefixed.clone().database(3);
         let warns = |spec: &RedisNode, keyspace: &str| {
-            check(Setup { spec, role: Role::Single }, &ServerInfo::from_parts(keyspace, &[])).is_some()
+            check(
+                Setup { spec, role: Role::Single },
+                spec.database.unwrap_or(0),
+                &ServerInfo::from_parts(keyspace, &[]),
+            )
+            .is_some()
         };
         assert!(warns(&unprefixed, "db0:keys=10,expires=2,avg_ttl=5"));
         assert!(!warns(&unprefixed, "db0:keys=10,expires=8,avg_ttl=5"));

@@ -112,6 +112,9 @@ const DOTNET_RW: &[RequiredCommand] = &[
     with_side_effect(for_locking(&["SADD", KEY, "m"])),
 ];
 
+/// The additional command of a quorum node on an existing connection.
+const SERVER_CHECK: &[RequiredCommand] = &[for_locking(&["INFO", "server"])];
+
 /// Commands with subcommands.
 const CONTAINER_COMMANDS: [&str; 4] = ["CLIENT", "CLUSTER", "PUBSUB", "SCRIPT"];
 
@@ -120,6 +123,13 @@ fn needs(spec: &RedisNode) -> Vec<RequiredCommand> {
     needs.extend(if spec.is_clustered() { IN_CLUSTER } else { OUTSIDE_CLUSTER });
     if spec.dotnet_rw {
         needs.extend(DOTNET_RW);
+    }
+    if spec.is_existing() {
+        // Locks never send these there, and trying them would change the program's connection.
+        needs.retain(|need| !["SUBSCRIBE", "CLIENT"].contains(&need.words[0]));
+    }
+    if spec.checks_server() {
+        needs.extend(SERVER_CHECK);
     }
     match spec.confirm {
         Some(confirm) if confirm.on_disk => needs.push(for_locking(&["WAITAOF", "0", "0", "1"])),
@@ -325,8 +335,13 @@ mod tests {
 
     #[test]
     fn every_command_of_the_scripts_is_checked() {
-        let known: Vec<&str> =
-            COMMON_COMMANDS.iter().chain(OUTSIDE_CLUSTER).chain(DOTNET_RW).map(|need| need.words[0]).collect();
+        let known: Vec<&str> = COMMON_COMMANDS
+            .iter()
+            .chain(OUTSIDE_CLUSTER)
+            .chain(DOTNET_RW)
+            .chain(SERVER_CHECK)
+            .map(|need| need.words[0])
+            .collect();
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/scripts");
         let mut folders = vec![sources];
         let mut calls = 0;

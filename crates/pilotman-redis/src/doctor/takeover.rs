@@ -32,7 +32,8 @@ async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Fin
     let replicas = replication::addresses(|field| info.get(field).map(String::as_str));
     let Ok(Some(primary_offset)) = with_admin_timeout(node, clock::measure(primary)).await else { return Vec::new() };
     // The login of an existing client is not sent to replicas.
-    let sends_login = !matches!(node.spec.topology, Topology::Client(_) | Topology::ClusterClient(_));
+    let sends_login =
+        !matches!(node.spec.topology, Topology::Client(_) | Topology::ClusterClient(_) | Topology::Existing(_));
     let checks = replicas.into_iter().map(|(host, port)| async move {
         let server = format!("{host}:{port}");
         let measured = async {

@@ -19,7 +19,7 @@ use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
 use super::loan::Lender;
 use super::silence::Silence;
-use super::{Conn, Live, Node, Session, exchange, lock, sentinel};
+use super::{Conn, Exchange, Live, Node, Session, exchange, lock, sentinel};
 use crate::failure::{code, connect_error, failed};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
@@ -50,6 +50,7 @@ impl Node {
         let work = async {
             match &self.spec.topology {
                 Topology::Cluster(_) | Topology::ClusterClient(_) => self.connect_cluster().await,
+                Topology::Existing(existing) => self.adopt(existing).await,
                 _ => self.set_up(self.find().await?).await,
             }
         };
@@ -63,6 +64,7 @@ impl Node {
             Topology::Endpoints(endpoints) => self.find_primary(endpoints.clone()).await,
             Topology::Client(client) => self.check_role(self.connect_via(Connector::for_client(client)).await?),
             Topology::Cluster(_) | Topology::ClusterClient(_) => unreachable!("a cluster has many primaries"),
+            Topology::Existing(_) => unreachable!("the program opens an existing connection"),
         }
     }
 
@@ -148,17 +150,12 @@ impl Node {
     async fn set_up(self: &Arc<Self>, reached: NewConnection) -> Result<Arc<Live>> {
         let run_id = reached.run_id().to_owned();
         let NewConnection { connection, lender, server, identity, generation, connector } = reached;
-        let loads = join_all(self.scripts.iter().map(|script| async {
-            // If this fails, the script is loaded on first use.
-            let loaded = exchange(&connection, redis::cmd("SCRIPT").arg("LOAD").arg(&script.body)).await;
-            loaded.inspect_err(|error| tracing::debug!(%error, script = script.name, "can't preload a script"))
-        }));
-        let ((), subscribed, (), session, loaded) = tokio::join!(
+        let ((), subscribed, (), session, has_loaded_all) = tokio::join!(
             set_name(&connection, &self.spec),
             self.subscribe(&connection),
             self.kill_previous_connection(&connection, &run_id),
             identify_session(&connection, &run_id),
-            loads
+            self.load_scripts(&connection)
         );
         *lock(&self.last_session) = session;
         let is_subscribed = match subscribed {
@@ -186,12 +183,21 @@ impl Node {
             generation,
             channels: Mutex::default(),
             needs_subscription: AtomicBool::new(!is_subscribed),
-            accepts_scripts: loaded.iter().all(Result::is_ok)
-                && identity.is_none_or(|identity| identity.mode != "cluster"),
+            accepts_scripts: has_loaded_all && identity.is_none_or(|identity| identity.mode != "cluster"),
             confirmer,
             last_check: AtomicU64::new(self.now().as_nanos()),
             silence,
         }))
+    }
+
+    /// Preloads the scripts, and returns whether the server has loaded all. Any other is loaded on first use.
+    pub(super) async fn load_scripts(&self, connection: &impl Exchange) -> bool {
+        let loads = join_all(self.scripts.iter().map(|script| async move {
+            let body = &self.variant_of(script).body;
+            let loaded = exchange(connection, redis::cmd("SCRIPT").arg("LOAD").arg(body)).await;
+            loaded.inspect_err(|error| tracing::debug!(%error, script = script.name, "can't preload a script"))
+        }));
+        loads.await.iter().all(Result::is_ok)
     }
 
     /// Subscribes to this process's notifications on a single server.

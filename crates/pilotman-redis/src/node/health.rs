@@ -6,10 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
-use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Value};
 
-use super::{CHECK_INTERVAL, Conn, Live, Node, Notice, exchange, lock};
+use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, Notice, exchange, lock};
 use crate::failure;
 use crate::incident::{Incident, IncidentKind};
 
@@ -27,6 +26,13 @@ pub(super) struct ServerIdentity {
     pub(super) primary: bool,
     /// `standalone`, `sentinel` or `cluster`.
     pub(super) mode: String,
+}
+
+impl ServerIdentity {
+    /// Returns the identity in the format of `check_server.lua`.
+    pub(super) fn for_scripts(&self) -> String {
+        format!("{}|{}", self.run_id, self.previous_replication_id)
+    }
 }
 
 /// Earlier observations of the server.
@@ -51,8 +57,9 @@ struct Reading {
     received: Time,
 }
 
-/// Queries a server's identity. If the user isn't allowed to run `INFO`, the identity has only the role and the mode.
-pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<Option<ServerIdentity>> {
+/// Queries a server's identity. If the user isn't allowed to run `INFO`, the identity has only the role and the mode,
+/// or is unknown.
+pub(super) async fn identify<C: Exchange>(connection: &C) -> RedisResult<Option<ServerIdentity>> {
     let section = |name: &str| {
         let mut cmd = redis::cmd("INFO");
         cmd.arg(name);
@@ -62,6 +69,9 @@ pub(super) async fn identify(connection: &MultiplexedConnection) -> RedisResult<
     let (server, replication) = match (server, replication) {
         (Err(error), _) | (_, Err(error)) if matches!(failure::code(&error), Some("NOPERM" | "NOCOMMAND")) => {
             tracing::debug!(%error, "can't ask this server about restarts and promotions");
+            if !C::IS_OURS {
+                return Ok(None);
+            }
             // Redis 6.0 requires the protocol version.
             return Ok(exchange(connection, redis::cmd("HELLO").arg(3)).await.ok().map(parse_hello));
         }
@@ -162,7 +172,7 @@ impl Node {
     }
 
     /// Creates the marker key that reveals a flush, or reads the existing one.
-    pub(super) async fn ensure_flush_marker(&self, connection: &MultiplexedConnection) {
+    pub(super) async fn ensure_flush_marker(&self, connection: &impl Exchange) {
         let key = format!("{}mark", self.spec.key_format.internal_prefix());
         let (mut set, mut get) = (redis::cmd("SET"), redis::cmd("GET"));
         set.arg(&key).arg(format!("{:016x}", self.random())).arg("NX");
@@ -180,7 +190,9 @@ impl Node {
 
     /// Starts a health check if one is due.
     pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
-        let Conn::SingleServer(dispatcher) = &live.conn else { return };
+        if matches!(live.conn, Conn::Cluster(_)) {
+            return;
+        }
         let now = self.now();
         let last_check = live.last_check.load(Ordering::Relaxed);
         if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
@@ -192,15 +204,22 @@ impl Node {
             return;
         }
         self.health_checked.notify_one();
-        let (node, live, connection) = (self.clone(), live.clone(), dispatcher.connection.clone());
+        let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
-            if tokio::time::timeout(CHECK_INTERVAL, node.check_health(&live, &connection)).await.is_err() {
+            let check = async {
+                match &live.conn {
+                    Conn::SingleServer(dispatcher) => node.check_health(&live, &dispatcher.connection).await,
+                    Conn::Existing { forwarder, .. } => node.check_health(&live, forwarder).await,
+                    Conn::Cluster(_) => {}
+                }
+            };
+            if tokio::time::timeout(CHECK_INTERVAL, check).await.is_err() {
                 tracing::debug!(server = live.server, "a health check timed out");
             }
         });
     }
 
-    async fn check_health(self: &Arc<Self>, live: &Live, connection: &MultiplexedConnection) {
+    async fn check_health(self: &Arc<Self>, live: &Live, connection: &impl Exchange) {
         let mut get = redis::cmd("GET");
         get.arg(format!("{}mark", self.spec.key_format.internal_prefix()));
         let time_cmd = redis::cmd("TIME");
@@ -225,7 +244,10 @@ impl Node {
                 return;
             }
         }
-        if live.needs_subscription.load(Ordering::Relaxed) && self.subscribe(connection).await.is_ok() {
+        if let Conn::SingleServer(dispatcher) = &live.conn
+            && live.needs_subscription.load(Ordering::Relaxed)
+            && self.subscribe(&dispatcher.connection).await.is_ok()
+        {
             live.needs_subscription.store(false, Ordering::Relaxed);
         }
         let was_flushed = match (&lock(&self.health.0).marker, &marker) {
@@ -266,7 +288,7 @@ impl Node {
     /// Compares the clock of the currently connected server with ours.
     pub(crate) fn read_current_clock(&self, parts: &[Value], sent: Time) {
         let Some(live) = self.current() else { return };
-        if matches!(live.conn, Conn::SingleServer(_)) {
+        if !matches!(live.conn, Conn::Cluster(_)) {
             self.read_clock(&live.server, parts, sent);
         }
     }

@@ -64,6 +64,9 @@ impl Node {
     /// Probes the connection if it has been silent for too long, and drops it if the probe times out. Silence alone
     /// proves nothing, because cancelled requests cause it too. Call this before each request.
     pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) {
+        if self.spec.existing().is_some_and(|existing| !existing.is_replaceable) {
+            return;
+        }
         // In a cluster, replies from other nodes would mask the silence, so `check_slot` handles that case.
         if self.spec.is_clustered() || !live.silence.record_request(self.now()) {
             return;
@@ -73,8 +76,10 @@ impl Node {
             let ping = redis::cmd("PING");
             match tokio::time::timeout(PROBE_TIMEOUT + 2 * live.silence.round_trip, live.send(0, &ping, None)).await {
                 Ok(Ok(_)) => live.silence.record_reply(),
-                Ok(Err(error)) => tracing::debug!(%error, server = live.server, "a silent connection has ended"),
-                Err(_) => {
+                Ok(Err(error)) if !error.is_timeout() => {
+                    tracing::debug!(%error, server = live.server, "a silent connection has ended")
+                }
+                _ => {
                     tracing::info!(server = live.server, "replacing a silent connection");
                     if node.invalidate(live.generation) {
                         node.report(&live.server, IncidentKind::Disconnected);

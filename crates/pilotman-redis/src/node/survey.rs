@@ -1,5 +1,6 @@
 //! Diagnostic connections to each of a node's servers. They are separate from the lock connection, so probes don't
-//! disturb locks, and work even if the user lacks permission to lock.
+//! disturb locks, and work even if the user lacks permission to lock. A cluster and an existing connection are queried
+//! through the lock connection instead.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use redis::{Cmd, ConnectionAddr, RedisResult, Value};
 use super::cluster::{is_unanswered, slot_probe};
 use super::connect::with_timeout;
 use super::router::Router;
-use super::{Conn, Node, exchange, sentinel};
+use super::{Conn, Forwarder, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
 use crate::options::{RedisNode, Topology};
 
@@ -28,6 +29,7 @@ enum Transport {
     SingleServer(MultiplexedConnection),
     /// The primary that serves this slot, reached through the lock connection.
     Slot(Router, u16),
+    Existing(Forwarder),
 }
 
 /// A server that takes writes.
@@ -37,6 +39,8 @@ pub(crate) struct Primary {
     pub(crate) tls: Option<bool>,
     /// The login. `None` if unknown, as with a user-supplied client.
     pub(crate) login: Option<Login>,
+    /// The number of the database that holds the locks.
+    pub(crate) database: i64,
 }
 
 /// The login of a connection.
@@ -62,6 +66,7 @@ impl ServerConnection {
     pub(crate) async fn ask(&self, cmd: &Cmd) -> RedisResult<Value> {
         match &self.transport {
             Transport::SingleServer(connection) => exchange(connection, cmd).await,
+            Transport::Existing(forwarder) => exchange(forwarder, cmd).await,
             Transport::Slot(connection, slot) => {
                 let route = SingleNodeRoutingInfo::SpecificNode(Route::new(*slot, SlotAddr::Master));
                 connection.route(cmd, RoutingInfo::SingleNode(route)).await
@@ -76,9 +81,16 @@ impl Node {
         if self.spec.is_clustered() {
             return self.primaries_of_cluster().await;
         }
+        if let Some(existing) = self.spec.existing() {
+            let (forwarder, _) = with_timeout(&self.spec, self.spec.connect_timeout, existing.connect()).await?;
+            let database = forwarder.database;
+            let connection = ServerConnection { server: existing.label(), transport: Transport::Existing(forwarder) };
+            return Ok(vec![Primary { connection, tls: None, login: None, database }]);
+        }
         let reached = with_timeout(&self.spec, self.spec.connect_timeout, self.find()).await?;
         let settings = reached.connector.info.redis_settings();
         let primary = Primary {
+            database: settings.db(),
             tls: Some(reached.connector.is_tls()),
             login: Some(Login {
                 user: settings.username().map(str::to_owned),
@@ -109,6 +121,7 @@ impl Node {
                 connection: ServerConnection { server, transport: Transport::Slot(cluster.commands.clone(), slot) },
                 tls: (!is_user_supplied).then_some(self.spec.tls.is_some()),
                 login: (!is_user_supplied).then(|| login.clone()),
+                database: 0,
             })
             .collect())
     }

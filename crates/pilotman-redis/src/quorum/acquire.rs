@@ -27,8 +27,8 @@ use super::{follow_up, release, tokens};
 use crate::lock::{grant_deadline, initial_lease};
 use crate::push::{Mail, Registration};
 use crate::waiting::{
-    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, REFRESH_INTERVAL, RETRY_FIRST, RETRY_LONGEST,
-    WAITER_STAGGER, no_answer, within,
+    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, QueuePoll, REFRESH_INTERVAL, RETRY_FIRST,
+    RETRY_LONGEST, WAITER_STAGGER, no_answer, within,
 };
 
 mod tally;
@@ -88,6 +88,7 @@ struct NodeState {
     clock: Option<(u64, Time)>,
     /// Whether a request may have left a grant or a queue entry on the node.
     touched: bool,
+    poll: QueuePoll,
 }
 
 impl NodeState {
@@ -164,6 +165,7 @@ impl<'a> QuorumAcquire<'a> {
             yields_until: 0,
             clock: None,
             touched: false,
+            poll: QueuePoll::default(),
         };
         let lease = lease(attempt);
         Ok(Self {
@@ -284,7 +286,8 @@ impl<'a> QuorumAcquire<'a> {
                         now.after(left.map_or(self.poll_pause, |left| self.poll_pause.min(left + EXPIRY_DELAY)));
                 } else {
                     let stagger = WAITER_STAGGER * u32::try_from(position).unwrap_or(u32::MAX).min(50);
-                    let regular = sent.after(refresh_interval);
+                    let pause = node.poll.next(&self.quorum.members[index].node, position, longest_poll);
+                    let regular = sent.after(refresh_interval.min(pause));
                     node.next_request =
                         left.map_or(regular, |left| regular.min(now.after(left + EXPIRY_DELAY + stagger)));
                 }

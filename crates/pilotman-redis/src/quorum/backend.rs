@@ -129,6 +129,8 @@ impl Backend for RedlockBackend {
                                       the median of the nodes' clocks goes back by more than the time between two \
                                       grants.";
         capabilities.waiting = Waiting::Queue;
+        capabilities.polls_queue = self.quorum.options.has_existing_connections();
+        capabilities.needs_runtime = self.quorum.options.has_existing_connections();
         capabilities.lease = Some(LeaseBounds::new(
             RedisBackend::SHORTEST_LEASE,
             longest,

@@ -85,7 +85,7 @@ impl Quorum {
 
     pub(super) fn start(self: &Arc<Self>, environment: Environment) {
         self.holds.report_to(environment.events.clone());
-        let process = process::name(&environment);
+        let process = process::name(&environment, self.options.has_existing_connections());
         for (index, member) in self.members.iter().enumerate() {
             let holds = self.holds.clone();
             member.node.start(environment.clone(), process.clone(), move |id| holds.on_force_release(index, id));
@@ -179,6 +179,9 @@ impl Quorum {
                 member.set_disconnected_at(None);
             }
             Notice::Incident(Disconnected) => member.set_disconnected_at(Some(self.now())),
+            // An existing connection doesn't reveal when it ended, so the quarantine may be long over. The node grants
+            // nothing until its membership record has the new run id, and that record has the right quarantine.
+            Notice::Incident(Restarted) if member.node.spec.is_existing() => {}
             Notice::Incident(incident) => {
                 if matches!(incident, ClockStepped { .. }) {
                     member.forget_clock();
@@ -413,7 +416,7 @@ pub(super) fn no_quorum(votes: Votes) -> Error {
     let is_misconfigured = rules_out_quorum(|error| error.kind() == ErrorKind::Misconfigured);
     let kind = if is_misconfigured { ErrorKind::Misconfigured } else { ErrorKind::NoQuorum };
     // A misconfiguration can be retryable too: a rejected password may be in the middle of a rotation.
-    let is_retryable = !is_misconfigured || !rules_out_quorum(|error| !error.is_retryable());
+    let is_retryable = !rules_out_quorum(|error| !error.is_retryable());
     let advice = match is_quarantined {
         true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",
         false => "check the nodes that failed",

@@ -8,7 +8,7 @@ use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
 
 use super::status::QuorumStatus;
-use crate::options::RedisNode;
+use crate::options::{RedisNode, Topology};
 
 /// The default for [`Redlock::longest_lease`].
 const LONGEST_LEASE: Duration = Duration::from_secs(60);
@@ -49,8 +49,14 @@ impl Redlock {
     /// Creates a quorum in which each node has one vote. A node is a server, a primary with replicas, or a cluster.
     /// Each keeps its own credentials, database, key format and timeouts.
     pub fn new(nodes: impl IntoIterator<Item = RedisNode>) -> Self {
+        let mut nodes: Vec<_> = nodes.into_iter().collect();
+        for (index, node) in nodes.iter_mut().enumerate() {
+            if let Topology::Existing(existing) = &mut node.topology {
+                existing.position = Some(index + 1);
+            }
+        }
         Self {
-            nodes: nodes.into_iter().collect(),
+            nodes,
             name: None,
             longest_lease: LONGEST_LEASE,
             quarantine: true,
@@ -62,7 +68,8 @@ impl Redlock {
 
     /// Names the node set. All programs that use the nodes must use the same name. While a node is in use, it rejects
     /// clients that are configured with a different node set. Otherwise two clients could each get a majority of their
-    /// own set. Default: a hash of the addresses as written, regardless of their order.
+    /// own set. Default: a hash of the addresses as written, regardless of their order. Existing connections have no
+    /// addresses, so they need a name.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -154,6 +161,10 @@ impl Redlock {
                     .with_advice("one server would have two votes; name each node once"));
             }
         }
+        if self.has_existing_connections() && self.name.is_none() {
+            return Err(Error::misconfigured("a quorum of existing connections needs a name")
+                .with_advice("set Redlock::name, and the same quorum-name in all programs that use these nodes"));
+        }
         let bounds = crate::RedisBackend::SHORTEST_LEASE..=crate::RedisBackend::LONGEST_LEASE;
         if !bounds.contains(&self.longest_lease) {
             return Err(Error::misconfigured(format!(
@@ -173,6 +184,10 @@ impl Redlock {
             ));
         }
         Ok(())
+    }
+
+    pub(super) fn has_existing_connections(&self) -> bool {
+        self.nodes.iter().any(RedisNode::is_existing)
     }
 
     /// Returns the id of this node set. Each node stores the id in its membership record.

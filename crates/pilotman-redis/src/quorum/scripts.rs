@@ -78,7 +78,8 @@ impl Scripts {
         let non_granting =
             |name, fast, body: &str| Script::new(name, &[fast, "local PROPOSAL = ARGV[1]\n", &library, body]);
         let granting = |name, fast, body| {
-            let parts = [fast, "local PREFIX, PROPOSAL = ARGV[1], ARGV[2]\n", &library, lua!("check_membership"), body];
+            let names = "local PREFIX, PROPOSAL = ARGV[1], ARGV[2]\n";
+            let parts = [lua!("check_run_id"), fast, names, &library, lua!("check_membership"), body];
             // If the request were resent, it could arrive after the release and grant the lock again.
             Script { repeatable: false, ..Script::new(name, &parts) }
         };

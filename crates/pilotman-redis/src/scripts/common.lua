@@ -47,9 +47,20 @@ local function leave(entry)
   return redis.call('ZREM', QUEUE, entry) == 1
 end
 
--- Returns whether a process is subscribed on this server. Call this before publishing a grant. The result of PUBLISH
--- omits a subscriber on a replica, but that process would get the message and believe that it holds the lock.
+-- Returns whether a channel belongs to a process that gets no notifications. Its waiters find a grant by polling.
+local function polls(channel)
+  return string.sub(channel, -6) == '-polls'
+end
+
+-- Sends a message to a waiter. Returns whether the waiter will learn of the change.
+local function notify(publish_command, channel, message)
+  return polls(channel) or redis.call(publish_command, channel, message) > 0
+end
+
+-- Returns whether a process polls or is subscribed on this server. Call this before publishing a grant. The result of
+-- PUBLISH omits a subscriber on a replica, but that process would get the message and believe that it holds the lock.
 local function listens(publish_command, channel)
+  if polls(channel) then return true end
   return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 

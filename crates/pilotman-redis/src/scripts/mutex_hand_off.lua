@@ -28,7 +28,7 @@ local function hand_off(publish_command, count)
     if not entry then return end
     local id, ms, channel, owner = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)$')
     local token = listens(publish_command, channel) and next_token()
-    if token and redis.call(publish_command, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) > 0 then
+    if token and notify(publish_command, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) then
       leave(entry)
       redis.call('SET', LOCK, id .. ':' .. token .. ':' .. count .. ':' .. owner, 'PX', ms)
       return
@@ -46,7 +46,7 @@ local function wake(publish_command)
     local entry, ticket = first_alive(at, now)
     if not entry then return end
     local id, channel = string.match(entry, '^([^|]*)|%d+|(.*)|[^|]*$')
-    if redis.call(publish_command, channel, 'free ' .. id .. ' ' .. ticket) > 0 then return end
+    if notify(publish_command, channel, 'free ' .. id .. ' ' .. ticket) then return end
     at = at + 1
   end
 end

@@ -23,6 +23,8 @@ pub(crate) struct QuorumConfig {
     pub(crate) sentinel: bool,
     /// Whether reader-writer locks use the .NET layout.
     pub(crate) dotnet_rw: bool,
+    /// Returns the options for the node on a port.
+    pub(crate) node: fn(u16) -> RedisNode,
 }
 
 /// Where a run keeps its locks, encoded as `<dot-separated ports>-<random>[@<Sentinel ports>]`.
@@ -57,9 +59,9 @@ impl ServerLocation {
         format!("lock:{}:", self.random)
     }
 
-    fn redlock(&self, down: usize) -> Redlock {
+    fn redlock(&self, down: usize, node: fn(u16) -> RedisNode) -> Redlock {
         let address = |port: &u16| format!("127.0.0.1:{port}");
-        let mut nodes: Vec<_> = self.ports.iter().map(|port| RedisNode::endpoint(address(port)).unwrap()).collect();
+        let mut nodes: Vec<_> = self.ports.iter().copied().map(node).collect();
         if !self.sentinels.is_empty() {
             nodes.push(RedisNode::sentinel(self.sentinels.iter().map(address), SERVICE).unwrap());
         }
@@ -67,7 +69,7 @@ impl ServerLocation {
         let nodes = nodes.into_iter().map(|node| node.key_format(&format).unwrap());
         // Each run has its own membership records, so its nodes are always new. With one of them down, the others
         // would start in quarantine, so turn quarantine off in that case.
-        let redlock = Redlock::new(nodes).quarantine(down == 0).semaphores(down == 0);
+        let redlock = Redlock::new(nodes).name("conformance").quarantine(down == 0).semaphores(down == 0);
         redlock.longest_lease(Duration::from_secs(3600))
     }
 }
@@ -81,12 +83,12 @@ fn closed_port() -> TcpSocket {
 
 /// Returns a quorum fixture, or `None` if its servers are skipped.
 pub(crate) fn fixture(config: QuorumConfig) -> Option<UnderTest> {
-    let QuorumConfig { name, nodes, down, sentinel, dotnet_rw } = config;
+    let QuorumConfig { name, nodes, down, sentinel, dotnet_rw, node } = config;
     if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
         return None;
     }
     let under_test = UnderTest::new(name, move |location| {
-        RedlockBackend::new(ServerLocation::parse(location).redlock(down).dotnet_rw(dotnet_rw))
+        RedlockBackend::new(ServerLocation::parse(location).redlock(down, node).dotnet_rw(dotnet_rw))
             .expect("the options should be valid")
     })
     .each_case(move || {

@@ -14,6 +14,7 @@ mod crashes;
 mod discovery;
 mod doctor;
 mod dotnet;
+mod existing;
 mod failover;
 mod fence;
 mod foreign;

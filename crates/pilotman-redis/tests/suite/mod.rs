@@ -62,16 +62,25 @@ pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest
 /// Returns a single-node fixture. Unlike [`server`]'s fixture, it can also check for leftover keys and end a hold by
 /// deleting its key, as an administrator would.
 pub(crate) fn single_node(server: &'static str) -> Option<UnderTest> {
+    single_node_with(server, server, endpoint)
+}
+
+/// Returns the options for the server on this port.
+pub(crate) fn endpoint(port: u16) -> RedisNode {
+    RedisNode::endpoint(format!("127.0.0.1:{port}")).expect("a valid address")
+}
+
+/// Returns a single-node fixture called `name`, which reaches the server's port through `node`.
+pub(crate) fn single_node_with(name: &str, server: &'static str, node: fn(u16) -> RedisNode) -> Option<UnderTest> {
     if is_skipped(server) {
         return None;
     }
-    let connect = |location: &str| {
+    let connect = move |location: &str| {
         let location = ServerLocation::parse(location);
-        let node = RedisNode::endpoint(&location.addresses()[0]);
-        let node = node.and_then(|node| node.key_format(format!("{}{{}}", location.prefix())));
+        let node = node(location.ports[0]).key_format(format!("{}{{}}", location.prefix()));
         node.and_then(RedisBackend::new).expect("valid options")
     };
-    let under_test = UnderTest::new(server, connect)
+    let under_test = UnderTest::new(name, connect)
         .each_case(move || {
             let port = shared(server).expect(server).ports()[0];
             (format!("{port}-{}@", unique()), Box::new(()) as Box<dyn Any>)

@@ -3,7 +3,8 @@
 //! Comparing run ids would suffice, but the user may lack permission to read them. So each connection also subscribes
 //! to a channel named after its process and node, and then counts the subscribers on the other nodes' channels. If two
 //! connections reach the same server, at least the later one sees the other. All databases of a server share their
-//! channels, and a subscription ends with its connection.
+//! channels, and a subscription ends with its connection. An existing connection must not subscribe, but its run id is
+//! always known.
 
 use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{Error, Result};
@@ -46,7 +47,9 @@ impl Quorum {
         };
         let others: Vec<_> = (0..self.members.len()).filter(|other| *other != index).collect();
         let channels: Vec<_> = others.iter().copied().map(channel).collect();
-        node.command(redis::cmd("SUBSCRIBE").arg(channel(index))).await?;
+        if !node.spec.is_existing() {
+            node.command(redis::cmd("SUBSCRIBE").arg(channel(index))).await?;
+        }
         let counts = node.command(redis::cmd("PUBSUB").arg("NUMSUB").arg(channels)).await?;
         let subscribed = first_subscribed(&counts).ok_or_else(|| unexpected_reply("PUBSUB NUMSUB", &counts))?;
         // Another node is the same server if its channel has a subscriber here. An equal run id counts too, if that

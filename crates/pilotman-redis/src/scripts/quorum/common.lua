@@ -66,9 +66,20 @@ local function leave(entry)
   return redis.call('ZREM', QUEUE, entry) == 1
 end
 
--- Returns whether a process is subscribed on this server. A message can also reach a process through a replica, and
--- PUBLISH doesn't count that. The process would then act on a grant that never happened.
+-- Returns whether a channel belongs to a process that gets no notifications. Its waiters find a grant by polling.
+local function polls(channel)
+  return string.sub(channel, -6) == '-polls'
+end
+
+-- Sends a message to a waiter. Returns whether the waiter will learn of the change.
+local function notify(publish_command, channel, message)
+  return polls(channel) or redis.call(publish_command, channel, message) > 0
+end
+
+-- Returns whether a process polls or is subscribed on this server. A message can also reach a process through a replica,
+-- and PUBLISH doesn't count that. The process would then act on a grant that never happened.
 local function listens(publish_command, channel)
+  if polls(channel) then return true end
   return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
@@ -107,7 +118,7 @@ local function hand_off(publish_command)
     local token = is_listening and next_token()
     local message = token and (is_quarantined(publish_command == 'SPUBLISH') and 'aside ' or 'granted ')
       .. string.match(member, 'pq:%x+') .. ' ' .. place .. ' ' .. token
-    if message and redis.call(publish_command, channel, message) > 0 then
+    if message and notify(publish_command, channel, message) then
       leave(entry)
       grant(member, owner, tonumber(ms), token)
     else
@@ -124,7 +135,7 @@ local function wake(publish_command)
     local entry = first_alive(at)
     if not entry then return end
     local member, channel = parts(entry)
-    if redis.call(publish_command, channel, 'free ' .. string.match(member, 'pq:%x+')) > 0 then return end
+    if notify(publish_command, channel, 'free ' .. string.match(member, 'pq:%x+')) then return end
     at = at + 1
   end
 end

@@ -22,7 +22,8 @@
 -- - changed: the recorded nonce is not the expected one
 -- - other: the node belongs to another set; the second value says for how many more ms
 -- - longer: the client's longest lease exceeds the recorded one
-local set, run, longest, action = ARGV[1], ARGV[2], tonumber(ARGV[3]), ARGV[4]
+-- The run id that ../check_server.lua has just read is newer than the argument if the request was repeated.
+local set, run, longest, action = ARGV[1], ARGV.run_id or ARGV[2], tonumber(ARGV[3]), ARGV[4]
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local record = redis.call('GET', KEYS[1])

@@ -10,6 +10,7 @@ mod cost;
 mod defects;
 mod dotnet;
 mod duplicates;
+mod existing;
 mod faults;
 mod outages;
 mod parity;
