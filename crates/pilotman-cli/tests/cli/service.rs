@@ -1,4 +1,4 @@
-//! Tests jobs under a service manager, and the systemd unit in `docs/deployment.md`.
+//! Tests jobs under a service manager, and the recipes in `docs/deployment.md`.
 
 use std::collections::HashMap;
 use std::process::{Command, Stdio};
@@ -74,8 +74,28 @@ fn watchdog_sigabrt_reaches_job() {
 fn systemd_accepts_the_unit() {
     let scratch = Scratch::new();
     let (_, text) = GUIDE.split_once("```ini\n").unwrap();
-    let text = text.split_once("```").unwrap().0.replace("/usr/bin/pilotman", env!("CARGO_BIN_EXE_pilotman"));
+    let text = text.split_once("```").unwrap().0.replace("/usr/local/bin/pilotman", env!("CARGO_BIN_EXE_pilotman"));
     let unit = scratch.write("nightly.service", &text.replace("/usr/local/bin/backup.sh", "/bin/true"));
     let Ok(output) = Command::new("systemd-analyze").arg("verify").arg(&unit).output() else { return };
     assert!(!err(&output).contains("nightly.service:"), "{output:?}");
+}
+
+/// Runs the pods of one of the guide's CronJobs, whose job exits with these statuses. Returns the pods' statuses.
+fn run_cron_job(retries: u32, statuses: &[i32]) -> Vec<i32> {
+    let (_, recipe) = GUIDE.split_once(&format!("backoffLimit: {retries}\n")).expect("the guide has the recipe");
+    let (_, command) = recipe.split_once("command: [pilotman, ").unwrap();
+    let arguments: Vec<&str> = command.split_once(", backup.sh]").unwrap().0.split(", ").collect();
+    let scratch = Scratch::new();
+    let pod = |status| code(&scratch.run(&[&arguments[..], &["sh", "-c", &format!("exit {status}")]].concat()));
+    statuses.iter().map(pod).collect()
+}
+
+#[test]
+fn cron_job_without_retries_fails_with_its_job_and_skips_a_duplicate() {
+    assert_eq!(run_cron_job(0, &[3, 4]), [3, 0]);
+}
+
+#[test]
+fn cron_job_with_retries_repeats_its_job_until_it_succeeds() {
+    assert_eq!(run_cron_job(3, &[3, 4, 0, 5]), [3, 4, 0, 0]);
 }
