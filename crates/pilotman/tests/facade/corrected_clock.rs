@@ -16,6 +16,13 @@ async fn tick(url: &str, name: &str) -> bool {
     has_run
 }
 
+/// Adds to the time in a record of the form `<token> <revision> <time> <value>`.
+fn dated_ahead(record: &str, by: u128) -> String {
+    let mut fields: Vec<String> = record.split(' ').map(str::to_owned).collect();
+    fields[2] = (fields[2].parse::<u128>().unwrap() + by).to_string();
+    fields.join(" ")
+}
+
 /// Runs the job, then `correct`, which must leave that run dated 8 hours ahead of the server's clock.
 async fn assert_job_recovers(url: &str, name: &str, correct: impl AsyncFnOnce()) {
     assert!(tick(url, name).await);
@@ -69,9 +76,33 @@ async fn zookeeper_job_runs_after_the_clock_was_set_back() {
         let nodes = client.list_children("/pilotman-records").await.unwrap();
         let node = format!("/pilotman-records/{}", nodes.iter().find(|node| node.ends_with(&name)).unwrap());
         let record = String::from_utf8(client.get_data(&node).await.unwrap().0).unwrap();
-        let mut fields: Vec<String> = record.split(' ').map(str::to_owned).collect();
-        fields[2] = (fields[2].parse::<u128>().unwrap() + AHEAD.as_millis()).to_string();
-        client.set_data(&node, fields.join(" ").as_bytes(), None).await.unwrap();
+        client.set_data(&node, dated_ahead(&record, AHEAD.as_millis()).as_bytes(), None).await.unwrap();
     };
     assert_job_recovers(server.url(), &name, correct).await;
+}
+
+#[cfg(feature = "redis")]
+#[tokio::test]
+async fn one_corrected_node_of_a_quorum_does_not_repeat_the_job() {
+    if is_skipped("redis") {
+        return;
+    }
+    let nodes = [(); 3].map(|()| servers::redis::Node::start(&[]).unwrap());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port()));
+    let url = format!("redlock://{}", hosts.join(","));
+    assert!(tick(&url, "job").await);
+    // Change the record, because a step of the clock would also quarantine the node.
+    let key = "pilotman:record:job:{job}";
+    let record = nodes.iter().find_map(|node| node.cli(&["GET", key]).unwrap().text().map(str::to_owned)).unwrap();
+    let store = |node: usize, record: &str| drop(nodes[node].cli(&["SET", key, record]).unwrap());
+    let ahead = dated_ahead(&record, AHEAD.as_micros());
+    store(0, &ahead);
+    store(1, &record);
+    store(2, &record);
+    for _ in 0..10 {
+        assert!(!tick(&url, "job").await);
+    }
+    store(1, &ahead);
+    store(2, &ahead);
+    assert!(tick(&url, "job").await);
 }
