@@ -6,4 +6,5 @@ pub mod conformance;
 pub mod environment;
 pub mod forwarding;
 pub mod locks;
+pub mod v0_1_1;
 pub mod values;

@@ -70,3 +70,8 @@ macro_rules! implements {
         };
     };
 }
+
+/// Like [`future`], for a function whose arguments need not be `Send`.
+pub fn local_future<T>(future: impl Future<Output = T>) {
+    drop(future);
+}

@@ -5,3 +5,4 @@ mod forwarding;
 mod reports;
 mod simulated_time;
 mod traces;
+mod v0_1_1;

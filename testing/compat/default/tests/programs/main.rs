@@ -7,3 +7,4 @@ mod files;
 mod primitives;
 mod provider;
 mod setup;
+mod v0_1_1;

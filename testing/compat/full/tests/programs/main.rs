@@ -4,3 +4,4 @@ mod config;
 mod figures;
 mod servers;
 mod silent;
+mod v0_1_1;

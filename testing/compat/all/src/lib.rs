@@ -1,0 +1,5 @@
+//! Programs that need every feature.
+
+pub mod inference;
+pub mod macros;
+pub mod v0_1_1;
