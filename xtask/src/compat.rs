@@ -1,51 +1,81 @@
-//! `cargo xtask compat`: checks that code and scripts written for the first release still work.
+//! `cargo xtask compat`: checks that code and scripts written for the releases still work.
 
 mod beside_release;
 mod inventory;
+mod release;
+mod semver;
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Also build the first release, and test its binary alongside the current one on every backend.
-    #[arg(long)]
+    /// Run all steps, including those that build the releases.
+    #[arg(long, conflicts_with = "steps")]
     full: bool,
+    /// The steps to run.
+    #[arg(default_values = ["programs", "scripts"])]
+    steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Step {
+    /// Build and run the programs that use the library.
+    Programs,
+    /// Use the command as scripts do.
+    Scripts,
+    /// Run each released command alongside the current one, on every backend.
+    Binaries,
+    /// Run `cargo semver-checks` against each release. Installs it if it is missing.
+    Semver,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let directory = workspace::root().join("testing/compat");
-    inventory::check(&directory)?;
     #[cfg(unix)]
     restore_signals()?;
+    let directory = workspace::root().join("testing/compat");
+    let target = workspace::metadata()?.target_directory;
+    for step in if options.full { Step::value_variants() } else { &options.steps } {
+        match step {
+            Step::Programs => run_programs(&directory, &target)?,
+            Step::Scripts => run_scripts(&directory, &target)?,
+            Step::Binaries => beside_release::run(&target)?,
+            Step::Semver => semver::run(&target)?,
+        }
+    }
+    Ok(())
+}
 
+fn run_programs(directory: &Path, target: &Path) -> Result<()> {
+    inventory::check(directory)?;
     // Reuse the main workspace's dependency versions, so that nothing is built twice.
     let lockfile = directory.join("Cargo.lock");
     fs::copy(workspace::root().join("Cargo.lock"), &lockfile)
         .with_context(|| format!("cannot write {}", lockfile.display()))?;
-    let target = workspace::metadata()?.target_directory;
-    for package in packages(&directory)? {
+    for package in packages(directory)? {
         // Build each package separately, or cargo would unify their features.
         let mut tests = shell::cargo();
-        tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(&target);
+        tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(target);
         if package == "compat-core" {
             // One test reads the traces of the whole process, so no other test can run at the same time.
             tests.env("RUST_TEST_THREADS", "1");
         }
         shell::run(tests.arg("--manifest-path").arg(directory.join("Cargo.toml")))?;
     }
+    Ok(())
+}
 
+fn run_scripts(directory: &Path, target: &Path) -> Result<()> {
     shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
     let mut tests = shell::cargo();
-    tests.args(["test", "--quiet", "--target-dir"]).arg(&target);
+    tests.args(["test", "--quiet", "--target-dir"]).arg(target);
     tests.arg("--manifest-path").arg(directory.join("command/Cargo.toml"));
-    shell::run(tests.env("PILOTMAN_COMMAND", target.join("debug/pilotman")))?;
-
-    if options.full { beside_release::run(&target) } else { Ok(()) }
+    shell::run(tests.env("PILOTMAN_COMMAND", target.join("debug/pilotman")))
 }
 
 /// Ensures that the tests start with the default actions for SIGINT and SIGQUIT.
@@ -62,7 +92,7 @@ fn restore_signals() -> Result<()> {
 }
 
 /// Returns the packages that contain the compatibility programs. Each is named `compat-` plus its directory's name.
-fn packages(directory: &std::path::Path) -> Result<Vec<String>> {
+fn packages(directory: &Path) -> Result<Vec<String>> {
     let mut packages = Vec::new();
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();

@@ -1,6 +1,6 @@
-//! Checks that the compatibility programs use every public name of the first release.
+//! Checks that the compatibility programs use every public name of the releases.
 //!
-//! The *inventory*, `testing/compat/released/surface.txt`, lists that release's public items.
+//! The *inventory*, `testing/compat/released/surface.txt`, lists their public items.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,11 +22,7 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         used.extend(words(&fs::read_to_string(source)?).map(str::to_owned));
     }
     let missing: BTreeSet<&str> = surface.lines().flat_map(names).filter(|name| !used.contains(*name)).collect();
-    ensure!(
-        missing.is_empty(),
-        "no program in {} uses these public names from the first release: {missing:?}",
-        directory.display()
-    );
+    ensure!(missing.is_empty(), "no program in {} uses these released names: {missing:?}", directory.display());
     Ok(())
 }
 

@@ -1,0 +1,69 @@
+//! The released versions, and their sources in the repository's history.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::{shell, workspace};
+
+/// A version that has users.
+pub(super) struct Release {
+    pub(super) version: &'static str,
+    commit: &'static str,
+}
+
+pub(super) const RELEASES: [Release; 2] =
+    [Release { version: "0.1.0", commit: "83581d7" }, Release { version: "0.1.1", commit: "3e254158" }];
+
+impl Release {
+    /// Checks the release out below `directory`, calls `build` with the path of its manifest, and removes the files.
+    ///
+    /// Releases that share a build directory need a new checkout for each build. Their packages have the same names
+    /// and version, so cargo tells them apart only by the modification times of their files.
+    pub(super) fn with_source(&self, directory: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+        let source = directory.join(format!("source-{}", self.version));
+        remove(&source)?;
+        self.check_out(directory, &source).with_context(|| {
+            format!("cannot check out {}; if this is a shallow clone, run `git fetch --unshallow`", self.commit)
+        })?;
+        build(&source.join("Cargo.toml"))?;
+        remove(&source)
+    }
+
+    /// Uses a temporary git index in `directory`, so that the repository's own work tree and index don't change.
+    fn check_out(&self, directory: &Path, source: &Path) -> Result<()> {
+        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+        let index = directory.join("index");
+        let git = || {
+            let mut git = Command::new("git");
+            git.current_dir(workspace::root()).env("GIT_INDEX_FILE", &index);
+            git
+        };
+        shell::run(git().args(["read-tree", self.commit]))?;
+        shell::run(git().args(["checkout-index", "--all"]).arg(format!("--prefix={}/", source.display())))?;
+        fs::remove_file(&index).context("cannot remove the temporary git index")
+    }
+}
+
+/// Removes a directory, if it exists.
+pub(super) fn remove(directory: &Path) -> Result<()> {
+    if directory.exists() {
+        fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contributing_lists_every_release() {
+        let page = fs::read_to_string(workspace::root().join("CONTRIBUTING.md")).unwrap();
+        for Release { version, commit } in RELEASES {
+            assert!(page.contains(&format!("| {version} | {commit} |")), "{version}");
+        }
+    }
+}
