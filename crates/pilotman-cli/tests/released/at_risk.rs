@@ -1,4 +1,4 @@
-//! Tests that pilotman's first released version and the current build report a failed renewal in the same way.
+//! Tests that a released version and the current build report a failed renewal in the same way.
 
 use std::collections::BTreeMap;
 

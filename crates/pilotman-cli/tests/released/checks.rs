@@ -6,9 +6,9 @@ use std::thread;
 use serde_json::Value;
 
 use crate::command::{Version, both_versions};
-use crate::tokens;
+use crate::{records, tokens};
 
-/// The capabilities of a backend, as the first released version reports them.
+/// The capabilities of a backend, as the released version reports them.
 struct Capabilities(Value);
 
 impl Capabilities {
@@ -55,6 +55,10 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         }
         if capabilities.has("semaphore") {
             permits_are_counted_together(first, second, url, &name("semaphore"));
+        }
+        if capabilities.has("records") {
+            // A record outlives its lock, so each direction needs its own names.
+            records::check(first, second, url, &name(first.name));
         }
         if inspection != InspectionSupport::Nothing {
             let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
@@ -109,7 +113,7 @@ fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &st
     for field in ["physical", "token"] {
         assert_eq!(own[field], other[field], "{field} of {own} and {other}");
     }
-    // Only the current version maps a guardian's pid to its wrapper's, so the two versions may show different owners.
+    // 0.1.0 doesn't map a guardian's pid to its wrapper's, so the two versions may show different owners.
     let owners_must_match =
         first.name == "released" && ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
     let owner_field = owners_must_match.then_some("owner");

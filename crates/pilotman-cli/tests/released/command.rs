@@ -20,7 +20,7 @@ pub(crate) struct Version {
     program: PathBuf,
 }
 
-/// Returns the binaries of the first release and the current build.
+/// Returns the binaries of the release under test and the current build.
 pub(crate) fn both_versions() -> [Version; 2] {
     let released = std::env::var_os("PILOTMAN_RELEASED")
         .expect("PILOTMAN_RELEASED must name the released binary: run `cargo xtask compat --full`");
@@ -33,8 +33,7 @@ pub(crate) fn both_versions() -> [Version; 2] {
 pub(crate) struct Ended {
     pub status: Option<i32>,
     stdout: String,
-    #[allow(dead_code, reason = "failed assertions print it through Debug")]
-    stderr: String,
+    pub stderr: String,
 }
 
 impl Ended {
@@ -72,7 +71,13 @@ impl Version {
     /// command-line arguments that select the lock.
     #[track_caller]
     pub(crate) fn hold(&self, url: &str, lock: &[&str]) -> Running {
-        let mut running = self.start(url, &[&["run"], lock, &["--", "sh", "-c", "echo held; exec cat"]].concat());
+        self.hold_with(url, "run", lock)
+    }
+
+    /// Like [`Self::hold`], with the subcommand `run` or `elect`.
+    #[track_caller]
+    pub(crate) fn hold_with(&self, url: &str, subcommand: &str, lock: &[&str]) -> Running {
+        let mut running = self.start(url, &[&[subcommand], lock, &["--", "sh", "-c", "echo held; exec cat"]].concat());
         running.wait_for("the lock", |stdout, _| stdout == "held\n");
         running
     }
@@ -106,6 +111,11 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Returns the standard output so far.
+    pub(crate) fn stdout(&self) -> String {
+        read(&self.stdout)
+    }
+
     /// Returns the standard error so far.
     pub(crate) fn stderr(&self) -> String {
         read(&self.stderr)
