@@ -31,12 +31,12 @@ struct UrlOption {
     description: String,
 }
 
-/// Returns a Markdown section with the options that all backends share, then one for each backend.
+/// Returns the URLs of all backends, and the options that they share.
 pub(super) fn for_all_backends(json: &str) -> Result<String> {
     let backends = parse(json)?;
     let shared = &backends.first().context("`pilotman backends --json` lists no backend")?.urls.lock_options;
-    let sections = backends.iter().map(|backend| format!("\n### {}\n\n{}", backend.kind, tables(&backend.urls)));
-    Ok(format!("### All backends\n\n{}{}", option_table(shared), sections.collect::<String>()))
+    let forms = form_table(backends.iter().flat_map(|backend| &backend.urls.forms));
+    Ok(format!("{forms}\n{}", option_table(shared)))
 }
 
 /// Returns the tables for the page of one backend.
@@ -56,9 +56,13 @@ fn parse(json: &str) -> Result<Vec<Backend>> {
 }
 
 fn tables(urls: &Urls) -> String {
-    let mut text = "| URL | meaning |\n|---|---|\n".to_owned();
-    text.extend(urls.forms.iter().map(|form| format!("| `{}` | {} |\n", form.form, form.description)));
+    let text = form_table(urls.forms.iter());
     if urls.options.is_empty() { text } else { format!("{text}\n{}", option_table(&urls.options)) }
+}
+
+fn form_table<'a>(forms: impl Iterator<Item = &'a Form>) -> String {
+    let rows: Vec<String> = forms.map(|form| format!("| `{}` | {} |\n", form.form, form.description)).collect();
+    format!("| URL | meaning |\n|---|---|\n{}", rows.concat())
 }
 
 fn option_table(options: &[UrlOption]) -> String {
@@ -83,9 +87,11 @@ mod tests {
 
     #[test]
     fn each_form_and_option_has_one_row() {
-        for text in [for_all_backends(JSON).unwrap(), for_backend(JSON, "x").unwrap()] {
+        let (all, own) = (for_all_backends(JSON).unwrap(), for_backend(JSON, "x").unwrap());
+        assert!(own.contains("| `a`, `b` | 1 | First. |\n") && !own.contains("Second"), "{own}");
+        assert!(!all.contains("First"), "{all}");
+        for text in [all, own] {
             assert!(text.contains("| `x://HOST` | A server. |\n\n| option |"), "{text}");
-            assert!(text.contains("| `a`, `b` | 1 | First. |\n") && !text.contains("Second"), "{text}");
             assert_eq!(text.matches("`lease`").count(), 1, "{text}");
         }
     }
