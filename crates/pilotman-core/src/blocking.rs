@@ -71,7 +71,7 @@ mod guard;
 mod job;
 
 pub use cancel::CancelToken;
-pub use election::{Election, Leadership, Observer, Term};
+pub use election::{Candidate, Election, LeaderStatus, Leadership, Observer, Term};
 pub use guard::{FencedGuard, Guard, MultiGuard, UpgradeableGuard};
 pub use job::{Job, JobRun, JobStart};
 

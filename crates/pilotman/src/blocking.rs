@@ -4,8 +4,8 @@ use std::ops::Deref;
 
 use pilotman_core::Result;
 pub use pilotman_core::blocking::{
-    CancelToken, Election, Fenced, FencedGuard, FencedLock, Guard, Job, JobRun, JobStart, Leadership, Lock, MultiGuard,
-    Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
+    CancelToken, Candidate, Election, Fenced, FencedGuard, FencedLock, Guard, Job, JobRun, JobStart, LeaderStatus,
+    Leadership, Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 
 use crate::Builder;

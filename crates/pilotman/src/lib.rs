@@ -3,13 +3,15 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub use pilotman_core::CampaignRetries;
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
-    Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedLock, Fencing, Guard, Held,
-    HoldHandle, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader, Leadership,
-    LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule, Observer,
-    Primitive, Release, ReleaseOutcome, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting, address, backend,
-    clock, memory, random, testing,
+    Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedLock, Fencing,
+    Guard, Held, HoldHandle, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader,
+    LeaderStatus, Leadership, LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name,
+    NameRule, Observer, Primitive, Release, ReleaseOutcome, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting,
+    address, backend, clock, memory, random, testing,
 };
 
 #[cfg(feature = "azure")]

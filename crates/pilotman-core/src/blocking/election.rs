@@ -13,16 +13,18 @@ impl_deref!(Term, Leadership);
 /// # use pilotman_core as pilotman;
 /// # fn main() -> pilotman::Result<()> {
 /// # let locks = pilotman::blocking::Locks::memory();
-/// use std::ops::ControlFlow;
 /// use std::time::Duration;
 ///
-/// locks.election("scheduler").run("10.0.0.5:8080", |term| {
-///     while !term.stopping_within(Duration::from_millis(100)) {
-///         println!("scheduling, with token {}", term.token());
-/// #       return ControlFlow::Break(());
-///     }
-///     ControlFlow::<()>::Continue(())
-/// })?;
+/// let shutdown = pilotman::blocking::CancelToken::new(); // cancel it when the program gets a signal
+/// let mut candidate = locks.election("scheduler").with_cancel(&shutdown).candidate("10.0.0.5:8080");
+/// while let Some(leadership) = candidate.next_term()? {
+///     leadership.run(|term| {
+///         while !term.stopping_within(Duration::from_millis(100)) {
+///             println!("scheduling, with token {}", term.token());
+/// #           shutdown.cancel();
+///         }
+///     });
+/// }
 /// # Ok(())
 /// # }
 /// ```
@@ -64,6 +66,13 @@ impl Election {
         block_on(self.inner.lead(&guard.0, value)).map(|term| Term(term, self.clone()))
     }
 
+    /// Returns a candidate that campaigns term after term with `value`; see [`crate::Election::candidate`]. Its
+    /// shutdown signal is the cancel token passed to [`with_cancel`](Self::with_cancel).
+    pub fn candidate(&self, value: impl Into<String>) -> Candidate {
+        let cancel = self.cancel.clone().unwrap_or_default();
+        Candidate(self.inner.candidate(value, async move { cancel.cancelled().await }), self.clone())
+    }
+
     /// Campaigns repeatedly and runs `work` during each term as leader, until the work returns [`ControlFlow::Break`].
     ///
     /// The work can't be interrupted. It should call [`Term::stopping_within`] between steps, and stop when that
@@ -73,22 +82,13 @@ impl Election {
     ///
     /// Any error of [`crate::Election::run`], or `Cancelled` if the cancel token is cancelled.
     pub fn run<T>(&self, value: impl Into<String> + Send, mut work: impl FnMut(Term) -> ControlFlow<T>) -> Result<T> {
-        let value = value.into();
-        let mut backoff_factor = 1;
-        loop {
-            let leadership = wait(self.cancel.as_ref(), self.inner.campaign_with_retries(&value))?;
-            let began = leadership.clock().now();
-            let flow = work(Term(leadership.term(), self.clone()));
-            block_on(leadership.resign_or_log());
-            match flow {
-                ControlFlow::Break(output) => return Ok(output),
-                ControlFlow::Continue(()) => {
-                    backoff_factor = wait(self.cancel.as_ref(), async {
-                        Ok(self.inner.pause_after_term(began, backoff_factor).await)
-                    })?;
-                }
+        let mut candidate = self.candidate(value);
+        while let Some(leadership) = candidate.next_term()? {
+            if let ControlFlow::Break(done) = leadership.run(&mut work) {
+                return Ok(done);
             }
         }
+        Err(cancelled())
     }
 
     /// See [`crate::Election::leader`].
@@ -99,6 +99,42 @@ impl Election {
     /// See [`crate::Election::observe`].
     pub fn observe(&self) -> Observer {
         Observer { inner: self.inner.observe(), cancel: self.cancel.clone() }
+    }
+}
+
+/// The blocking form of [`crate::Candidate`].
+#[derive(Debug)]
+pub struct Candidate(crate::Candidate, Election);
+
+impl Candidate {
+    /// See [`crate::Candidate::status`].
+    pub fn status(&self) -> LeaderStatus {
+        LeaderStatus(self.0.status())
+    }
+
+    /// Waits until this process leads. Returns `None` once the cancel token is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Any error of [`crate::Candidate::next_term`].
+    pub fn next_term(&mut self) -> Result<Option<Leadership>> {
+        Ok(block_on(self.0.next_term())?.map(|won| Leadership(won, self.1.clone())))
+    }
+}
+
+/// The blocking form of [`crate::LeaderStatus`].
+#[derive(Debug, Clone)]
+pub struct LeaderStatus(crate::LeaderStatus);
+
+impl LeaderStatus {
+    /// See [`crate::LeaderStatus::is_leader`].
+    pub fn is_leader(&self) -> bool {
+        self.0.is_leader()
+    }
+
+    /// See [`crate::LeaderStatus::changed`].
+    pub fn changed(&mut self) -> Option<bool> {
+        block_on(self.0.changed())
     }
 }
 
@@ -153,6 +189,14 @@ impl Term {
 pub struct Leadership(crate::Leadership, Election);
 
 impl Leadership {
+    /// Runs `work`, resigns, and returns the work's result. The work can't be interrupted. It should call
+    /// [`Term::stopping_within`] between steps, and stop when that returns `true`.
+    pub fn run<T>(self, work: impl FnOnce(Term) -> T) -> T {
+        let done = work(self.term());
+        block_on(self.0.resign_or_log());
+        done
+    }
+
     /// See [`crate::Leadership::resign`].
     pub fn resign(self) -> Result<Release> {
         block_on(self.0.resign())

@@ -4,30 +4,34 @@
 //! *proclaims* a value by writing it to the mutex's *record*, a small entry that the backend stores.
 
 use std::fmt;
-use std::future::Future;
-use std::ops::{ControlFlow, Deref};
+use std::future::{Future, pending};
+use std::ops::ControlFlow;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex as SyncMutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::observer::{Leader, Observer};
 use super::records::{Records, mutex_holders};
-use super::{FencedGuard, Held, Mutex, Release};
+use super::{FencedGuard, Held, Mutex};
 use crate::backend::{NewRecord, OPERATION_LIMIT, RecordKind, RecordVersion};
 use crate::clock::{Clock, Sleep};
 use crate::engine::select::{Either, either, within};
-use crate::sync::lock;
-use crate::{Error, ErrorKind, Fence, LossReason, Result};
+use crate::{Error, ErrorKind, Result};
+
+mod candidate;
+mod retries;
+mod shutdown;
+mod status;
+mod term;
+
+pub use candidate::Candidate;
+pub use retries::CampaignRetries;
+use shutdown::Shutdown;
+pub use status::LeaderStatus;
+pub use term::{Leadership, Term};
 
 /// The default pause after a term.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
-/// The maximum factor by which consecutive short terms lengthen the pause.
-const MAX_PAUSE_FACTOR: u32 = 32;
-/// The pause after a failed campaign. There is no backoff, because that would prolong the time without a leader.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the record of a resignation is kept.
-const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// The time between two calls of a health check.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,18 +48,18 @@ type HealthCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 ///
 /// ```
 /// # use pilotman_core as pilotman;
-/// use std::ops::ControlFlow;
-///
 /// # async fn example() -> pilotman::Result<()> {
+/// # let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+/// # let (mut stop, shutdown) = (Some(stop), async { _ = stopped.await });
 /// let locks = pilotman::Locks::memory();
-/// let election = locks.election("scheduler");
-/// let jobs = election
-///     .run("10.0.0.5:8080", async |term| {
+/// let mut candidate = locks.election("scheduler").candidate("10.0.0.5:8080", shutdown);
+/// while let Some(leadership) = candidate.next_term().await? {
+///     leadership.run(async |term| {
 ///         println!("leading with token {}", term.token());
-///         ControlFlow::Break(3)
-///     })
-///     .await?;
-/// assert_eq!(jobs, 3);
+/// #       stop.take();
+///         term.stopping().await;
+///     }).await;
+/// }
 /// # Ok(())
 /// # }
 /// # pollster::block_on(example()).unwrap();
@@ -65,11 +69,13 @@ pub struct Election {
     mutex: Mutex,
     pause: Duration,
     health: Option<HealthCheck>,
+    /// Set in the copy that a [`Candidate`] owns.
+    shutdown: Option<Arc<Shutdown>>,
 }
 
 impl Election {
     pub(crate) fn new(mutex: &Mutex) -> Self {
-        Self { mutex: mutex.clone(), pause: DEFAULT_PAUSE, health: None }
+        Self { mutex: mutex.clone(), pause: DEFAULT_PAUSE, health: None, shutdown: None }
     }
 
     /// The name.
@@ -86,16 +92,16 @@ impl Election {
         Self { mutex: self.mutex.lease(lease), ..self }
     }
 
-    /// Sets the minimum time between two of this candidate's terms in [`run`](Self::run), which gives others a chance
-    /// to lead. The default is 1 s. The wait doubles while terms stay shorter than `pause`, up to a factor of 32. With
-    /// a pause of zero, `run` fails.
+    /// Sets the minimum time between two terms of a [`Candidate`] or of [`run`](Self::run), which gives others a chance
+    /// to lead. The default is 1 s. The wait doubles while terms stay shorter than `pause`, up to a factor of 32. A
+    /// pause of zero makes the first campaign fail.
     #[must_use]
     pub fn pause(self, pause: Duration) -> Self {
         Self { pause, ..self }
     }
 
     /// Sets a health check, which is called once a second. While it returns `false`, the process doesn't campaign, and
-    /// a leader in [`run`](Self::run) resigns.
+    /// a leader in [`Leadership::run`] or [`run`](Self::run) resigns.
     #[must_use]
     pub fn health(self, check: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { health: Some(Arc::new(check)), ..self }
@@ -167,7 +173,7 @@ impl Election {
         };
         let deadline = deadline.max(self.clock().now().after(OPERATION_LIMIT));
         match self.begin(&guard, records, value).await {
-            Ok(term) => Ok(Some(Leadership { guard, term })),
+            Ok(term) => Ok(Some(Leadership::new(guard, term, self))),
             Err(error) => {
                 // Release before returning, because the caller might exit when it gets the error. No work ran, so a
                 // loss doesn't matter. The release gets what is left of the limit or of the write's timeout.
@@ -224,14 +230,25 @@ impl Election {
 
     async fn begin(&self, guard: &FencedGuard, records: Records, value: String) -> Result<Term> {
         guard.ensure_held()?;
-        let (token, held) = (guard.token(), guard.held());
-        let term =
-            Term(Arc::new(Inner { token, held, records, writes: AtomicU32::new(0), proclaimed: SyncMutex::default() }));
+        let term = Term::new(guard, records, self.shutdown.clone());
         if term.write(value).await? {
             return Ok(term);
         }
         guard.ensure_held()?;
-        Err(newer_record_error(token).with_lock(self.name()))
+        Err(newer_record_error(term.token()).with_lock(self.name()))
+    }
+
+    /// Returns a candidate that campaigns term after term with `value`, until `shutdown` completes. It sends nothing
+    /// before [`Candidate::next_term`]. The [type's docs](Self) show the loop.
+    ///
+    /// No term begins after the signal. A leader sees the signal through [`Term::stopping`]. A program that never shuts
+    /// down passes [`std::future::pending()`].
+    pub fn candidate(
+        &self,
+        value: impl Into<String>,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> Candidate {
+        Candidate::new(self, value.into(), Shutdown::new(shutdown))
     }
 
     /// Campaigns repeatedly and runs `work` during each term, until the work returns [`ControlFlow::Break`].
@@ -239,11 +256,13 @@ impl Election {
     /// If the work returns `Continue`, the process resigns, waits for the [`pause`](Self::pause) and campaigns again.
     /// If the lock is lost or about to be, or the [`health`](Self::health) check fails, the work's future is dropped,
     /// and the process likewise resigns and campaigns again. If the work panics, the process resigns and the panic
-    /// propagates. During an outage, the process retries about once a second.
+    /// propagates.
+    ///
+    /// Use [`candidate`](Self::candidate) to shut down gracefully, or to borrow mutable state in the work.
     ///
     /// # Errors
     ///
-    /// Any error of [`Self::campaign`] that is not transient.
+    /// Any error of [`Candidate::next_term`].
     ///
     /// # Cancel safety
     ///
@@ -251,64 +270,26 @@ impl Election {
     ///
     /// # Cost
     ///
-    /// One [`Self::campaign`] and one [`Leadership::resign`] per term.
+    /// One [`Candidate::next_term`] and one [`Leadership::resign`] per term.
     pub async fn run<T, F, Fut>(&self, value: impl Into<String> + Send, mut work: F) -> Result<T>
     where
         F: FnMut(Term) -> Fut + Send,
         Fut: Future<Output = ControlFlow<T>> + Send,
         T: Send,
     {
-        let value = value.into();
-        let mut backoff_factor = 1;
+        let mut candidate = self.candidate(value, pending());
         loop {
-            let leadership = self.campaign_with_retries(&value).await?;
-            let (began, term) = (self.clock().now(), leadership.term());
-            // Poll `term_over` before the work, so that a process that lost the lock while suspended does no more work
-            // when it resumes.
-            let ended = either(pin!(self.term_over(&term)), pin!(work(term.clone()))).await;
-            leadership.resign_or_log().await;
-            if let Either::Second(ControlFlow::Break(done)) = ended {
+            if let Some(leadership) = candidate.next_term().await?
+                && let Some(ControlFlow::Break(done)) = leadership.run(&mut work).await
+            {
                 return Ok(done);
             }
-            backoff_factor = self.pause_after_term(began, backoff_factor).await;
         }
     }
 
-    /// Campaigns, retrying after transient errors.
-    pub(crate) async fn campaign_with_retries(&self, value: &str) -> Result<Leadership> {
-        if self.pause.is_zero() {
-            return Err(Error::misconfigured("the pause between two terms is zero")
-                .with_advice("set a pause, such as 1 s, so that other candidates get a chance to lead")
-                .with_lock(self.name()));
-        }
-        loop {
-            match self.campaign(value).await {
-                Err(error) if error.is_retryable() || error.kind() == ErrorKind::Lost => {
-                    tracing::warn!(%error, "a campaign failed and will be retried");
-                    self.sleep(RETRY_INTERVAL).await;
-                }
-                ended => return ended,
-            }
-        }
-    }
-
-    /// Pauses after a term that started at `began`. Returns the backoff factor for the next pause.
-    pub(crate) async fn pause_after_term(&self, began: crate::clock::Time, backoff_factor: u32) -> u32 {
-        let was_short = self.clock().now().since(began) < self.pause;
-        let backoff_factor = if was_short { backoff_factor } else { 1 };
-        self.sleep(self.pause.saturating_mul(backoff_factor)).await;
-        (backoff_factor * 2).min(MAX_PAUSE_FACTOR)
-    }
-
-    /// Sleeps for `minimum` plus up to 25% jitter, so that candidates don't retry in lockstep.
-    fn sleep(&self, minimum: Duration) -> Sleep {
-        let jitter = Duration::from_nanos(self.random() % (minimum.as_nanos() as u64 / 4).max(1));
-        Sleep::new(self.clock().clone(), minimum.saturating_add(jitter))
-    }
-
-    /// Completes when the work of this term must stop.
-    pub(crate) async fn term_over(&self, term: &Term) {
-        either(pin!(term.stopping()), pin!(self.until_unhealthy())).await;
+    /// Completes when the work of this term must stop at once.
+    pub(crate) async fn term_over(&self, held: &Held) {
+        either(pin!(held.stopping()), pin!(self.until_unhealthy())).await;
     }
 
     fn is_healthy(&self) -> bool {
@@ -318,7 +299,7 @@ impl Election {
     /// Completes when the health check fails.
     async fn until_unhealthy(&self) {
         if self.health.is_none() {
-            std::future::pending::<()>().await;
+            pending::<()>().await;
         }
         while self.is_healthy() {
             Sleep::new(self.clock().clone(), HEALTH_INTERVAL).await;
@@ -376,172 +357,4 @@ pub(super) fn newer_record_error(token: u64) -> Error {
     .with_advice(
         "if this persists, the lock's token counter went backwards: delete the record (see the docs on stored formats)",
     )
-}
-
-/// A cloneable handle to a leader's term. Keeping it does not extend the term.
-///
-/// Dereferences to [`Held`].
-#[derive(Clone)]
-pub struct Term(Arc<Inner>);
-
-struct Inner {
-    held: Held,
-    token: u64,
-    records: Records,
-    writes: AtomicU32,
-    /// The latest value that the backend has accepted, and its revision.
-    proclaimed: SyncMutex<(String, u32)>,
-}
-
-impl Term {
-    /// The fencing token of the term: greater than those of all terms before it.
-    pub fn token(&self) -> u64 {
-        self.0.token
-    }
-
-    /// Returns the term's fencing token as a [`Fence`], to send to the protected resource with each write.
-    pub fn fence(&self) -> Fence {
-        self.0.held.fence_with_token(self.0.token)
-    }
-
-    /// Returns the most recently proclaimed value.
-    pub fn value(&self) -> String {
-        lock(&self.0.proclaimed).0.clone()
-    }
-
-    /// Replaces the value that others read about the leader.
-    ///
-    /// # Errors
-    ///
-    /// `Lost` if the term is over, in which case nothing is written. `Misconfigured` for an invalid value, or an error
-    /// of the backend.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the value may or may not be replaced.
-    ///
-    /// # Cost
-    ///
-    /// A round trip and a durable write.
-    pub async fn proclaim(&self, value: impl Into<String> + Send) -> Result<()> {
-        let value = value.into();
-        Election::check_value(&value).map_err(|error| self.0.records.add_context(error))?;
-        self.ensure_held()?;
-        if self.write(value).await? {
-            return Ok(());
-        }
-        match self.0.records.read().await? {
-            // A concurrent `proclaim` in this term has already written a newer value.
-            Some(record) if record.version.token == self.0.token && !record.value.is_empty() => Ok(()),
-            _ => Err(self.0.records.add_context(Error::lost(LossReason::Gone))),
-        }
-    }
-
-    /// Clears the proclaimed value. Call this just before releasing the guard, or others may see this leader until the
-    /// next one proclaims its value. [`Leadership::resign`] calls this method for you.
-    ///
-    /// # Errors
-    ///
-    /// None. If the write fails, the next leader replaces the value.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the value may or may not be withdrawn.
-    ///
-    /// # Cost
-    ///
-    /// A durable write.
-    pub async fn withdraw(&self) {
-        if self.ensure_held().is_ok()
-            && let Err(error) = self.write(String::new()).await
-        {
-            tracing::debug!(%error, "can't clear the leader's record; the next leader will replace it");
-        }
-    }
-
-    /// Writes the record. Returns `false` if the backend already has a newer version.
-    async fn write(&self, value: String) -> Result<bool> {
-        let revision = self.0.writes.fetch_add(1, Ordering::Relaxed).saturating_add(1);
-        let version = RecordVersion { token: self.0.token, revision };
-        // Keep the empty record for a while as a tombstone, which rejects late writes from earlier leaders.
-        let keep = value.is_empty().then_some(TOMBSTONE_LIFETIME);
-        let is_written = self.0.records.write(NewRecord { version, value: value.clone(), keep }).await?;
-        let mut proclaimed = lock(&self.0.proclaimed);
-        if is_written && revision > proclaimed.1 {
-            *proclaimed = (value, revision);
-        }
-        Ok(is_written)
-    }
-}
-
-impl Deref for Term {
-    type Target = Held;
-
-    fn deref(&self) -> &Held {
-        &self.0.held
-    }
-}
-
-impl fmt::Debug for Term {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Term").field("held", &self.0.held).field("value", &self.value()).finish()
-    }
-}
-
-/// A guard held by the current leader. Dropping it resigns in the background.
-///
-/// Dereferences to its [`Term`].
-///
-/// ```
-/// # use pilotman_core as pilotman;
-/// # async fn example() -> pilotman::Result<()> {
-/// # let locks = pilotman::Locks::memory();
-/// let leadership = locks.election("scheduler").campaign("starting").await?;
-/// leadership.proclaim("10.0.0.5:8080").await?;
-/// leadership.ensure_held()?; // an error if the term is over
-/// leadership.resign().await?;
-/// # Ok(())
-/// # }
-/// # pollster::block_on(example()).unwrap();
-/// ```
-#[derive(Debug)]
-#[must_use = "the process resigns as soon as this is dropped"]
-pub struct Leadership {
-    guard: FencedGuard,
-    term: Term,
-}
-
-impl Leadership {
-    /// Returns a cloneable handle to the term.
-    pub fn term(&self) -> Term {
-        self.term.clone()
-    }
-
-    /// Ends the term, and returns whether the lock was still held or already lost.
-    ///
-    /// # Cancel safety
-    ///
-    /// The process resigns in the background even if the future is dropped.
-    ///
-    /// # Cost
-    ///
-    /// A durable write, and one [`Guard::release`](crate::Guard::release).
-    pub async fn resign(self) -> Result<Release> {
-        self.term.withdraw().await;
-        self.guard.release().await
-    }
-
-    pub(crate) async fn resign_or_log(self) {
-        if let Err(error) = self.resign().await {
-            tracing::debug!(%error, "the release after a term failed; retrying in the background");
-        }
-    }
-}
-
-impl Deref for Leadership {
-    type Target = Term;
-
-    fn deref(&self) -> &Term {
-        &self.term
-    }
 }

@@ -12,9 +12,11 @@ use pilotman_core::backend::{NewRecord, RecordKey, RecordKind, RecordStore, Reco
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
-use pilotman_core::{Error, ErrorKind, Locks, Name, blocking};
+use pilotman_core::{Error, ErrorKind, Locks, Name, Primitive, blocking};
 
-use crate::common::{Scripted, poll_once, with_timeout};
+use crate::common::{RecordFault, Scripted, eventually, poll_once, with_timeout};
+
+mod candidate;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -36,6 +38,60 @@ async fn candidate_leads_soon_after_a_long_outage() {
     test.restore("a");
     test.advance(SECOND * 5 / 4);
     with_timeout(run).await.unwrap();
+}
+
+#[tokio::test]
+async fn former_leader_outlasts_every_answer_of_a_server() {
+    for kind in [ErrorKind::Misconfigured, ErrorKind::Unsupported, ErrorKind::Internal] {
+        let (test, mut terms) = (TestLocks::new(), 0);
+        let election = test.locks().election("a");
+        let mut run = pin!(election.run("me", |_| {
+            terms += 1;
+            std::future::ready(if terms == 1 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        }));
+        assert!(poll_once(run.as_mut()).is_pending());
+        test.fail("a", Error::new(kind, "the server is read-only"));
+        advance_while_pending(&test, 60, run.as_mut());
+        test.restore("a");
+        // The I/O thread may still be abandoning the last attempt, so the last pause can begin at any time.
+        eventually("the next term", async || {
+            test.advance(SECOND);
+            poll_once(run.as_mut()).map(Result::unwrap).is_ready()
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn refusal_ends_a_new_candidate_but_not_a_follower() {
+    let (backend, script) = Scripted::remote_shared("refused follower");
+    let (election, other) = (Locks::new(backend).election("a"), Locks::new(MemoryBackend::shared("refused follower")));
+    let refuse = || script.after_record_write(RecordFault::Fail(Error::misconfigured("permission denied")));
+    let run = async move || election.run("me", async |_| ControlFlow::Break(())).await;
+    refuse();
+    assert_eq!(with_timeout(run()).await.unwrap_err().kind(), ErrorKind::Misconfigured);
+
+    let guard = other.mutex("a").acquire().await.unwrap();
+    let fail_over = async {
+        eventually("it waits", async || other.inspect("a", Primitive::Mutex).await.unwrap().waiters == Some(1)).await;
+        refuse();
+        drop(guard);
+    };
+    with_timeout(async { tokio::join!(run(), fail_over) }).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn wrong_configuration_fails_even_after_an_outage() {
+    let test = TestLocks::new();
+    // Success with another lock says nothing about the permissions that an election needs.
+    drop(test.locks().mutex("b").acquire().await.unwrap());
+    test.fail("a", Error::unavailable("the server is down").no_effect(true));
+    let election = test.locks().election("a");
+    let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
+    advance_while_pending(&test, 3, run.as_mut());
+    test.fail("a", Error::misconfigured("the password is wrong"));
+    test.advance(SECOND * 2);
+    assert_eq!(with_timeout(run).await.unwrap_err().kind(), ErrorKind::Misconfigured);
 }
 
 #[test]

@@ -1,0 +1,140 @@
+//! A process that campaigns term after term.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::shutdown::Shutdown;
+use super::status::{CurrentTerm, StatusGuard};
+use super::{CampaignRetries, Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
+use crate::clock::{Sleep, Time};
+use crate::engine::select::{Either, either};
+use crate::{Error, Result};
+
+/// The maximum factor by which consecutive short terms lengthen the pause.
+const MAX_PAUSE_FACTOR: u32 = 32;
+
+/// Campaigns term after term, until the program shuts down; see [`Election::candidate`].
+pub struct Candidate {
+    election: Election,
+    value: String,
+    shutdown: Arc<Shutdown>,
+    current: CurrentTerm,
+    retries: CampaignRetries,
+    /// When the last term began, if the pause after it hasn't started yet.
+    term_began: Option<Time>,
+    pause_factor: u32,
+    next_campaign: Time,
+}
+
+impl Candidate {
+    pub(super) fn new(election: &Election, value: String, shutdown: Shutdown) -> Self {
+        let shutdown = Arc::new(shutdown);
+        Self {
+            election: Election { shutdown: Some(shutdown.clone()), ..election.clone() },
+            value,
+            shutdown,
+            current: CurrentTerm::new(None),
+            retries: CampaignRetries::default(),
+            term_began: None,
+            pause_factor: 1,
+            next_campaign: Time::ZERO,
+        }
+    }
+
+    /// Returns a cloneable handle that says whether this candidate leads.
+    pub fn status(&self) -> LeaderStatus {
+        LeaderStatus::new(&self.current)
+    }
+
+    /// Waits until this process leads. Returns `None` once the shutdown signal has arrived. After a term, it first
+    /// waits for the election's [`pause`](Election::pause). Do the leader's work in [`Leadership::run`].
+    ///
+    /// # Errors
+    ///
+    /// `Closed`, or an error of [`Election::campaign`] that shows a wrong configuration at the start.
+    ///
+    /// An outage is logged, and retried about once a second. Once the candidate has led or has waited behind another
+    /// leader, no answer of a server ends it. It logs the error, pauses for 1 to 10 s, and campaigns again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future leaves the queue of candidates. Any grant is released in the background.
+    ///
+    /// # Cost
+    ///
+    /// One [`Election::campaign`], and one more round trip if another process leads.
+    pub async fn next_term(&mut self) -> Result<Option<Leadership>> {
+        let shutdown = self.shutdown.clone();
+        let mut leadership = match either(pin!(shutdown.requested()), pin!(self.campaign_with_retries())).await {
+            Either::First(()) => return Ok(None),
+            Either::Second(won) => won?,
+        };
+        // The signal may have arrived during the campaign's last step.
+        if shutdown.is_requested() {
+            leadership.resign_or_log().await;
+            return Ok(None);
+        }
+        self.term_began = Some(self.election.clock().now());
+        leadership.status = Some(StatusGuard::new(&self.current, &leadership));
+        Ok(Some(leadership))
+    }
+
+    async fn campaign_with_retries(&mut self) -> Result<Leadership> {
+        let (clock, pause) = (self.election.clock().clone(), self.election.pause);
+        if pause.is_zero() {
+            return Err(Error::misconfigured("the pause between two terms is zero")
+                .with_advice("set a pause, such as 1 s, so that other candidates get a chance to lead")
+                .with_lock(self.election.name()));
+        }
+        if let Some(began) = self.term_began.take() {
+            let factor = if clock.now().since(began) < pause { self.pause_factor } else { 1 };
+            self.pause_factor = (factor * 2).min(MAX_PAUSE_FACTOR);
+            self.postpone(pause.saturating_mul(factor));
+        }
+        loop {
+            if clock.now() < self.next_campaign {
+                Sleep::until(clock.clone(), self.next_campaign).await;
+            }
+            let error = match self.campaign().await {
+                Ok(leadership) => {
+                    self.retries.note_success();
+                    return Ok(leadership);
+                }
+                Err(error) => error,
+            };
+            let Some(pause) = self.retries.pause_after(&error) else { return Err(error) };
+            tracing::warn!(%error, "a campaign failed and will be retried");
+            self.postpone(pause);
+        }
+    }
+
+    /// Makes a single attempt before it waits, because a wait doesn't show whether it has reached the backend.
+    async fn campaign(&mut self) -> Result<Leadership> {
+        loop {
+            match self.election.try_campaign_for(&self.value, Duration::ZERO).await? {
+                Some(leadership) => return Ok(leadership),
+                None if self.election.is_healthy() => break,
+                None => Sleep::new(self.election.clock().clone(), HEALTH_INTERVAL).await,
+            }
+        }
+        self.retries.note_success();
+        self.election.campaign(&self.value).await
+    }
+
+    /// Postpones the next campaign by `minimum` plus up to 25% jitter, so that candidates don't retry in lockstep.
+    fn postpone(&mut self, minimum: Duration) {
+        let jitter = Duration::from_nanos(self.election.random() % (minimum.as_nanos() as u64 / 4).max(1));
+        self.next_campaign = self.election.clock().now().after(minimum.saturating_add(jitter));
+    }
+}
+
+impl fmt::Debug for Candidate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Candidate")
+            .field("election", &self.election)
+            .field("value", &self.value)
+            .finish_non_exhaustive()
+    }
+}

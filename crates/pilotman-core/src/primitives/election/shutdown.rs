@@ -1,0 +1,52 @@
+//! A program's shutdown signal, shared by a candidate and its terms.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+
+use tokio::sync::Notify;
+
+use crate::backend::BoxFuture;
+use crate::sync::lock;
+
+/// Lets many tasks await one future. Any of them may poll it, so a task that is busy doesn't hide it from the others.
+pub(super) struct Shutdown {
+    /// `None` once the future has completed.
+    signal: Mutex<Option<BoxFuture<'static, ()>>>,
+    waiters: Arc<Waiters>,
+}
+
+struct Waiters(Notify);
+
+impl Wake for Waiters {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_waiters();
+    }
+}
+
+impl Shutdown {
+    pub(super) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        // Otherwise a signal that has arrived looks pending to a task that has used up its budget.
+        let signal: BoxFuture<'static, ()> = Box::pin(tokio::task::coop::unconstrained(signal));
+        Self { signal: Mutex::new(Some(signal)), waiters: Arc::new(Waiters(Notify::new())) }
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        let (mut signal, waker) = (lock(&self.signal), Waker::from(self.waiters.clone()));
+        signal.take_if(|signal| signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+        signal.is_none()
+    }
+
+    pub(super) async fn requested(&self) {
+        let mut woken = pin!(self.waiters.0.notified());
+        poll_fn(|cx| {
+            // Register before polling the signal, so that no wake-up is missed.
+            while woken.as_mut().poll(cx).is_ready() {
+                woken.set(self.waiters.0.notified());
+            }
+            if self.is_requested() { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
