@@ -105,7 +105,7 @@ impl Backend {
             let locks = Locks::builder().use_url(url).labels(self.labels.clone()).build();
             locks.map_err(|error| Failure::from(advise_install(error, &install_source(|name| env::var(name).ok()))))
         };
-        let locks = open(&self.url).map_err(|Failure { code, message }| {
+        let locks = open(&self.url).map_err(|Failure { code, message, .. }| {
             let message = secret::scrub_error(&self.url, message, |url| Some(open(url).err()?.message));
             Failure::new(code, format!("the URL {}: {message}", self.origin()))
         })?;

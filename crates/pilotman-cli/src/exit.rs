@@ -59,15 +59,18 @@ impl Code {
 }
 
 /// An error message and its exit status.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
     pub(crate) message: String,
+    /// The library's error, if the failure is one.
+    #[cfg_attr(not(unix), expect(dead_code))]
+    pub(crate) cause: Option<Error>,
 }
 
 impl Failure {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), cause: None }
     }
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
@@ -96,7 +99,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self::new(Code::of(error.kind()), error.to_string())
+        Self { code: Code::of(error.kind()), message: error.to_string(), cause: Some(error) }
     }
 }
 

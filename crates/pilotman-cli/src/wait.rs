@@ -41,6 +41,7 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
         signals: &signals,
         wrapper: &wrapper,
         nested_limit,
+        campaign: None,
     };
     acquire.run(&request, reporter).and_then(|acquired| match acquired {
         Ok(hold) => {

@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use pilotman::backend::Inspection;
 use pilotman::blocking::{CancelToken, Locks};
 
+use super::campaign::Campaign;
 use super::clock::Moment;
 use super::hold::{Hold, unreleased_reason};
 use super::interrupt::{CANCEL_TIMEOUT, Completion, Interrupts};
@@ -138,6 +139,8 @@ pub(crate) struct Acquire<'a> {
     /// Caps the wait if this process runs inside a job that holds the lock, since that job is itself waiting for this
     /// process.
     pub(crate) nested_limit: Option<NestedLimit>,
+    /// The candidate that waits, in an election.
+    pub(crate) campaign: Option<&'a Campaign>,
 }
 
 impl Acquire<'_> {
@@ -242,6 +245,9 @@ impl Acquire<'_> {
                         backend: self.locks.backend_kind(),
                         inspection: inspection.as_ref(),
                     });
+                    if let Some(campaign) = self.campaign {
+                        campaign.note_success();
+                    }
                     progress.is_contended = true;
                     progress.holders = inspection.map(|inspection| (inspection, Moment::now()));
                     continue;

@@ -16,6 +16,7 @@ use crate::exit::{Code, Ending, Failure};
 use crate::panics;
 
 pub(crate) mod acquire;
+mod campaign;
 mod child;
 pub(crate) mod clock;
 mod command;
@@ -36,6 +37,7 @@ mod waiting;
 pub(crate) mod wrapper;
 
 use acquire::{Acquire, WaitLimit};
+use campaign::{Campaign, RESTART_DELAY};
 use child::{Child, Status};
 use clock::Moment;
 use environment::{Environment, LockVariables};
@@ -50,9 +52,6 @@ use supervise::{Outcome, Progress, Supervisor};
 use terminal::Terminal;
 use wrapper::{Role, Scope, Wrapper};
 
-/// The delay before campaigning again with `--restart`.
-const RESTART_DELAY: Duration = Duration::from_secs(1);
-
 /// How long after the `-w` limit a lock that was granted in time may wait for its first renewal. The library sends that
 /// renewal within 100 ms of the grant.
 const FIRST_RENEWAL_OVERRUN: Duration = Duration::from_millis(150);
@@ -64,15 +63,6 @@ const OVERRUN_CLEANUP_TIMEOUT: Duration = Duration::from_millis(50);
 /// The time for the cleanup if recording the start times out. It must stay below the same 250 ms.
 const RECORD_CLEANUP_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The options of an election.
-#[derive(Debug)]
-struct Campaign {
-    /// The value that the leader publishes.
-    value: String,
-    /// Whether to campaign again after the command ends.
-    restart: bool,
-}
-
 /// Runs a command under a lock. This function forks, and returns in both the wrapper and the guardian.
 pub(crate) fn run(args: Run, backend: Option<String>) -> Ending {
     fork_and_run(args, None, backend)
@@ -81,7 +71,7 @@ pub(crate) fn run(args: Run, backend: Option<String>) -> Ending {
 /// Runs a command while this process is the leader of an election.
 pub(crate) fn run_elected(args: Elect, backend: Option<String>) -> Ending {
     let value = args.value.clone().unwrap_or_else(pilotman::backend::host_name);
-    fork_and_run(args.as_run(), Some(Campaign { value, restart: args.restart }), backend)
+    fork_and_run(args.as_run(), Some(Campaign::new(value, args.restart)), backend)
 }
 
 fn fork_and_run(args: Run, campaign: Option<Campaign>, backend: Option<String>) -> Ending {
@@ -171,20 +161,19 @@ impl Job<'_> {
         if !locks.capabilities().cross_process {
             reporter.warn(&format!("a {} lock doesn't exclude other processes", locks.backend_kind()));
         }
-        let restarts = self.campaign.as_ref().is_some_and(|campaign| campaign.restart);
+        let restarting = self.campaign.as_ref().filter(|campaign| campaign.restart);
         loop {
-            match self.run_once(&locks, &backend, &file, &signals, start, reporter) {
-                Ok((_, false)) if restarts => {}
-                // A failure between acquiring the lock and publishing the leader's value ends only this term of
-                // leadership.
-                Err(failure) if restarts && matches!(failure.code, Code::Unavailable | Code::Lost) => {
+            let pause = match (self.run_once(&locks, &backend, &file, &signals, start, reporter), restarting) {
+                (Ok((_, false)), Some(_)) => RESTART_DELAY,
+                (Err(failure), Some(campaign)) => {
+                    let Some(pause) = campaign.pause_after(&failure) else { return Err(failure) };
                     reporter.report(&Event::Unreachable(&failure));
+                    pause
                 }
-                result => return result.map(|(ending, _)| ending),
-            }
+                (result, _) => return result.map(|(ending, _)| ending),
+            };
             self.wrapper.resume();
-            // Pause, so that other candidates get a chance to lead.
-            if let Some(signal) = Interrupts::new(&signals, self.wrapper).sleep(RESTART_DELAY)? {
+            if let Some(signal) = Interrupts::new(&signals, self.wrapper).sleep(pause)? {
                 return Ok(Ending::Signal(signal as i32));
             }
             start = Moment::now();
@@ -220,8 +209,8 @@ impl Job<'_> {
         let outer = OuterHolds::from_env();
         let nested_limit = outer.wait_limit(&self.request, locks, backend)?;
         let held_variable = outer.variable_for_job(&self.request, locks, backend)?;
-        let acquire =
-            Acquire { locks, wait_options: self.wait_options(), start, signals, wrapper: self.wrapper, nested_limit };
+        let (wait_options, campaign) = (self.wait_options(), self.campaign.as_ref());
+        let acquire = Acquire { locks, wait_options, start, signals, wrapper: self.wrapper, nested_limit, campaign };
         let hold = match acquire.run(&self.request, reporter)? {
             Ok(hold) => hold,
             Err(ending) => return Ok((ending, true)),
@@ -253,7 +242,7 @@ impl Job<'_> {
                 return Ok((Ending::Signal(signal as i32), true));
             }
         }
-        let value = self.campaign.as_ref().map(|campaign| campaign.value.as_str());
+        let value = campaign.map(|campaign| campaign.value.as_str());
         let deadline = WaitLimit::from(self.wait_options()).deadline(start).into_iter().chain(limit_end).min();
         let record = match Record::begin(&self.args, value, &hold, locks, signals, self.wrapper, deadline)? {
             Completion::Done(Ok(record)) => record,
@@ -287,6 +276,9 @@ impl Job<'_> {
             && let Some(warning) = run.warning()
         {
             reporter.warn(warning);
+        }
+        if let Some(campaign) = campaign {
+            campaign.note_success();
         }
         let waited = start.elapsed();
         let variables = LockVariables {

@@ -131,3 +131,51 @@ fn backend_without_records_is_refused_even_if_the_lock_is_held() {
     assert!(code(&output) == 78 && err(&output).contains("records"), "{output:?}");
     assert_eq!(code(&scratch.run(&["elect", &backend, "x", "--", "true"])), 78);
 }
+
+#[cfg(all(target_os = "linux", feature = "mysql"))]
+#[test]
+fn candidates_outlast_a_read_only_server() {
+    use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql};
+
+    let (scratch, server) = (Scratch::new(), MySql::start(Flavour::MariaDb, &[]).unwrap());
+    let start = |log: &str| {
+        let mut command = scratch.pilotman(&["elect", "--restart", "--json", "x", "--", "sleep", "600"]);
+        command.env("PILOTMAN_BACKEND", server.url()).stderr(std::fs::File::create(scratch.path(log)).unwrap());
+        let mut wrapper = command.stdout(Stdio::piped()).spawn().unwrap();
+        Running { stdout: wrapper.stdout.take().unwrap(), wrapper, ready_text: String::new() }
+    };
+    let count = |log: &str, event: &str| scratch.read(log).matches(&format!("\"event\":\"{event}\"")).count();
+    let leader = start("leader");
+    until("the first term", || count("leader", "acquired") == 1);
+    let follower = start("follower");
+    until("the follower's wait", || count("follower", "waiting") == 1);
+
+    server.sql(&format!("SET GLOBAL read_only=1; KILL USER {LOCKER}")).unwrap();
+    for log in ["leader", "follower"] {
+        until("the refusal", || scratch.read(log).contains("is read-only, like a replica"));
+    }
+    // A new candidate can't tell this state from a URL that names a replica.
+    let mut newcomer = start("newcomer");
+    until("the newcomer's exit", || newcomer.wrapper.try_wait().unwrap().is_some());
+    assert_eq!(newcomer.finish().0.code(), Some(78));
+
+    server.sql("SET GLOBAL read_only=0").unwrap();
+    let mut candidates = [leader, follower];
+    until("a new leader and a new follower", || {
+        let has_exited = candidates.iter_mut().any(|candidate| candidate.wrapper.try_wait().unwrap().is_some());
+        assert!(!has_exited, "{}{}", scratch.read("leader"), scratch.read("follower"));
+        let total = |event| count("leader", event) + count("follower", event);
+        total("acquired") >= 2 && total("waiting") >= 2
+    });
+}
+
+#[test]
+fn candidate_ends_if_its_command_can_no_longer_start() {
+    let scratch = Scratch::new();
+    let link = scratch.path("rm");
+    std::os::unix::fs::symlink("/bin/rm", &link).unwrap();
+    let link = link.to_str().unwrap();
+    let mut candidate = scratch.pilotman(&["elect", "--restart", "x", "--", link, link]).spawn().unwrap();
+    until("the exit", || candidate.try_wait().unwrap().is_some());
+    assert_eq!(candidate.wait().unwrap().code(), Some(127));
+}
