@@ -2,12 +2,12 @@
 
 #![cfg(unix)]
 
+#[path = "programs/service.rs"]
+mod service;
+
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use pilotman_testkit::Process;
@@ -57,40 +57,6 @@ fn workers_share_three_permits_across_processes() {
         max_sending = max_sending.max(sending);
     }
     assert_eq!((output.len(), sending, max_sending), (32, 0, 3), "{output:?}");
-}
-
-#[test]
-fn invoice_numbers_are_sequential_across_instances() {
-    let temp_dir = tempfile::tempdir().unwrap();
-    let mut instances = [(); 2].map(|()| start(env!("CARGO_BIN_EXE_service"), &["0"], &temp_dir));
-    let addresses = instances.each_mut().map(|instance| {
-        let log = instance.log().to_owned();
-        let address =
-            || Some(fs::read_to_string(&log).ok()?.strip_prefix("listening on http://")?.trim_end().to_owned());
-        instance
-            .wait_ready(Duration::from_secs(60), || address().is_some_and(|address| address.contains(':')))
-            .unwrap();
-        address().unwrap()
-    });
-    let requests = [("ada", 0), ("ada", 0), ("ada", 1), ("bob", 1)];
-    let requests = requests.map(|(customer, instance)| {
-        let address = addresses[instance].clone();
-        thread::spawn(move || post(&address, &format!("/customers/{customer}/invoices")))
-    });
-    let answers = BTreeSet::from(requests.map(|request| request.join().unwrap()));
-    let expected = ["invoice 1 for ada\n", "invoice 1 for bob\n", "invoice 2 for ada\n", "invoice 3 for ada\n"];
-    assert_eq!(answers, BTreeSet::from(expected.map(str::to_owned)));
-    assert!(post(&addresses[0], "/customers/..%2Fx/invoices").contains("must be alphanumeric"));
-}
-
-/// Sends a request and returns the response body.
-fn post(address: &str, path: &str) -> String {
-    let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "POST {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
-        .unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer}")).1.to_owned()
 }
 
 #[test]

@@ -1,69 +1,165 @@
-//! An HTTP service that writes one invoice at a time for each customer, even if several instances are running.
+//! A billing service that runs as several copies: a lock for each request, one leader, and a nightly job.
 //!
-//! Run `cargo example service`, and `cargo example service 3001` in a second terminal. Then send requests to both:
+//! Run `cargo example service`, or `cargo example service redis` to keep the locks on Redis. It starts temporary
+//! servers, and prints the command for a second copy. To use your own, set `DATABASE_URL` and `PILOTMAN_BACKEND`.
 //!
 //! ```sh
-//! curl -X POST localhost:3000/customers/ada/invoices & curl -X POST localhost:3001/customers/ada/invoices
+//! curl -X POST localhost:3000/customers/ada/invoices   # invoice 1 for ada
+//! curl localhost:3000/ready                            # 200 from the leader, 503 from the others
+//! curl localhost:3000/metrics
 //! ```
-//!
-//! The responses are `invoice 1 for ada`, and a second later `invoice 2 for ada`. Without the lock, both would be
-//! number 1.
 
 use std::env;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::routing::post;
-use pilotman::Locks;
+use axum::routing::{get, post};
+use examples::Error;
+use metrics_exporter_prometheus::PrometheusBuilder;
+use pilotman::{Candidate, Fence, LeaderStatus, Locks};
+use pilotman_sqlx::postgres::{admit, create_table};
+use sqlx::PgPool;
 use tokio::net::TcpListener;
-use tokio::{fs, signal, time};
+#[cfg(unix)]
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time;
+use tokio_util::sync::CancellationToken;
+
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS invoices (customer text, number int, sent_in_term int8, PRIMARY KEY (customer, number));
+    CREATE TABLE IF NOT EXISTS reports (written_at timestamptz DEFAULT now(), invoices int8)";
+
+const HOUR: u64 = 60 * 60;
 
 #[derive(Clone)]
 struct Service {
     locks: Locks,
-    /// A directory with one file per customer. The file contains the customer's last invoice number.
-    ledger: PathBuf,
+    pool: PgPool,
+    status: LeaderStatus,
+    shutdown: CancellationToken,
 }
 
 #[tokio::main]
-async fn main() -> Result<(), examples::Error> {
-    let directory = env::temp_dir().join("pilotman-service");
-    let url = env::var("PILOTMAN_BACKEND").unwrap_or_else(|_| format!("file://{}/locks", directory.display()));
-    let service = Service { locks: Locks::connect(&url).await?, ledger: directory.join("ledger") };
-    fs::create_dir_all(&service.ledger).await?;
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_env_filter("warn").init(); // shows lost locks and failed campaigns
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
+    let night_starts: u64 = env::var("NIGHT_STARTS").map_or(Ok(0), |hour| hour.parse())?;
+    let (database_url, locks_url) = examples::service_urls()?;
+    let (pool, locks) = (PgPool::connect(&database_url).await?, Locks::connect(&locks_url).await?);
 
-    let port = env::args().nth(1).map_or(Ok(3000), |port| port.parse())?;
+    let guard = locks.mutex("schema").acquire().await?;
+    sqlx::raw_sql(SCHEMA).execute(&pool).await?;
+    create_table(&pool).await?;
+    guard.release().await?;
+
+    let shutdown = cancel_on_signal()?;
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
-    println!("listening on http://{}", listener.local_addr()?);
-    let router = Router::new().route("/customers/{customer}/invoices", post(write_invoice));
-    axum::serve(listener, router.with_state(service.clone()))
-        .with_graceful_shutdown(async { signal::ctrl_c().await.unwrap_or_default() })
-        .await?;
+    let address = listener.local_addr()?;
+    println!("listening on http://{address}");
+    let candidate = locks.election("sender").candidate(address.to_string(), shutdown.clone().cancelled_owned());
+    let service = Service { locks, pool, status: candidate.status(), shutdown: shutdown.clone() };
+    let router = Router::new()
+        .route("/customers/{customer}/invoices", post(post_invoice))
+        .route("/ready", get(ready))
+        .route("/metrics", get(async move || metrics.render()))
+        .with_state(service.clone());
+    let serve = async { Ok(axum::serve(listener, router).with_graceful_shutdown(shutdown.cancelled_owned()).await?) };
+
+    // After a signal, each part finishes what it has begun.
+    tokio::try_join!(serve, service.lead(candidate), service.report_nightly(night_starts))?;
     service.locks.close().await;
     Ok(())
 }
 
-/// If the client disconnects, the request's future is dropped, which cancels the wait or releases the lock.
-async fn write_invoice(
-    State(service): State<Service>,
-    Path(customer): Path<String>,
-) -> Result<String, (StatusCode, String)> {
-    // The name becomes part of a path, so it must not contain `/` or `..`.
-    if !customer.chars().all(char::is_alphanumeric) {
-        return Err((StatusCode::BAD_REQUEST, "a customer name must be alphanumeric\n".to_owned()));
-    }
-    let unavailable = |message: String| (StatusCode::SERVICE_UNAVAILABLE, message);
-    let mutex = service.locks.mutex(format!("customer:{customer}"));
-    let guard = mutex.try_acquire_for(Duration::from_secs(10)).await.map_err(|error| unavailable(error.to_string()))?;
-    let Some(_guard) = guard else { return Err(unavailable(format!("{customer} is being billed, try again later\n"))) };
+async fn ready(State(service): State<Service>) -> StatusCode {
+    if service.status.is_leader() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+}
 
-    let file = service.ledger.join(&customer);
-    let last: u32 = fs::read_to_string(&file).await.ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    time::sleep(Duration::from_secs(1)).await; // simulate work
-    // Write synchronously. If the request were dropped, an asynchronous write would continue without the lock.
-    std::fs::write(&file, (last + 1).to_string()).map_err(|error| unavailable(error.to_string()))?;
-    Ok(format!("invoice {} for {customer}\n", last + 1))
+/// If the client disconnects, the request's future is dropped, which cancels the wait or releases the lock.
+async fn post_invoice(State(service): State<Service>, Path(customer): Path<String>) -> (StatusCode, String) {
+    match service.write_invoice(&customer).await {
+        Ok(number) => (StatusCode::CREATED, format!("invoice {number} for {customer}\n")),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+    }
+}
+
+impl Service {
+    /// Writes the customer's next invoice. The lock lets one request at a time do so, across all copies.
+    async fn write_invoice(&self, customer: &str) -> Result<i32, Error> {
+        let mutex = self.locks.mutex(format!("customer:{customer}")).fenced()?;
+        let guard = mutex.acquire_timeout(Duration::from_secs(10)).await?;
+        let mut transaction = self.pool.begin().await?;
+        // This fails if the process has stalled and lost the lock, and a later holder has written.
+        admit(&mut transaction, &guard.fence()).await?;
+        let next = "INSERT INTO invoices SELECT $1, coalesce(max(number), 0) + 1 FROM invoices WHERE customer = $1
+                    RETURNING number";
+        let number = sqlx::query_scalar(next).bind(customer).fetch_one(&mut *transaction).await?;
+        transaction.commit().await?;
+        Ok(number)
+    }
+
+    /// Sends the new invoices once a second while this copy leads.
+    async fn lead(&self, mut candidate: Candidate) -> Result<(), Error> {
+        while let Some(leadership) = candidate.next_term().await? {
+            println!("leading with token {}", leadership.token());
+            leadership
+                .run(async |term| {
+                    while time::timeout(Duration::from_secs(1), term.stopping()).await.is_err() {
+                        if let Err(error) = self.send_invoices(&term.fence()).await {
+                            eprintln!("can't send the invoices: {error}");
+                        }
+                    }
+                })
+                .await;
+            println!("no longer leading");
+        }
+        Ok(())
+    }
+
+    async fn send_invoices(&self, fence: &Fence) -> Result<(), Error> {
+        let mut transaction = self.pool.begin().await?;
+        admit(&mut transaction, fence).await?;
+        let send = sqlx::query("UPDATE invoices SET sent_in_term = $1 WHERE sent_in_term IS NULL");
+        send.bind(i64::try_from(fence.token())?).execute(&mut *transaction).await?;
+        Ok(transaction.commit().await?)
+    }
+
+    /// Writes one report each night. The night is the four hours from `night_starts` o'clock UTC. Every copy tries
+    /// once a minute, so a deployment or an outage only delays the report.
+    async fn report_nightly(&self, night_starts: u64) -> Result<(), Error> {
+        let job = self.locks.mutex("report").job().skip_if_held().retry_failed();
+        let job = job.at_least(Duration::from_secs(12 * HOUR)).at_most(Duration::from_secs(HOUR));
+        let mut minutes = time::interval(Duration::from_secs(60));
+        while self.shutdown.run_until_cancelled(minutes.tick()).await.is_some() {
+            let hour = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / HOUR;
+            if (hour - night_starts) % 24 < 4 {
+                let report = sqlx::query("INSERT INTO reports (invoices) SELECT count(*) FROM invoices");
+                match job.run(|_held| report.execute(&self.pool)).await {
+                    Ok(outcome) => println!("report: {outcome}"),
+                    Err(error) => eprintln!("report: {error}"),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a token that Ctrl-C or `SIGTERM` cancels.
+fn cancel_on_signal() -> Result<CancellationToken, Error> {
+    #[cfg(unix)]
+    let signals = [SignalKind::interrupt(), SignalKind::terminate()].map(signal);
+    #[cfg(windows)]
+    let signals = [tokio::signal::windows::ctrl_c()];
+    let shutdown = CancellationToken::new();
+    for signal in signals {
+        let (mut signal, shutdown) = (signal?, shutdown.clone());
+        tokio::spawn(async move {
+            signal.recv().await;
+            shutdown.cancel();
+        });
+    }
+    Ok(shutdown)
 }

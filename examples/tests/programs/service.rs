@@ -1,0 +1,330 @@
+//! Runs three copies of the service through stalls, a restart of its servers, and a rolling restart.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, mem};
+
+use pilotman::Primitive;
+use pilotman::blocking::Locks;
+use pilotman_testkit::Process;
+use pilotman_testkit::proxy::{Flow, Proxy};
+use pilotman_testkit::servers::postgres::Postgres;
+use pilotman_testkit::servers::redis::Node;
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+fn service_survives_restarts_with_locks_on_postgres() {
+    run(None);
+}
+
+#[test]
+fn service_survives_restarts_with_locks_on_redis() {
+    // Without persistence, a restart of Redis loses the holds and the job's record.
+    run(Some(Node::start(&["--appendonly", "yes", "--appendfsync", "no"]).unwrap()));
+}
+
+#[test]
+fn service_starts_its_own_servers() {
+    for (arguments, backend) in [(&[][..], "postgres"), (&["redis"][..], "redis")] {
+        let (temp_dir, mut command) = (tempfile::tempdir().unwrap(), service_command());
+        command.args(arguments).env_remove("DATABASE_URL").env_remove("PILOTMAN_BACKEND");
+        let mut process = Process::spawn("service", command, &temp_dir.path().join("log")).unwrap();
+        let address = address_of(&mut process);
+        assert_eq!(post(address, "ada").unwrap(), (201, "invoice 1 for ada\n".to_owned()));
+        assert!(request(address, "GET /metrics").unwrap().1.contains(&format!("backend=\"{backend}\"")));
+        assert!(process.terminate().unwrap().success());
+    }
+}
+
+fn run(redis: Option<Node>) {
+    let mut deployment = Deployment::new(redis);
+    let mut copies = deployment.start::<3>();
+    let leader = deployment.await_working_leader(&copies);
+    until("every copy's try at the job", || deployment.count_lines("report: ") >= 3);
+    assert_eq!(deployment.count_lines("report: the job ran"), 1);
+    concurrent_requests_take_turns(&copies);
+    deployment.late_write_is_rejected(&copies[(leader + 1) % 3], &copies[leader]);
+
+    let traffic = Traffic::start(&copies);
+    deployment.restart_servers();
+    let leader = deployment.await_working_leader(&copies);
+    // On PostgreSQL, a paused leader keeps its term.
+    if deployment.redis.is_some() {
+        copies[leader].process.freeze().unwrap();
+        until("a takeover", || [1, 2].iter().any(|other| is_ready(copies[(leader + other) % 3].address)));
+        copies[leader].process.thaw().unwrap();
+        assert_eq!(request(copies[leader].address, "GET /ready").unwrap().0, 503, "the paused leader is still ready");
+        deployment.await_working_leader(&copies);
+    }
+    for index in 0..3 {
+        traffic.send_to(copies.iter().filter(|copy| copy.address != copies[index].address));
+        deployment.stop(&mut copies[index]);
+        [copies[index]] = deployment.start();
+        traffic.send_to(&copies);
+        deployment.await_working_leader(&copies);
+    }
+    let mut numbers = traffic.finish();
+
+    for copy in &copies {
+        let (status, metrics) = request(copy.address, "GET /metrics").unwrap();
+        assert!(status == 200 && metrics.contains("pilotman_attempts_total{") && metrics.contains("pilotman_holds{"));
+    }
+    until("every copy's try at the job", || deployment.count_lines("report: ") >= 6);
+    copies.iter_mut().for_each(|copy| deployment.stop(copy));
+    let locks = deployment.locks().list().unwrap();
+    assert!(locks.iter().all(|lock| lock.holders.is_empty()), "{locks:?}");
+
+    let sql = |query: &str| deployment.database.sql(query).unwrap().trim().to_owned();
+    assert_eq!(sql("SELECT count(*) FROM reports"), "1");
+    // A request may commit and still fail, so the table can have more invoices than the clients know of.
+    let count: u32 = sql("SELECT count(*) FROM invoices WHERE customer = 'ada'").parse().unwrap();
+    numbers.sort_unstable();
+    assert!(numbers.is_sorted_by(|a, b| a < b) && numbers.last().is_some_and(|last| *last <= count), "{numbers:?}");
+    let terms = sql("SELECT sent_in_term FROM invoices WHERE customer = 'ada' AND sent_in_term > 0 ORDER BY number");
+    let terms: Vec<u64> = terms.lines().map(|term| term.parse().unwrap()).collect();
+    assert!(terms.is_sorted() && terms.first() < terms.last(), "{terms:?}");
+}
+
+fn concurrent_requests_take_turns(copies: &[Instance; 3]) {
+    let requests = [0, 0, 1, 1, 2, 2].map(|index| {
+        let address = copies[index].address;
+        thread::spawn(move || post(address, "dora").unwrap())
+    });
+    let mut answers = requests.map(|request| request.join().unwrap());
+    answers.sort();
+    assert_eq!(answers, [1, 2, 3, 4, 5, 6].map(|number| (201, format!("invoice {number} for dora\n"))));
+}
+
+/// The servers, and the logs of all copies.
+struct Deployment {
+    database: Postgres,
+    redis: Option<Node>,
+    logs: TempDir,
+}
+
+/// One process of the service. Its sqlx pool connects through a proxy, and its locks connect directly.
+struct Instance {
+    process: Process,
+    address: SocketAddr,
+    proxy: Proxy,
+}
+
+impl Deployment {
+    fn new(redis: Option<Node>) -> Self {
+        Self { database: Postgres::start(&[]).unwrap(), redis, logs: tempfile::tempdir().unwrap() }
+    }
+
+    fn locks_url(&self) -> String {
+        self.redis.as_ref().map_or_else(|| self.database.url(), |redis| format!("{}?lease=9s", redis.url()))
+    }
+
+    fn locks(&self) -> Locks {
+        Locks::connect(&self.locks_url()).unwrap()
+    }
+
+    /// Starts copies at the same time.
+    fn start<const N: usize>(&self) -> [Instance; N] {
+        let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 % 24;
+        let started = [(); N].map(|()| {
+            let (proxy, mut command) = (Proxy::in_front_of(self.database.port()).unwrap(), service_command());
+            let url = self.database.url().replace(&format!(":{}", self.database.port()), &format!(":{}", proxy.port()));
+            command.env("DATABASE_URL", url).env("PILOTMAN_BACKEND", self.locks_url());
+            command.env("NIGHT_STARTS", hour.to_string());
+            (Process::spawn("service", command, &self.logs.path().join(pilotman_testkit::unique())).unwrap(), proxy)
+        });
+        started.map(|(mut process, proxy)| Instance { address: address_of(&mut process), process, proxy })
+    }
+
+    /// Sends `SIGTERM` in the middle of a request, which the copy must finish before it resigns and exits.
+    fn stop(&self, copy: &mut Instance) {
+        let request = self.start_stalled_request(copy, "cleo");
+        let status = thread::scope(|scope| {
+            let exit = scope.spawn(|| copy.process.terminate().unwrap());
+            until("the listener's end", || TcpStream::connect(copy.address).is_err());
+            copy.proxy.requests(Flow::Pass);
+            exit.join().unwrap()
+        });
+        assert!(status.success(), "{status}");
+        assert_eq!(request.join().unwrap().0, 201);
+        let leader = self.locks().election("sender").leader().unwrap();
+        assert!(leader.is_none_or(|leader| leader.value() != copy.address.to_string()));
+    }
+
+    /// Starts a request that holds its lock but can't reach the database.
+    fn start_stalled_request(&self, copy: &Instance, customer: &'static str) -> JoinHandle<(u16, String)> {
+        let (locks, address, name) = (self.locks(), copy.address, format!("customer:{customer}"));
+        let is_held = || !locks.inspect(&name, Primitive::Mutex).unwrap().holders.is_empty();
+        until("a free lock", || !is_held());
+        copy.proxy.requests(Flow::Hold);
+        let request = thread::spawn(move || post(address, customer).unwrap());
+        until("the request's lock", is_held);
+        request
+    }
+
+    fn late_write_is_rejected(&self, stalled: &Instance, other: &Instance) {
+        let acquires = || {
+            let metrics = request(stalled.address, "GET /metrics").unwrap().1;
+            metrics.lines().find(|line| line.contains("outcome=\"acquired\"")).unwrap().to_owned()
+        };
+        let (before, late) = (acquires(), self.start_stalled_request(stalled, "eve"));
+        // The server shows a holder before the request has its guard.
+        until("the request's guard", || acquires() != before);
+        self.locks().force_release("customer:eve", Primitive::Mutex).unwrap();
+        assert_eq!(post(other.address, "eve").unwrap(), (201, "invoice 1 for eve\n".to_owned()));
+        stalled.proxy.requests(Flow::Pass);
+        let (status, message) = late.join().unwrap();
+        assert!(status == 503 && message.contains("another holder has the lock"), "{status} {message}");
+        assert_eq!(self.database.sql("SELECT count(*) FROM invoices WHERE customer = 'eve'").unwrap().trim(), "1");
+    }
+
+    fn restart_servers(&mut self) {
+        self.database.terminate().unwrap();
+        if let Some(redis) = &mut self.redis {
+            redis.terminate().unwrap();
+            redis.restart().unwrap();
+        }
+        self.database.restart().unwrap();
+    }
+
+    /// Waits until every copy has written an invoice and a leader has sent them. Returns that leader's index.
+    fn await_working_leader(&self, copies: &[Instance; 3]) -> usize {
+        for copy in copies {
+            until("an invoice", || post(copy.address, "bob").unwrap().0 == 201);
+        }
+        let unsent = "SELECT count(*) FROM invoices WHERE customer = 'bob' AND sent_in_term IS NULL";
+        until("the leader's work", || self.database.sql(unsent).unwrap().trim() == "0");
+        let mut leader = None;
+        until("a ready leader", || {
+            leader = copies.iter().position(|copy| is_ready(copy.address));
+            leader.is_some()
+        });
+        leader.unwrap()
+    }
+
+    fn logs(&self) -> Vec<String> {
+        let files = fs::read_dir(self.logs.path()).unwrap();
+        files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect()
+    }
+
+    fn count_lines(&self, prefix: &str) -> usize {
+        self.logs().iter().flat_map(|log| log.lines()).filter(|line| line.starts_with(prefix)).count()
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            eprintln!("{}", self.logs().join("---\n"));
+        }
+    }
+}
+
+/// A client that keeps posting invoices, and a probe that looks for two ready leaders.
+struct Traffic {
+    addresses: Arc<Mutex<Vec<SocketAddr>>>,
+    is_over: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<Vec<u32>>>,
+}
+
+impl Traffic {
+    fn start(copies: &[Instance]) -> Self {
+        let mut traffic = Self { addresses: Arc::default(), is_over: Arc::default(), threads: Vec::new() };
+        traffic.send_to(copies);
+        traffic.repeat(|addresses| {
+            let created = addresses.iter().flat_map(|address| post(*address, "ada")).filter(|answer| answer.0 == 201);
+            created.map(|(_, text)| text.split(' ').nth(1).unwrap().parse().unwrap()).collect()
+        });
+        traffic.repeat(|addresses| {
+            let start = Instant::now();
+            let ready: Vec<_> = addresses.iter().filter(|address| is_ready(**address)).collect();
+            // Two answers may straddle a takeover, so ask the first copy again. It can't lead again within a second.
+            let overlap = ready.len() > 1 && is_ready(*ready[0]) && start.elapsed() < Duration::from_secs(1);
+            assert!(!overlap, "two leaders are ready: {ready:?}");
+            Vec::new()
+        });
+        traffic
+    }
+
+    /// Repeats `round` on a new thread, and collects the invoice numbers that it returns.
+    fn repeat(&mut self, round: fn(&[SocketAddr]) -> Vec<u32>) {
+        let (addresses, is_over) = (self.addresses.clone(), self.is_over.clone());
+        self.threads.push(thread::spawn(move || {
+            let mut numbers = Vec::new();
+            while !is_over.load(Ordering::SeqCst) {
+                let addresses = addresses.lock().unwrap().clone();
+                numbers.extend(round(&addresses));
+                thread::sleep(Duration::from_millis(20));
+            }
+            numbers
+        }));
+    }
+
+    fn send_to<'a>(&self, copies: impl IntoIterator<Item = &'a Instance>) {
+        *self.addresses.lock().unwrap() = copies.into_iter().map(|copy| copy.address).collect();
+    }
+
+    fn finish(mut self) -> Vec<u32> {
+        let threads = mem::take(&mut self.threads);
+        drop(self);
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    }
+}
+
+impl Drop for Traffic {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::SeqCst);
+    }
+}
+
+fn service_command() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
+    command.env("PORT", "0");
+    command
+}
+
+/// Waits until the service listens.
+fn address_of(process: &mut Process) -> SocketAddr {
+    let read = |log: &Path| -> Option<SocketAddr> {
+        fs::read_to_string(log).ok()?.split_once("listening on http://")?.1.split_once('\n')?.0.parse().ok()
+    };
+    let log = process.log().to_owned();
+    process.wait_ready(TIMEOUT, || read(&log).is_some()).unwrap();
+    read(&log).unwrap()
+}
+
+fn is_ready(address: SocketAddr) -> bool {
+    request(address, "GET /ready").is_ok_and(|(status, _)| status == 200)
+}
+
+fn post(address: SocketAddr, customer: &str) -> io::Result<(u16, String)> {
+    request(address, &format!("POST /customers/{customer}/invoices"))
+}
+
+/// Returns the status and the body of the response.
+fn request(address: SocketAddr, method_and_path: &str) -> io::Result<(u16, String)> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let request = format!("{method_and_path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    let parse = || Some((answer.split(' ').nth(1)?.parse().ok()?, answer.split_once("\r\n\r\n")?.1.to_owned()));
+    parse().ok_or_else(|| io::Error::other(format!("invalid response: {answer:?}")))
+}
+
+#[track_caller]
+fn until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_done() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
