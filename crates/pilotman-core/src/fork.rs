@@ -23,6 +23,13 @@ impl<T: Clone> PerProcess<T> {
         Self([const { Mutex::new(None) }; 8])
     }
 
+    /// Returns the value if this process has started it.
+    pub(crate) fn get(&self) -> Option<T> {
+        let generation = generation();
+        let slot = lock(&self.0[generation as usize % self.0.len()]);
+        slot.as_ref().filter(|(started_in, _)| *started_in == generation).map(|(_, value)| value.clone())
+    }
+
     /// Returns the value of this process. A failure of `start` is not cached: resources may become available later.
     pub(crate) fn get_or_start(&self, start: impl FnOnce() -> Result<T>) -> Result<T> {
         start_counting();

@@ -72,7 +72,8 @@ impl LocksBuilder {
 
     /// Runs connections, waits and renewals on this runtime instead of on a thread of the library. The runtime needs
     /// I/O and time enabled, and must outlive the locks. If other work starves the runtime, leases are not renewed and
-    /// locks are lost.
+    /// locks are lost. The process's exit doesn't wait for releases on this runtime, so call [`Locks::close`] before
+    /// the runtime stops.
     ///
     /// This is faster if the callers are tasks of the same runtime, because a request wakes no other thread.
     pub fn runtime(mut self, runtime: Handle) -> Self {
@@ -375,6 +376,9 @@ impl Locks {
     /// Closes the locks: refuses new acquires, ends waits with `Closed`, and waits for releases that are still running.
     /// Existing guards stay valid, and their upgrades keep waiting. The connections close when the last guard is
     /// released. Observers and unhealthy candidates of elections fail with `Closed` after about a second.
+    ///
+    /// A program doesn't need this call in order to end: a normal exit waits up to 2 s for the releases that have
+    /// started. Only locks that run on the program's own [runtime](LocksBuilder::runtime) or connections need it.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@
 mod common;
 
 use std::future::{Future, pending};
-use std::io::{Read, Write};
+use std::io::{PipeWriter, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -28,6 +28,7 @@ fn forked_child_is_independent_of_its_parent() {
     a_child_does_not_send_requests_through_its_parent();
     a_child_cannot_resign_the_leadership_of_its_parent();
     a_child_does_not_acquire_for_waiters_of_its_parent();
+    the_exit_of_a_child_waits_only_for_its_own_releases();
 }
 
 /// A backend whose requests run in the caller's own task. It grants the first attempt. Later attempts never get an
@@ -37,6 +38,8 @@ struct SilentBackend {
     is_held: AtomicBool,
     /// The number of background releases, abandons and dropped attempts.
     cleanups: Arc<AtomicU32>,
+    /// Gets a byte for each background release, after a delay.
+    released: Option<PipeWriter>,
 }
 
 /// Counts its own drop. A real request's destructor may lock a mutex that the child inherited in a locked state.
@@ -78,7 +81,13 @@ impl Backend for SilentBackend {
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         self.cleanups.fetch_add(1, Ordering::SeqCst);
-        Box::pin(async { holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect() })
+        Box::pin(async {
+            if let Some(mut released) = self.released.as_ref() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                released.write_all(b"x").unwrap();
+            }
+            holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect()
+        })
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -121,6 +130,25 @@ fn a_child_does_not_cancel_requests_of_its_parent() {
         cleanups.load(Ordering::SeqCst) == 0
     });
     assert_eq!(child.join(), Some(0), "the child must not use the parent's connection");
+}
+
+fn the_exit_of_a_child_waits_only_for_its_own_releases() {
+    let guard = block_on(Locks::new(SilentBackend::default()).mutex("a").acquire()).unwrap();
+    let mut release = Box::pin(guard.release());
+    assert!(release.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    for has_own_lock in [false, true] {
+        let ((mut reader, writer), start) = (std::io::pipe().unwrap(), Instant::now());
+        let child = Child::fork(|| {
+            if has_own_lock {
+                let own = Locks::new(SilentBackend { released: Some(writer), ..SilentBackend::default() });
+                drop(block_on(own.mutex("a").acquire()).unwrap());
+            }
+            std::process::exit(0)
+        });
+        assert_eq!(child.join(), Some(0));
+        assert!(start.elapsed() < Duration::from_millis(1500), "the child must not wait for its parent's release");
+        assert_eq!(reader.read(&mut [0]).unwrap(), usize::from(has_own_lock));
+    }
 }
 
 fn a_child_does_not_send_requests_through_its_parent() {
@@ -216,9 +244,8 @@ struct Child {
 impl Child {
     /// Runs `work` in a child, which exits with 0 if `work` returns `true`.
     fn fork(work: impl FnOnce() -> bool) -> Self {
-        // SAFETY: the child runs `work` and leaves through `_exit`, so none of the parent's destructors or exit
-        // handlers run. The C library keeps the allocator usable across `fork`. This is the only test in the binary, so
-        // no other test's thread is busy.
+        // SAFETY: the child runs `work` and exits, so none of the parent's destructors run. The C library keeps the
+        // allocator usable across `fork`. This is the only test in the binary, so no other test's thread is busy.
         match unsafe { libc::fork() } {
             0 => {
                 let passed = catch_unwind(AssertUnwindSafe(work)).unwrap_or(false);

@@ -8,7 +8,7 @@ use crate::workspace::Package;
 const ALLOWED: [(&str, &str); 5] = [
     ("pilotman-bench", "a counting allocator"),
     ("pilotman-cli", "code that runs between fork and exec in the child"),
-    ("pilotman-core", "fork detection"),
+    ("pilotman-core", "fork detection, the exit handler"),
     ("pilotman-file", "the memory-mapped waiter table, byte-range locks"),
     ("pilotman-os", "the shared-memory lock table, the kernel's robust futex list, Windows kernel objects"),
 ];

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use super::AttemptId;
 use crate::LossReason;
 use crate::clock::Time;
+use crate::engine::ExitDelay;
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
 /// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a
@@ -23,6 +24,7 @@ pub(crate) trait Sink: Send + Sync {
     fn at_risk(&self, id: AttemptId);
     fn extended(&self, id: AttemptId, valid_from: Time);
     fn contended(&self, id: AttemptId);
+    fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
     fn reconnected(&self);
 }
 
@@ -64,6 +66,14 @@ impl Events {
         if let Some(sink) = self.sink.upgrade() {
             sink.contended(id);
         }
+    }
+
+    /// Makes a normal exit of the process wait, for up to 2 s, until the returned value is dropped. The exit already
+    /// waits for [`release`](super::Backend::release) and [`abandon`](super::Backend::abandon). Use this for work that
+    /// continues after they have returned, such as a release on the slower nodes of a quorum.
+    #[must_use]
+    pub fn delay_exit(&self) -> impl Send + Sync + use<> {
+        self.sink.upgrade().and_then(Sink::exit_delay)
     }
 
     /// Reports a reconnect or a change of server. The server may have lost holds or shortened their leases. The engine

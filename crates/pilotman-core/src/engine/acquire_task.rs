@@ -151,8 +151,9 @@ impl AcquireTask {
                     let until = if self.lock_queue.should_retry(&error) { Time::NEVER } else { retry_until };
                     match error.is_outage() && now < until {
                         true => {
-                            self.lock_queue.note_failure(error);
-                            self.wait_out_outage(attempt, until, &mut pause).await;
+                            self.lock_queue.note_failure(error.clone());
+                            attempt.abandon_in_background(&error);
+                            self.wait_out_outage(until, &mut pause).await;
                         }
                         false => self.fail(attempt, &error, round_began).await,
                     }
@@ -162,9 +163,7 @@ impl AcquireTask {
     }
 
     /// Retries until the backend replies, so that the wait can resume. Fails all waiters once `until` has passed.
-    async fn wait_out_outage(&self, failed: AttemptGuard, until: Time, pause: &mut Duration) {
-        // Abandon the failed attempt in the background.
-        drop(failed);
+    async fn wait_out_outage(&self, until: Time, pause: &mut Duration) {
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
         loop {
             *pause = self.next_pause(*pause);
@@ -189,9 +188,8 @@ impl AcquireTask {
         let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
-            // The attempt got no hold, but might still have a queue entry or a helper lock at the backend. Dropping the
-            // attempt removes those in the background.
-            true => drop(attempt),
+            // The attempt got no hold, but might still have a queue entry or a helper lock at the backend.
+            true => attempt.abandon_in_background(error),
             false => attempt.abandon(error).await,
         }
         self.lock_queue.fail_waiters(waiters, error);

@@ -134,6 +134,7 @@ impl AttemptGuard {
         let engine = &self.lock_queue.engine;
         let time_left = operation_limit(self.lock_queue.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
         if time_left > Duration::ZERO {
+            let _exit_delay = engine.delay_exit_for_cleanup();
             let attempts = std::slice::from_ref(self.get());
             let abandoned = within(&engine.clock, time_left, engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
@@ -157,6 +158,26 @@ impl AttemptGuard {
             tracing::debug!(%error, "can't abandon the attempt now; retrying in the background");
         }
     }
+
+    /// Abandons a failed attempt without waiting. If `error` rules out a grant, the exit doesn't wait either: the
+    /// server may be down, and a dead process's queue entry does no lasting harm.
+    pub(super) fn abandon_in_background(mut self, error: &Error) {
+        self.pass_to_releaser(!error.has_no_effect());
+    }
+
+    fn pass_to_releaser(&mut self, may_be_granted: bool) {
+        if let (Some(attempt), Some(open_attempt)) = (self.attempt.take(), self.open_attempt.take()) {
+            let engine = &self.lock_queue.engine;
+            engine.releaser.abandon(Stray {
+                attempt,
+                metrics: self.lock_queue.metrics,
+                _lock_queue: self.lock_queue.clone(),
+                _open_attempt: open_attempt,
+                _pending: engine.releaser.begin(),
+                _exit_delay: if may_be_granted { engine.delay_exit_for_cleanup() } else { None },
+            });
+        }
+    }
 }
 
 impl Drop for AttemptGuard {
@@ -166,16 +187,7 @@ impl Drop for AttemptGuard {
             std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.open_attempt.take()));
             return;
         }
-        if let (Some(attempt), Some(open_attempt)) = (self.attempt.take(), self.open_attempt.take()) {
-            let releaser = &self.lock_queue.engine.releaser;
-            releaser.abandon(Stray {
-                attempt,
-                metrics: self.lock_queue.metrics,
-                _lock_queue: self.lock_queue.clone(),
-                _open_attempt: open_attempt,
-                _pending: releaser.begin(),
-            });
-        }
+        self.pass_to_releaser(true);
         if self.reserved_ticket.is_some() {
             self.lock_queue.update(Queue::unreserve);
         }

@@ -16,6 +16,11 @@ pub(super) trait Timed: Send + Sync {
 
     /// Called when the deadline has passed.
     fn expire(self: Arc<Self>);
+
+    /// Returns whether this is a request that has been woken, but not polled since.
+    fn is_stalled(&self) -> bool {
+        false
+    }
 }
 
 /// A set of deadlines. An alarm is set for the earliest one.
@@ -63,6 +68,12 @@ impl Deadlines {
             std::mem::take(&mut entries.by_time)
         };
         by_time.into_values().filter_map(|timed| timed.upgrade()).for_each(Timed::expire);
+    }
+
+    /// Calls `expire` on the stalled requests now.
+    pub(super) fn expire_stalled(&self) {
+        let all: Vec<_> = lock(&self.entries).by_time.values().filter_map(Weak::upgrade).collect();
+        all.into_iter().filter(|timed| timed.is_stalled()).for_each(Timed::expire);
     }
 
     fn arm(self: &Arc<Self>, at: Option<Time>) {

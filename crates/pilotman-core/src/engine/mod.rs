@@ -37,6 +37,8 @@
 //!    [releaser] takes over if the caller has dropped the guard or the request has failed.
 //! 3. [`LockQueue::after_release`] lets the next waiter of this process ask the backend.
 //!
+//! A normal [exit] of the process waits for the releases that have started.
+//!
 //! # A loss
 //!
 //! 1. A deadline passes ([deadlines]), a renewal finds the hold gone ([renewer]), or the backend reports a loss.
@@ -65,6 +67,7 @@ mod adapter;
 mod attempt;
 mod contention;
 mod deadlines;
+mod exit;
 mod grant;
 mod hold;
 mod io;
@@ -83,6 +86,7 @@ mod time_limit;
 mod wait_group;
 
 pub(crate) use acquire::Wait;
+pub(crate) use exit::ExitDelay;
 pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
@@ -116,6 +120,8 @@ pub(crate) struct Engine {
     /// The number of background releases and abandoned attempts that are in flight or have failed.
     pub(crate) unconfirmed_releases: AtomicUsize,
     closed: AtomicBool,
+    /// Whether `close` has stopped waiting for the pending work.
+    has_given_up: AtomicBool,
     backend_closed: OnceCell<()>,
     /// The fork generation in which the engine was created. A forked child has a different one.
     generation: u32,
@@ -152,6 +158,7 @@ impl Engine {
             enqueued: Mutex::default(),
             unconfirmed_releases: AtomicUsize::new(0),
             closed: AtomicBool::new(false),
+            has_given_up: AtomicBool::new(false),
             backend_closed: OnceCell::new(),
             generation: crate::fork::generation(),
             id_prefix: OnceLock::new(),
@@ -296,9 +303,13 @@ impl Engine {
     async fn drain(&self) -> usize {
         let idle = select::within(&self.clock, CLOSE_TIMEOUT, self.releaser.idle()).await;
         let unfinished = if idle.is_some() { 0 } else { self.releaser.pending() };
+        if idle.is_none() {
+            self.give_up();
+        }
         if !self.has_holds() {
             let close = || async {
                 select::within(&self.clock, CLOSE_TIMEOUT, self.backend.close()).await;
+                self.give_up();
             };
             self.backend_closed.get_or_init(close).await;
         }
@@ -349,6 +360,10 @@ impl crate::backend::Sink for Engine {
 
     fn contended(&self, id: AttemptId) {
         self.contention_reported(id);
+    }
+
+    fn exit_delay(self: Arc<Self>) -> Option<ExitDelay> {
+        self.delay_exit_for_cleanup()
     }
 
     fn reconnected(&self) {

@@ -220,8 +220,9 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     if !hold.needs_token {
         return next.1.send(Ok(Some(ownership)));
     }
-    // Make `close` wait: if the waiter leaves in the meantime, the hold still has to be released.
-    let pending = hold.engine().releaser.begin();
+    // Make `close` and the exit wait: if the waiter leaves in the meantime, the hold still has to be released.
+    let exit_delay = if hold.engine().adapter.releases_inline { None } else { hold.engine().delay_exit() };
+    let pending = (hold.engine().releaser.begin(), exit_delay);
     let finish = |token| {
         finish_hand_off(ownership, next, token);
         drop(pending);

@@ -11,7 +11,7 @@ use super::queue::Queue;
 use super::releaser::ReleaseJob;
 use super::request::Answer;
 use super::wait_group::Pending;
-use super::{Hold, LockQueue};
+use super::{ExitDelay, Hold, LockQueue};
 use crate::backend::{Holding, Released, operation_limit};
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
@@ -70,8 +70,8 @@ impl LockQueue {
             // The hold and the waiters belong to the parent process.
             return wake_holder();
         }
-        // Make `close` wait. Otherwise the woken holder could call `close` and exit before the release has started.
-        let _pending = self.engine.releaser.begin();
+        // Make `close` and the exit wait. Otherwise the woken holder could exit before the release has started.
+        let _pending = (self.engine.releaser.begin(), self.engine.delay_exit());
         self.hold_ended();
         wake_holder();
         if *reason == LossReason::HoldLimit {
@@ -115,13 +115,14 @@ pub(crate) struct DeferredRelease {
     reply: Option<oneshot::Sender<Result<Release>>>,
     /// Makes `close` wait for the release.
     _pending: Pending,
+    exit_delay: Option<ExitDelay>,
 }
 
 impl DeferredRelease {
     fn new(hold: Arc<Hold>) -> Self {
         hold.engine().unconfirmed_releases.fetch_add(1, Ordering::AcqRel);
         let _pending = hold.engine().releaser.begin();
-        Self { hold: Some(hold), reply: None, _pending }
+        Self { exit_delay: hold.engine().delay_exit(), hold: Some(hold), reply: None, _pending }
     }
 
     async fn release(mut self) -> Result<Release> {
@@ -171,9 +172,14 @@ impl Drop for DeferredRelease {
                 return;
             }
             let releaser = &hold.engine().releaser;
-            let (reply, _pending) = (self.reply.take(), releaser.begin());
-            let release = BackgroundRelease { hold: hold.clone(), reply, retried: None, is_complete: false, _pending };
-            releaser.release(Box::new(release));
+            releaser.release(Box::new(BackgroundRelease {
+                hold: hold.clone(),
+                reply: self.reply.take(),
+                retried: None,
+                is_complete: false,
+                _pending: releaser.begin(),
+                _exit_delay: self.exit_delay.take(),
+            }));
         }
     }
 }
@@ -186,6 +192,7 @@ struct BackgroundRelease {
     retried: Option<Pending>,
     is_complete: bool,
     _pending: Pending,
+    _exit_delay: Option<ExitDelay>,
 }
 
 impl BackgroundRelease {

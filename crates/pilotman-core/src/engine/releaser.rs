@@ -1,7 +1,7 @@
 //! Releases dropped guards and abandons cancelled attempts in the background. Jobs that pile up while the I/O thread is
 //! busy are sent as a batch.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tracing::Instrument;
 
-use super::Engine;
 use super::adapter::no_answer;
 use super::select::within;
 use super::wait_group::{Pending, WaitGroup};
+use super::{Engine, ExitDelay};
 use crate::backend::{Attempt, Holding, Released, operation_limit};
 use crate::clock::{Sleep, Time};
 use crate::metrics::LockMetrics;
@@ -40,9 +40,11 @@ pub(super) struct Releaser {
 struct Jobs {
     releases: Vec<Box<dyn ReleaseJob>>,
     /// Lost holds whose leftovers must be removed from the backend. Their lock queues no longer count them.
-    clean_ups: Vec<(Arc<Holding>, Pending)>,
+    clean_ups: Vec<CleanUp>,
     abandons: Vec<Stray>,
 }
+
+type CleanUp = (Arc<Holding>, (Pending, Option<ExitDelay>));
 
 impl Jobs {
     fn len(&self) -> usize {
@@ -59,6 +61,7 @@ pub(super) struct Stray {
     /// Makes the lock queue count this attempt as open, because a stray grant could block new attempts.
     pub(super) _open_attempt: Pending,
     pub(super) _pending: Pending,
+    pub(super) _exit_delay: Option<ExitDelay>,
 }
 
 /// What the releaser needs from the owner of a release. Dropping the job before `complete` must count as a failure.
@@ -85,7 +88,7 @@ impl Releaser {
     }
 
     pub(super) fn clean_up(&self, holding: Arc<Holding>) {
-        let job = (holding, self.begin());
+        let job = (holding, (self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
         self.push(|jobs| jobs.clean_ups.push(job));
     }
 
@@ -171,8 +174,8 @@ impl Drop for Flush {
     }
 }
 
-fn group_by_lease<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> HashMap<Option<Duration>, Vec<T>> {
-    let mut groups: HashMap<_, Vec<T>> = HashMap::new();
+fn group_by_lease<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> BTreeMap<Option<Duration>, Vec<T>> {
+    let mut groups: BTreeMap<_, Vec<T>> = BTreeMap::new();
     for job in jobs {
         groups.entry(lease(&job)).or_default().push(job);
     }
@@ -211,7 +214,7 @@ async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec
 }
 
 /// Removes the remains of lost holds. Doesn't retry, because any leftovers expire with their lease.
-async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<(Arc<Holding>, Pending)>) {
+async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<CleanUp>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
     let needs_request = |hold: &Arc<Holding>| {
         let reply = engine.release_if_local(hold);

@@ -154,6 +154,10 @@ impl<C: Send> Timed for Request<C> {
         self.give_up();
         self.wake_task();
     }
+
+    fn is_stalled(&self) -> bool {
+        self.is_woken.load(Ordering::Acquire)
+    }
 }
 
 /// Cancels the request when the caller's future is dropped.

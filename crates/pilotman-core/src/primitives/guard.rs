@@ -45,8 +45,8 @@ pub enum Release {
     AlreadyLost(LossReason),
 }
 
-/// A held lock. Dropping the guard releases the lock in the background. [`release`](Self::release) waits for the
-/// release to finish, and returns its result.
+/// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
+/// that. [`release`](Self::release) waits for the release to finish, and returns its result.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
 /// no thread. In a child process made by `fork`, they do nothing.

@@ -89,6 +89,7 @@ impl QuorumRelease {
     /// Releases on one node. Retries transient failures for the length of one lease.
     async fn send_until_done(self: Arc<Self>, index: usize) {
         let (member, lease) = (&self.quorum.members[index], lease(&self.attempt));
+        let _exit_delay = delay_exit(&self.quorum, bit(index));
         let until = self.quorum.now().after(lease);
         let mut pause = FIRST_RETRY_PAUSE;
         while member.was_ever_admitted() && self.quorum.now() < until {
@@ -100,6 +101,12 @@ impl QuorumRelease {
             pause = (pause * 2).min(MAX_RETRY_PAUSE);
         }
     }
+}
+
+/// Makes the process's exit wait for a release on these nodes. A node that was never admitted has nothing to release.
+fn delay_exit(quorum: &Quorum, nodes: NodeSet) -> Option<impl Send + use<>> {
+    let may_hold = quorum.indices(nodes).any(|index| quorum.members[index].was_ever_admitted());
+    quorum.environment().ok().filter(|_| may_hold).map(|environment| environment.events.delay_exit())
 }
 
 /// Releases on these nodes without waiting for them.
@@ -167,7 +174,9 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         }
     }
     if unfinished != 0 {
+        let exit_delay = delay_exit(quorum, unfinished);
         quorum.background.defer(Box::pin(async move {
+            let _exit_delay = exit_delay;
             let drain = async {
                 while let Some((index, result)) = pending.next().await {
                     if is_final(&result) {
