@@ -113,7 +113,6 @@ fn cancelled() -> Error {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// let guard = locks.mutex("invoice:42").acquire()?;
 /// guard.release()?;
-/// locks.close();
 /// # Ok(())
 /// # }
 /// ```

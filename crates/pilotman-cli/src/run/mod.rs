@@ -567,7 +567,7 @@ pub(crate) fn exit_process(ending: Ending) -> ! {
     if let Some(signal) = signal {
         signals::die_by(signal);
     }
-    #[expect(unsafe_code, reason = "exit handlers only free memory, and cost both processes page faults")]
+    #[expect(unsafe_code, reason = "exit handlers cost page faults, and would wait for releases that we gave up on")]
     // SAFETY: the call has no preconditions.
     unsafe {
         nix::libc::_exit(ending.status().into())
