@@ -69,7 +69,7 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
 pub(crate) fn explain_rejection(access: &Access, error: &azure_core::Error) -> Option<String> {
     let headers = error_headers(error).filter(|_| error.http_status() == Some(StatusCode::Forbidden))?;
     let findings = match access {
-        Access::Sas(sas) => check_sas(&sas().ok()?, service_time(headers).unwrap_or_else(OffsetDateTime::now_utc)),
+        Access::Sas(sas) => check_sas(&sas.read().ok()?, service_time(headers).unwrap_or_else(OffsetDateTime::now_utc)),
         Access::Key(_) => vec![check_clock(headers, true)],
         Access::Identity(_) | Access::None => return None,
     };
@@ -111,7 +111,7 @@ fn check_transport(store: &Store) -> Finding {
 fn check_credential(store: &Store, headers: Option<&Headers>) -> Vec<Finding> {
     let now = headers.and_then(service_time).unwrap_or_else(OffsetDateTime::now_utc);
     match &store.options.access {
-        Access::Sas(sas) => sas().map_or_else(|_| Vec::new(), |sas| check_sas(&sas, now)),
+        Access::Sas(sas) => sas.read().map_or_else(|_| Vec::new(), |sas| check_sas(&sas, now)),
         Access::Key(_) => vec![
             Finding::note("access", "the account key gives full access to the account")
                 .advice("use a SAS for the container, or Entra ID"),

@@ -5,6 +5,7 @@ use std::error::Error as StdError;
 use azure_core::Error as SdkError;
 use azure_core::error::ErrorKind as SdkKind;
 use azure_core::http::StatusCode;
+use pilotman_connect::tls_cause;
 use pilotman_core::Error;
 
 use crate::answer::NotFromService;
@@ -232,7 +233,7 @@ fn innermost(error: &SdkError) -> Option<String> {
 
 /// Returns the cause and the advice for a TLS failure that a retry can't fix.
 pub(crate) fn tls_problem(error: &SdkError) -> Option<(String, &'static str)> {
-    match find_tls_error(error.get_ref()?)? {
+    match tls_cause(error.get_ref()?)? {
         rustls::Error::InvalidCertificate(why) => Some((
             format!("the certificate of the service is not trusted: {}", printable(&why.to_string())),
             "set its certificate authority (ca-file), and connect with the host name in the certificate",
@@ -242,15 +243,6 @@ pub(crate) fn tls_problem(error: &SdkError) -> Option<(String, &'static str)> {
         }
         _ => None,
     }
-}
-
-fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
-    if let Some(found) = error.downcast_ref() {
-        return Some(found);
-    }
-    // `source` skips the error that an `io::Error` wraps.
-    let wrapped = error.downcast_ref::<std::io::Error>().and_then(|io| io.get_ref());
-    wrapped.and_then(|wrapped| find_tls_error(wrapped)).or_else(|| error.source().and_then(find_tls_error))
 }
 
 /// Truncates external text and escapes its control characters.

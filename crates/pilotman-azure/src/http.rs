@@ -1,22 +1,18 @@
 //! Builds the HTTP client for the SDK, with rustls, no redirects, and timeouts that suit leases.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use azure_core::http::{AsyncRawResponse, HttpClient, Request, Url};
-use futures_util::future::select_ok;
+use pilotman_connect::{Certificates, Source, crypto_provider, race_addresses};
 use pilotman_core::{Error, Result};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use rustls::ClientConfig;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpStream, lookup_host};
-
-use crate::options::Source;
-use crate::tls;
 
 /// How long an unused connection stays open. Firewalls and proxies drop idle connections silently after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay between connection attempts to successive addresses.
-const HEAD_START: Duration = Duration::from_millis(250);
 /// The pooled connections are replaced once the service has been silent for this long. This is shorter than the
 /// operation timeout, so the first retry gets a new connection.
 const MAX_SILENCE: Duration = Duration::from_secs(1);
@@ -27,9 +23,22 @@ pub(crate) fn client(
     ca: Option<Source<Vec<u8>>>,
     connect_timeout: Duration,
 ) -> Result<Arc<dyn HttpClient>> {
-    let (endpoint, tls) = (endpoint.clone(), tls::config(endpoint, ca)?);
+    let (endpoint, tls) = (endpoint.clone(), tls_config(endpoint, ca)?);
     let pool = Pool { client: reqwest_client(&endpoint, &tls, connect_timeout)?, silent_since: None };
     Ok(Arc::new(Client { endpoint, tls, connect_timeout, pool: Mutex::new(pool) }))
+}
+
+/// Returns the TLS settings for this endpoint. Without `ca`, the system's authorities are trusted.
+fn tls_config(endpoint: &Url, ca: Option<Source<Vec<u8>>>) -> Result<ClientConfig> {
+    if endpoint.scheme() == "https" {
+        let mut certificates = Certificates::default();
+        certificates.authorities = ca;
+        return certificates.https_config();
+    }
+    // Loading the system's authorities is slow, so trust none for plain HTTP.
+    let builder = ClientConfig::builder_with_provider(crypto_provider()?).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| Error::misconfigured("no TLS version is available").with_source(error))?;
+    Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth())
 }
 
 /// An HTTP client that replaces all its connections when the service falls silent. A firewall or a change of network
@@ -106,13 +115,8 @@ impl Resolve for ReachableFirst {
             // reqwest already races IPv4 against IPv6, so probe only if one family has several addresses.
             let ipv4_count = addresses.iter().filter(|address| address.is_ipv4()).count();
             if port.is_some() && ipv4_count.max(addresses.len() - ipv4_count) > 1 {
-                let attempts = addresses.clone().into_iter().zip(0..).map(|(address, index)| {
-                    Box::pin(async move {
-                        tokio::time::sleep(HEAD_START * index).await;
-                        TcpStream::connect(address).await.map(|_| address)
-                    })
-                });
-                let (reachable, _) = select_ok(attempts).await?;
+                let probe = |address: SocketAddr| async move { TcpStream::connect(address).await.map(|_| address) };
+                let reachable = race_addresses(addresses.clone(), probe).await?;
                 addresses.sort_by_key(|address| *address != reachable);
             }
             Ok(Box::new(addresses.into_iter()) as Addrs)
@@ -144,7 +148,7 @@ mod tests {
     #[test]
     fn invalid_certificate_is_an_error_at_creation() {
         let url = Url::parse("https://h").unwrap();
-        let error = client(&url, Some(Arc::new(|| Ok(b"hunter2".to_vec()))), IDLE_TIMEOUT).unwrap_err().to_string();
-        assert!(error.contains("not in PEM format") && !error.contains("hunter2"), "{error}");
+        let error = client(&url, Some(Source::given(b"hunter2".to_vec())), IDLE_TIMEOUT).unwrap_err().to_string();
+        assert!(error.contains("neither DER nor PEM") && !error.contains("hunter2"), "{error}");
     }
 }

@@ -6,7 +6,7 @@
 // - `backend`: implements the engine's `Backend` trait
 // - `names`: maps lock names to blob names
 // - `store`: SDK clients, and setup before the first attempt
-// - `http`, `tls`, `shared_key`, `sas`, `identity`, `bearer`: transport and authorization of requests
+// - `http`, `shared_key`, `sas`, `identity`, `bearer`: transport and authorization of requests
 // - `answer`: distinguishes service responses from proxy responses
 // - `blob`: requests on a lock's blob
 // - `hold`: acquires and releases leases, and creates and deletes their blobs
@@ -38,7 +38,6 @@ mod retry;
 mod sas;
 mod shared_key;
 mod store;
-mod tls;
 mod tokens;
 mod url;
 mod watch;

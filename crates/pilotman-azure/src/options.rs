@@ -8,6 +8,7 @@ use azure_core::base64;
 use azure_core::credentials::{Secret, TokenCredential};
 use azure_core::http::Url;
 use azure_storage_blob::{BlobClient, BlobContainerClient};
+use pilotman_connect::Source;
 use pilotman_core::address::unquote;
 use pilotman_core::{Error, NameRule, Result};
 
@@ -57,13 +58,6 @@ pub(crate) enum BlobLocation {
     Container(Arc<BlobContainerClient>),
     /// A caller-supplied single-blob client.
     Blob(Arc<BlobClient>),
-}
-
-/// A callback that returns the current value of a secret or of the CA certificates. Secrets are read for each request.
-pub(crate) type Source<T> = Arc<dyn Fn() -> Result<T> + Send + Sync>;
-
-fn constant<T: Clone + Send + Sync + 'static>(secret: T) -> Source<T> {
-    Arc::new(move || Ok(secret.clone()))
 }
 
 /// How requests are authorized.
@@ -131,7 +125,10 @@ impl AzureBlob {
         };
         check_container(container)?;
         let location = BlobLocation::Endpoint { endpoint: url, account, container: container.to_owned() };
-        Ok(Self { access: sas.map_or(Access::None, |sas| Access::Sas(constant(sas))), ..Self::with_location(location) })
+        Ok(Self {
+            access: sas.map_or(Access::None, |sas| Access::Sas(Source::given(sas))),
+            ..Self::with_location(location)
+        })
     }
 
     /// Uses a container of the account that a connection string names. The string is one from the Azure portal, with a
@@ -231,14 +228,14 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the key is not in base 64.
     pub fn account_key(mut self, key: impl Into<String>) -> Result<Self> {
-        self.access = Access::Key(constant(read_key(&key.into())?));
+        self.access = Access::Key(Source::given(read_key(&key.into())?));
         Ok(self)
     }
 
     /// Signs requests with an account key that may change. `source` is called for each request, and must not block for
     /// long.
     pub fn account_key_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
-        self.access = Access::Key(Arc::new(move || read_key(&source()?)));
+        self.access = Access::Key(Source::asked(move || read_key(&source()?)));
         self
     }
 
@@ -249,14 +246,14 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if the signature is invalid.
     pub fn sas(mut self, token: impl AsRef<str>) -> Result<Self> {
-        self.access = Access::Sas(constant(Sas::parse(token.as_ref())?));
+        self.access = Access::Sas(Source::given(Sas::parse(token.as_ref())?));
         Ok(self)
     }
 
     /// Adds a shared access signature that can be rotated before it expires. `source` is called for each request, and
     /// must not block for long.
     pub fn sas_from(mut self, source: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
-        self.access = Access::Sas(Arc::new(move || Sas::parse(&source()?)));
+        self.access = Access::Sas(Source::asked(move || Sas::parse(&source()?)));
         self
     }
 
@@ -359,7 +356,7 @@ impl AzureBlob {
     /// Loads the PEM CA certificates from `source`, when the backend is created and for each new connection. If a later
     /// call fails, the previous certificates stay in use. `source` must not block for long.
     pub fn ca_from(mut self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-        self.ca = Some(Arc::new(source));
+        self.ca = Some(Source::asked(source));
         self
     }
 }

@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use azure_core::http::policies::{Policy, PolicyResult};
 use azure_core::http::{Context, Request, Url};
 use azure_core::time::{OffsetDateTime, parse_rfc3339};
+use pilotman_connect::Source;
 use pilotman_core::address::unquote;
 use pilotman_core::{Error, Result};
 
 use crate::failure;
-use crate::options::Source;
 
 /// A shared access signature. It is a secret.
 #[derive(Clone)]
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Signer {
 #[async_trait]
 impl Policy for Signer {
     async fn send(&self, ctx: &Context, request: &mut Request, next: &[Arc<dyn Policy>]) -> PolicyResult {
-        (self.0)().map_err(failure::not_signed)?.sign(request.url_mut());
+        self.0.read().map_err(failure::not_signed)?.sign(request.url_mut());
         next[0].send(ctx, request, &next[1..]).await
     }
 }

@@ -9,9 +9,9 @@ use azure_core::http::headers::{AUTHORIZATION, Headers, MS_DATE};
 use azure_core::http::policies::{Policy, PolicyResult};
 use azure_core::http::{Context, Method, Request, Url};
 use azure_core::time::{OffsetDateTime, to_rfc7231};
+use pilotman_connect::Source;
 
 use crate::failure;
-use crate::options::Source;
 
 /// Signs requests with an account key. Each retry is signed again, because the signed text contains the time.
 pub(crate) struct SharedKey {
@@ -39,7 +39,7 @@ impl Policy for SharedKey {
         request.insert_header(MS_DATE, to_rfc7231(&OffsetDateTime::now_utc()));
         let length = request.body().len().unwrap_or(0);
         let text = string_to_sign(&self.account, request.method(), request.url(), request.headers(), length);
-        let key = (self.key)().map_err(failure::not_signed)?;
+        let key = self.key.read().map_err(failure::not_signed)?;
         let signature = hmac_sha256(&text, &key)?;
         request.insert_header(AUTHORIZATION, format!("SharedKey {}:{signature}", self.account));
         next[0].send(ctx, request, &next[1..]).await
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn debug_output_hides_the_key() {
-        let policy = SharedKey::new("a".into(), Arc::new(|| Ok(Secret::new("aHVudGVyMg=="))));
+        let policy = SharedKey::new("a".into(), Source::given(Secret::new("aHVudGVyMg==")));
         assert!(!format!("{policy:?}").contains("aHVudGVyMg"));
     }
 }

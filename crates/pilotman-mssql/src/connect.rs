@@ -1,16 +1,15 @@
 //! Opens sessions, following redirects and rejecting read-only databases.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use pilotman_connect::{connect_tcp, keep_alive};
 use pilotman_core::backend::within;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens, connect_timed_out};
 use tiberius::{AuthMethod, Config, EncryptionLevel, SqlBrowser};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 
 use crate::driver::{Client, Row};
 use crate::failure::{self, Failure};
@@ -24,8 +23,8 @@ use crate::wire::{self, Tiberius};
 const MAX_PROGRAM_NAME: usize = 128;
 /// How many times a server may redirect the login.
 const MAX_REDIRECTS: usize = 3;
-/// The shortest keepalive time that the operating system accepts.
-const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
+/// The shortest TCP timeout for a vanished host.
+const MIN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest keepalive time that Linux accepts.
 const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 
@@ -108,7 +107,7 @@ impl Connector {
                     .map_err(|error| std::io::Error::other(error.to_string()));
             }
         };
-        connect_first(lookup_host((name, port)).await?.collect()).await
+        connect_tcp(name, port).await
     }
 
     /// Names the server that is being contacted. A firewall may block the target of a redirect, but not the host.
@@ -136,7 +135,9 @@ impl Connector {
             let stream = self.connect_tcp(&config, redirect.as_ref()).await.map_err(unreachable)?;
             stream.set_nodelay(true).map_err(unreachable)?;
             let heartbeat = self.mssql.sessions.heartbeat;
-            keep_alive(&stream, heartbeat).map_err(unreachable)?;
+            // No heartbeat can be sent while the session waits for a lock.
+            let period = heartbeat.min(MAX_KEEPALIVE);
+            keep_alive(&stream, period / 2, (period * 2).max(MIN_DEAD_PEER_TIMEOUT)).map_err(unreachable)?;
             let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
             let name = redirect.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
@@ -186,30 +187,6 @@ fn without_instance(server: &str) -> &str {
     server.split_once('\\').map_or(server, |(host, _)| host)
 }
 
-/// Tries all addresses in parallel, and returns the first connection.
-async fn connect_first(addresses: Vec<SocketAddr>) -> std::io::Result<TcpStream> {
-    if addresses.is_empty() {
-        return Err(std::io::Error::new(std::io::ErrorKind::NotFound, "the host has no address"));
-    }
-    let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).map(Box::pin).collect();
-    select_ok(attempts).await.map(|(stream, _)| stream)
-}
-
-/// Turns on TCP keepalive, so that the operating system checks the connection while the session waits for a lock. No
-/// statement can be sent during such a wait.
-fn keep_alive(stream: &TcpStream, heartbeat: Duration) -> std::io::Result<()> {
-    let heartbeat = heartbeat.min(MAX_KEEPALIVE);
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time((heartbeat / 2).max(MIN_KEEPALIVE))
-        .with_interval((heartbeat / 4).max(MIN_KEEPALIVE))
-        .with_retries(3);
-    let socket = socket2::SockRef::from(stream);
-    // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some((heartbeat * 2).max(MIN_KEEPALIVE * 4)))?;
-    socket.set_tcp_keepalive(&keepalive)
-}
-
 /// Parses the result of [`IDENTITY`]. The string is the database's updateability, such as `READ_ONLY`.
 fn parse_identity(row: &Row) -> Option<(Identity, &str)> {
     let identity = Identity {
@@ -219,22 +196,4 @@ fn parse_identity(row: &Row) -> Option<(Identity, &str)> {
         version: row.get(4)?.text().unwrap_or_default().to_owned(),
     };
     Some((identity, row.get(2)?.text().unwrap_or_default()))
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn silent_address_does_not_block_the_next() {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let (silent, working) = (socket.listen(1).unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = [silent.local_addr().unwrap(), working.local_addr().unwrap()];
-        // Once the backlog is full, further connection attempts get no response.
-        let fill = || std::net::TcpStream::connect_timeout(&addresses[0], Duration::from_millis(200)).ok();
-        let _backlog: Vec<_> = std::iter::from_fn(fill).take(50).collect();
-        let stream = tokio::time::timeout(Duration::from_secs(30), connect_first(addresses.into())).await;
-        assert_eq!(stream.unwrap().unwrap().peer_addr().unwrap(), addresses[1]);
-    }
 }

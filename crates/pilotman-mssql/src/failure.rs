@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pilotman_connect::tls_error;
 use pilotman_core::{Error, ErrorKind};
 use tiberius::error::Error as DriverError;
 
@@ -28,6 +29,8 @@ pub(crate) enum Failure {
     },
     /// The server redirects the login to another address.
     Redirected(String, u16),
+    /// The TLS handshake failed.
+    Tls(Box<rustls::Error>),
     /// The connection is unusable.
     Broken(DriverError),
 }
@@ -51,6 +54,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Server { number, message, .. } => write!(f, "{message} ({number})"),
             Self::Redirected(host, port) => write!(f, "the server redirects to {}:{port}", printable(host)),
+            Self::Tls(error) => f.write_str(&printable(&error.to_string())),
             Self::Broken(error) => f.write_str(&printable(&error.to_string())),
         }
     }
@@ -202,25 +206,25 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
 }
 
 fn broken_connection_error(host: &str, failure: Failure) -> Error {
-    let misconfigured = |what: &str| Error::misconfigured(format!("{host} {what}"));
-    let Failure::Broken(source) = failure else {
-        return Error::unavailable(format!("{host} keeps redirecting to other hosts"));
-    };
-    match &source {
-        DriverError::Tls(why) if why.contains("certificate") => misconfigured(
-            "has a certificate that is not trusted",
-        )
-        .with_advice(
-            "set ca-file to the certificate or its authority, and connect by the name in the certificate; or skip the \
-             check with tls=require",
-        ),
-        DriverError::Tls(_) => misconfigured("and this client have no encryption method in common"),
-        DriverError::Protocol(why) if why.contains("ncrypt") => {
-            misconfigured("and this client don't agree on encryption").with_advice("check what the server requires, and set tls")
+    match failure {
+        Failure::Tls(cause) => {
+            let error = tls_error(&host, &cause);
+            let advice = error.advice().unwrap_or_default();
+            let advice = match *cause {
+                rustls::Error::InvalidCertificate(_) => format!("{advice}; or skip the check with tls=require"),
+                // The general advice for an alert names client certificates, which SQL Server doesn't use.
+                _ => "check the server's log, and that it allows TLS 1.2 with ECDHE and AES-GCM".to_owned(),
+            };
+            error.with_advice(advice)
         }
-        _ => Error::unavailable(format!("can't open a session on {host}")),
+        Failure::Broken(source) if matches!(&source, DriverError::Protocol(why) if why.contains("ncrypt")) => {
+            Error::misconfigured(format!("{host} and this client don't agree on encryption"))
+                .with_advice("check what the server requires, and set tls")
+                .with_source(source)
+        }
+        Failure::Broken(source) => Error::unavailable(format!("can't open a session on {host}")).with_source(source),
+        _ => Error::unavailable(format!("{host} keeps redirecting to other hosts")),
     }
-    .with_source(source)
 }
 
 /// Escapes a server's message, and shortens it because it can quote whole statements.

@@ -5,12 +5,14 @@
 
 use std::sync::Arc;
 
+use pilotman_connect::tls_cause;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tiberius::error::Error as DriverError;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
+use crate::failure::Failure;
 use crate::options::{MsSql, TlsMode};
 use crate::socket::Socket;
 use crate::transport::{END_OF_MESSAGE, Encrypted, HEADER_LENGTH, Stream, TlsSocket, Transport, packet, packet_length};
@@ -44,7 +46,7 @@ pub(crate) async fn negotiate(
     tls: Arc<ClientConfig>,
     host: &str,
     is_federated: bool,
-) -> Result<Transport, DriverError> {
+) -> Result<Transport, Failure> {
     let client_encryption = match mssql.tls {
         TlsMode::Disable => NOT_SUPPORTED,
         TlsMode::LoginOnly => OFF,
@@ -64,14 +66,16 @@ pub(crate) async fn negotiate(
     let (is_encrypted, is_login_only) = match (client_encryption, server_encryption) {
         (NOT_SUPPORTED, NOT_SUPPORTED) => (false, false),
         (OFF, OFF) => (true, true),
-        (REQUIRED, OFF) | (_, NOT_SUPPORTED) => return Err(protocol_error("the server does not encrypt connections")),
+        (REQUIRED, OFF) | (_, NOT_SUPPORTED) => {
+            return Err(protocol_error("the server does not encrypt connections").into());
+        }
         _ => (true, false),
     };
     let stream = match is_encrypted {
         true => match encrypt(TlsSocket::new(socket.clone(), true), tls, name).await {
             // A server that requires encryption disconnects a client that didn't offer it.
             Err(_) if client_encryption == NOT_SUPPORTED => {
-                return Err(protocol_error("the server requires encryption"));
+                return Err(protocol_error("the server requires encryption").into());
             }
             encrypted => Stream::Encrypted(encrypted?),
         },
@@ -81,21 +85,17 @@ pub(crate) async fn negotiate(
 }
 
 /// Encrypts the connection. `name` is the host name to expect in the certificate.
-async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Result<Encrypted, DriverError> {
+async fn encrypt(stream: TlsSocket, tls: Arc<ClientConfig>, name: &str) -> Result<Encrypted, Failure> {
     // rustls needs a valid host name, so replace an invalid one with a placeholder. The handshake then fails only if
     // the certificate's name is checked.
     let name = ServerName::try_from(name.to_owned())
         .or_else(|_| ServerName::try_from("invalid.invalid"))
         .map_err(|error| DriverError::Tls(error.to_string()))?;
     let connected = TlsConnector::from(tls).connect(name, stream).await;
-    let mut encrypted =
-        connected.map_err(|error| match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
-            Some(rustls::Error::InvalidCertificate(why)) => {
-                DriverError::Tls(format!("the certificate was rejected: {why}"))
-            }
-            Some(why) => DriverError::Tls(why.to_string()),
-            None => error.into(),
-        })?;
+    let mut encrypted = connected.map_err(|error| match tls_cause(&error) {
+        Some(cause) => Failure::Tls(Box::new(cause.clone())),
+        None => Failure::Broken(error.into()),
+    })?;
     encrypted.get_mut().0.finish_handshake();
     Ok(Box::new(encrypted))
 }

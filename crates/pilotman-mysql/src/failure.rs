@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::{fmt, io};
 
 use mysql_async::{DriverError, Error as ClientError, IoError, TlsError};
+use pilotman_connect::tls_error;
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, ErrorKind};
 
@@ -243,6 +244,18 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
     let misconfigured = |summary: &str| Error::misconfigured(format!("{host} {summary}"));
     let is_socket = host.starts_with('/');
     let ClientError::Server(server_error) = &error else {
+        // The driver reports a handshake's failure as an I/O error, and unusable options as a TLS error.
+        if let (ClientError::Io(IoError::Io(_)), Some(cause)) = (&error, tls_cause(&error)) {
+            let failed = tls_error(&host, cause);
+            // Only Unix has the tunnel.
+            return match cfg!(not(unix)) && is_certificate(&error) {
+                true => failed.with_advice(
+                    "set ca-file to the authority of an X.509 version 3 certificate with a subjectAltName; on this \
+                     system, the driver can't pin a certificate",
+                ),
+                false => failed,
+            };
+        }
         let converted = match &error {
             error if has_no_tls(error) => misconfigured("doesn't support TLS, but ssl-mode requires it")
                 .with_advice("configure TLS on the server, or allow connections without it (ssl-mode=preferred)"),
@@ -253,18 +266,6 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
                 Error::misconfigured(format!("the TLS options for {host} can't be used"))
                     .with_advice("check cert-file, key-file and server-name")
             }
-            error if is_certificate(error) => {
-                misconfigured("has a certificate that is not trusted").with_advice(certificate_advice(error))
-            }
-            error
-                if tls_cause(error) == Some(&rustls::Error::AlertReceived(rustls::AlertDescription::InternalError)) =>
-            {
-                Error::unavailable(format!("TLS with {host} failed")).with_advice("check the server's log")
-            }
-            error if is_tls(error) => Error::misconfigured(format!("TLS with {host} failed")).with_advice(
-                "check that the server supports TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM, and that it trusts the \
-                 client certificate",
-            ),
             ClientError::Io(IoError::Io(cause)) if is_socket && cause.kind() == io::ErrorKind::PermissionDenied => {
                 misconfigured("can't be opened").with_advice("give this user access to the socket and its directories")
             }
@@ -304,7 +305,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
 fn tls_cause(error: &ClientError) -> Option<&rustls::Error> {
     match error {
         ClientError::Io(IoError::Tls(TlsError::Tls(cause))) => Some(cause),
-        ClientError::Io(IoError::Io(io)) => io.get_ref()?.downcast_ref(),
+        ClientError::Io(IoError::Io(io)) => pilotman_connect::tls_cause(io),
         _ => None,
     }
 }
@@ -312,20 +313,6 @@ fn tls_cause(error: &ClientError) -> Option<&rustls::Error> {
 /// Returns whether this client refused the server's certificate or its own.
 pub(crate) fn is_certificate(error: &ClientError) -> bool {
     matches!(tls_cause(error), Some(rustls::Error::InvalidCertificate(_)))
-}
-
-fn certificate_advice(error: &ClientError) -> String {
-    let fix = match error.to_string() {
-        why if why.contains("UnsupportedCertVersion") => {
-            "give the server an X.509 version 3 certificate (openssl x509 -req -extfile)"
-        }
-        why if why.contains("CaUsedAsEndEntity") => "give the server a certificate that is not a CA (CA:FALSE)",
-        _ => "set ca-file to the certificate's authority, and server-name if it is for another host",
-    };
-    match cfg!(unix) {
-        true => format!("{fix}; or put the server's own certificate in ca-file"),
-        false => format!("{fix}; on this system, the driver can't pin a certificate and requires a subjectAltName"),
-    }
 }
 
 /// Returns a server's message, escaped and shortened, because it may quote whole statements.

@@ -1,9 +1,9 @@
 //! Chooses the TLS settings of the driver.
 
 use mysql_async::{ClientIdentity, SslOpts};
+use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provider};
 use pilotman_core::address::normalize_pem;
 use pilotman_core::{Error, Result};
-use pilotman_session::{CertificateCheck, install_crypto_provider};
 
 use crate::options::{MySql, TlsMode};
 
@@ -25,7 +25,9 @@ pub(crate) fn certificate_check(mysql: &MySql) -> Result<CertificateCheck> {
 /// the host name.
 pub(crate) fn options(mysql: &MySql) -> Result<SslOpts> {
     let verifies_certificate = certificate_check(mysql)? != CertificateCheck::Nothing;
+    // The driver takes no provider, and panics if the process has none.
     install_crypto_provider();
+    crypto_provider()?;
     let mut options = SslOpts::default();
     if verifies_certificate {
         let roots = mysql.certificates.trusted()?.into_iter().map(|root| root.as_ref().to_vec().into()).collect();

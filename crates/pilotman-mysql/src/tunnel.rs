@@ -14,7 +14,6 @@ use mysql_async::consts::CapabilityFlags;
 use mysql_async::{Conn, DriverError, OptsBuilder, Result, TlsError};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio_rustls::TlsConnector;
@@ -52,7 +51,7 @@ async fn start_relay(
 ) -> Result<()> {
     let mut server = TcpStream::connect(address).await?;
     server.set_nodelay(true)?;
-    SockRef::from(&server).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+    pilotman_connect::keep_alive(&server, KEEPALIVE, KEEPALIVE * 3)?;
     let greeting = forward(&mut server, &mut driver, 0).await?;
     let (_, mut login) = read_packet(&mut driver).await?;
     if !offers_tls(&greeting) || login.len() < TLS_REQUEST_LENGTH {

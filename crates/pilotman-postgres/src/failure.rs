@@ -3,6 +3,7 @@
 use std::error::Error as _;
 use std::fmt::Display;
 
+use pilotman_connect::{tls_cause, tls_error};
 use pilotman_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
@@ -128,8 +129,7 @@ fn is_permanent(code: &SqlState) -> bool {
 
 /// Returns whether the server sent a TLS alert. TLS 1.3 rejects a client certificate only after the handshake.
 pub(crate) fn is_tls_alert(error: &tokio_postgres::Error) -> bool {
-    let cause = error.source().and_then(|source| source.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref());
-    matches!(cause, Some(rustls::Error::AlertReceived(_)))
+    matches!(tls_cause(error), Some(rustls::Error::AlertReceived(_)))
 }
 
 /// Returns the error for a waiting session that is still connected but has stopped responding.
@@ -144,6 +144,9 @@ pub(crate) fn connection_error(error: tokio_postgres::Error) -> Error {
 
 /// Converts an error that occurred while connecting to this host.
 pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error) -> Error {
+    if let Some(cause) = tls_cause(&error) {
+        return tls_error(&host, cause);
+    }
     let Some(db) = error.as_db_error() else {
         // The server sent no error, but the driver may have refused the login method.
         let inner = error.source().map(ToString::to_string).unwrap_or_default();
@@ -163,9 +166,6 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
             () if inner.contains("embedded null") => {
                 Error::misconfigured("the user, password, database, application-name or options contain a NUL byte")
             }
-            () if is_tls_alert(&error) => Error::misconfigured(format!("TLS with {host} failed"))
-                .with_advice("check that the client certificate is valid, and that the server trusts its authority")
-                .with_source(error),
             () => Error::unavailable(format!("can't open a session on {host}")).with_source(error).no_effect(true),
         };
     };

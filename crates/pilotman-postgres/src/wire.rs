@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use pilotman_connect::{connect_tcp, keep_alive, tls_cause, tls_error};
 use pilotman_core::{Error, Result};
 use pilotman_session::Host;
 use rustls::pki_types::ServerName;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
@@ -20,6 +20,11 @@ use crate::options::{Postgres, TlsMode};
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// The length and code of a cancel request. The process id and the secret key follow.
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
+
+/// How long a connection is idle before TCP sends keepalives.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// The TCP timeout for a vanished host.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The start of the error that the server sends, instead of any reply, if it can't start a process.
 const FORK_FAILURE: &[u8] = b"could not fork new process";
@@ -106,11 +111,11 @@ async fn open_stream(
         Host::Tcp(name, port) => {
             let connected = match address {
                 Some(address) => TcpStream::connect(address).await,
-                None => TcpStream::connect((name.as_str(), *port)).await,
+                None => connect_tcp(name, *port).await,
             };
             let stream = connected.map_err(failed)?;
             stream.set_nodelay(true).map_err(failed)?;
-            keep_alive(&stream).map_err(failed)?;
+            keep_alive(&stream, KEEPALIVE, DEAD_PEER_TIMEOUT).map_err(failed)?;
             (name, stream)
         }
         #[cfg(unix)]
@@ -165,25 +170,9 @@ async fn open_stream(
             .with_advice("set server-name to the name in the server's certificate")
     })?;
     let connected = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(server, stream).await;
-    let refused = |error: io::Error| {
-        let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
-        if !is_tls {
-            return ConnectError::Other(failed(error));
-        }
-        let advice = match error.to_string() {
-            text if text.contains("UnsupportedCertVersion") || text.contains("CaUsedAsEndEntity") => {
-                "give the server an X.509 version 3 certificate that is not a CA, or trust its current certificate \
-                 (ca-file)"
-            }
-            text if text.contains("HandshakeFailure") || text.contains("ProtocolVersion") => {
-                "check the server's log: it may accept none of this client's TLS versions, ciphers, curves or \
-                 signature algorithms, or refuse the client certificate"
-            }
-            _ => "check that a trusted authority issued the certificate for this host",
-        };
-        ConnectError::Tls(
-            Error::misconfigured(format!("TLS with {host} failed")).with_source(error).with_advice(advice),
-        )
+    let refused = |error: io::Error| match tls_cause(&error) {
+        Some(cause) => ConnectError::Tls(tls_error(host, cause)),
+        None => ConnectError::Other(failed(error)),
     };
     Ok(Connected::new(connected.map_err(refused)?, address, true))
 }
@@ -197,21 +186,6 @@ async fn continues_with(stream: &mut TcpStream, text: &[u8]) -> bool {
         }
     }
     true
-}
-
-/// Lets the operating system detect a vanished host within about 30 s. A waiter sends nothing, so it would never notice
-/// through a failed write.
-fn keep_alive(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
-    let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(10));
-    #[cfg(any(target_os = "linux", target_os = "macos", target_os = "freebsd", windows))]
-    let keepalive = keepalive.with_interval(Duration::from_secs(5));
-    #[cfg(any(target_os = "linux", target_os = "macos", target_os = "freebsd"))]
-    let keepalive = keepalive.with_retries(3);
-    socket.set_tcp_keepalive(&keepalive)?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(Duration::from_secs(25)))?;
-    Ok(())
 }
 
 /// Returns the error for a server that speaks another protocol.

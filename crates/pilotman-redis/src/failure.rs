@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_connect::{tls_cause, tls_error};
 use pilotman_core::{Error, ErrorKind};
 use redis::RedisError;
 
@@ -201,46 +202,12 @@ fn from_error_kind(error: RedisError) -> Error {
     with_source(Error::new(kind, message).with_advice(advice), error).may_have_taken_effect()
 }
 
-const NAME_MISMATCH_ADVICE: &str =
-    "the server's certificate has another name: connect to that name, or set it as server-name";
-const CLIENT_CERTIFICATE_ADVICE: &str =
-    "the server requires a client certificate that it trusts: set cert-file and key-file";
-
-/// Certificate errors, with the advice for each. The first match wins.
-const CERTIFICATE_ADVICE: [(&str, &str); 11] = [
-    ("alert: Certificate", CLIENT_CERTIFICATE_ADVICE),
-    ("alert: UnknownCA", CLIENT_CERTIFICATE_ADVICE),
-    ("alert: DecryptError", CLIENT_CERTIFICATE_ADVICE),
-    ("alert: HandshakeFailure", "check the server's TLS ciphers, and whether it requires cert-file and key-file"),
-    ("CaUsedAsEndEntity", "the server uses a CA certificate as its own: pin that certificate in ca-file"),
-    (
-        "UnsupportedCertVersion",
-        "the server's certificate is X.509 version 1: pin it in ca-file, or issue a version 3 one",
-    ),
-    ("certificate expired", "renew the server's certificate, or correct this machine's clock"),
-    ("NotValidForName", NAME_MISMATCH_ADVICE),
-    // The same error, as worded when more features of the TLS library are enabled.
-    ("not valid for name", NAME_MISMATCH_ADVICE),
-    ("UnknownIssuer", "set ca-file to the authority that signed the server's certificate, or to that certificate"),
-    ("BadSignature", "another authority signed the server's certificate: name that one in ca-file"),
-];
-
 /// Converts the error of a failed connect. No request has been sent yet.
 pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error {
-    let text = error.to_string();
-    let is_network_error = is_broken(&error) || error.is_io_error();
-    // A closed connection or an internal error doesn't count as a rejection: the next handshake may succeed.
-    let is_rejected = ["fatal alert", "corrupt message", "ertificate", "peer is incompatible"]
-        .iter()
-        .any(|words| text.contains(words));
-    if tls && is_rejected && !text.contains("alert: InternalError") {
-        let known_advice = CERTIFICATE_ADVICE.iter().find(|(words, _)| text.contains(words)).map(|(_, advice)| *advice);
-        let refused = Error::misconfigured(format!("the TLS handshake with Redis at {server} failed")).with_advice(
-            known_advice
-                .unwrap_or("check that the port speaks TLS, the authority that is trusted, and the server's name"),
-        );
-        return with_source(refused, error);
+    if let Some(cause) = tls_cause(&error) {
+        return tls_error(&format_args!("Redis at {server}"), cause);
     }
+    let is_network_error = is_broken(&error) || error.is_io_error();
     let cause = std::error::Error::source(&error).and_then(|cause| {
         cause.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>()?.downcast_ref().map(io::Error::kind)
     });

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_connect::{Certificates, Source};
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
-use pilotman_session::{Certificates, Source};
 use redis::ConnectionAddr;
 
 use crate::incident::Incident;

@@ -33,58 +33,47 @@
 //! | `environment` | the engine's clock and randomness |
 //! | `setters`, `object_name` | shared option setters; table and sequence names |
 //! | `fence` | validation for fenced writes |
-//! | `panics` | turns a panic of a driver or the resolver into an error |
-//! | `source` | passwords, certificates and keys that may change |
-//! | `host` | parses hosts, and connects to the first that answers |
-//! | `stagger` | tries hosts and addresses without waiting for unresponsive ones |
-//! | `tls`, `certificate` | checks server certificates (feature `tls`) |
+//!
+//! The items for hosts, certificates and secrets are re-exported from [`pilotman_connect`].
 
 #![forbid(unsafe_code)]
 
 mod backend;
-#[cfg(feature = "tls")]
-mod certificate;
 mod connect_gate;
 mod contention;
 mod driver;
 mod environment;
 pub mod fence;
 mod force_release;
-mod host;
 mod inline;
 mod object_name;
 mod options;
-mod panics;
 mod pool;
 mod records;
 mod registry;
 mod session_handle;
 mod sessions;
 mod setters;
-mod source;
-mod stagger;
 mod statement_cache;
 mod task;
-#[cfg(feature = "tls")]
-mod tls;
 mod tokens;
 mod url;
 mod waits;
 
 pub use driver::{Attempted, Driver, Driver as SessionFactory, Granted, Request, Session, Stop};
 pub use environment::EnvironmentCell;
-pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use inline::allow_inline;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
-pub use panics::{catch_panic, catch_panic as calmly};
+#[cfg(feature = "tls")]
+pub use pilotman_connect::{CertificateCheck, Certificates, install_crypto_provider};
+pub use pilotman_connect::{
+    Host, STANDBY_ADVICE, Source, catch_panic, catch_panic as calmly, connect_any, connect_timed_out, first_success,
+    host_and_port,
+};
 pub use records::{from_hex, hex, record_id};
 pub use sessions::{SessionHold, Sessions};
-pub use source::Source;
-pub use stagger::{STANDBY_ADVICE, first_success};
 pub use statement_cache::CachedStatement;
-#[cfg(feature = "tls")]
-pub use tls::{CertificateCheck, Certificates, install_crypto_provider};
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 

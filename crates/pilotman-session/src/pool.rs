@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use pilotman_connect::catch_connect_panic;
 use pilotman_core::backend::{AttemptId, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
@@ -20,7 +21,6 @@ use crate::contention::TokenRequests;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::inline::allow_inline;
-use crate::panics::catch_connect_panic;
 use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
 use crate::task::Task;
@@ -319,6 +319,7 @@ impl<D: Driver> Pool<D> {
                     // Most sessions are busy only for a moment, so wait for one to become free.
                     Opened::Full => {
                         tokio::select! {
+                            biased;
                             () = freed => {}
                             () = &mut timeout => return Err(self.full_error()),
                         }

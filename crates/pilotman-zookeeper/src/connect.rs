@@ -195,7 +195,7 @@ async fn probe_member(
     host: &Host,
     clock: &Arc<dyn Clock>,
 ) -> Result<Option<Error>, String> {
-    let stream = tcp::connect(clock, host).await.map_err(|error| format!("{host}: {error}"))?;
+    let stream = tcp::connect(host).await.map_err(|error| format!("{host}: {error}"))?;
     // One port can serve both TLS and plain text, so a TLS handshake alone doesn't show that a member requires TLS.
     let plain_reply = async || four_letter::query(clock, host, "srvr").await.unwrap_or_default().to_lowercase();
     let error = match &zookeeper.tls {

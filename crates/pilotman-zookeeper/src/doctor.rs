@@ -51,7 +51,7 @@ pub(crate) async fn diagnose(sessions: &Arc<SessionManager>, node_options: &Node
 
 /// Omits each host that leads to the same address as an earlier one.
 async fn distinct(hosts: &[Host], clock: &Arc<dyn Clock>) -> Vec<Host> {
-    let address = async |host| within(clock, OPERATION_LIMIT, tcp::connect(clock, host)).await?.ok()?.peer_addr().ok();
+    let address = async |host| within(clock, OPERATION_LIMIT, tcp::connect(host)).await?.ok()?.peer_addr().ok();
     let mut seen = HashSet::new();
     let hosts = hosts.iter().zip(join_all(hosts.iter().map(address)).await);
     hosts.filter(|(_, address)| address.is_none_or(|at| seen.insert(at))).map(|(host, _)| host.clone()).collect()

@@ -14,7 +14,7 @@ const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
 /// Sends a command. Returns `None` if the server doesn't respond or doesn't allow the command.
 pub(crate) async fn query(clock: &Arc<dyn Clock>, host: &Host, command: &str) -> Option<String> {
-    let response = async { exchange(tcp::connect(clock, host).await?, command).await };
+    let response = async { exchange(tcp::connect(host).await?, command).await };
     let answer = within(clock, OPERATION_LIMIT, response).await?.ok()?;
     (!answer.is_empty() && !answer.contains("not in the whitelist")).then_some(answer)
 }

@@ -30,7 +30,7 @@ impl Host {
             Error::misconfigured(format!("a ZooKeeper host {why}"))
                 .with_advice("use a form such as zk1.example, zk1.example:2181 or [::1]:2181")
         };
-        match pilotman_session::host_and_port(text, DEFAULT_PORT).map_err(bad)? {
+        match pilotman_connect::host_and_port(text, DEFAULT_PORT).map_err(bad)? {
             // These characters have a meaning in the driver's connection string.
             (name, _) if name.contains([',', '[', ']']) => Err(bad("is not a valid host name")),
             (name, port) => Ok(Self { name: name.to_owned(), port }),

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use pilotman_connect::{Certificates, Source};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{Certificates, Source};
 use rustls::pki_types::ServerName;
 use zookeeper_client::TlsDynamicCerts;
 

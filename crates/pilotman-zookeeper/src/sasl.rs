@@ -1,7 +1,7 @@
 //! Configures SASL `DIGEST-MD5` authentication.
 
+use pilotman_connect::Source;
 use pilotman_core::{Error, Result};
-use pilotman_session::Source;
 use rsasl::callback::{Context, Request, SessionCallback, SessionData};
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig, SessionError};
 use zookeeper_client::SaslOptions;

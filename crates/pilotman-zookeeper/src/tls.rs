@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provider, tls_cause, tls_error};
 use pilotman_core::address::normalize_pem;
 use pilotman_core::backend::{OPERATION_LIMIT, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{CertificateCheck, install_crypto_provider};
 use rustls::client::WebPkiServerVerifier;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use rustls::server::ParsedCertificate;
-use rustls::{AlertDescription, ClientConfig, RootCertStore};
+use rustls::{ClientConfig, RootCertStore};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -50,9 +51,15 @@ pub(crate) fn suits_driver(tls: &Tls, hosts: &[Host]) -> Result<bool> {
     Ok(tls.server_name.is_none() && hosts.iter().all(|host| tls.name_of(host).is_ok()))
 }
 
+/// Returns the process-wide provider, and installs one if necessary: the driver can't be given a provider.
+pub(crate) fn driver_provider() -> Result<Arc<CryptoProvider>> {
+    install_crypto_provider();
+    crypto_provider()
+}
+
 /// Returns the options for the driver.
 pub(crate) fn options(tls: &Tls) -> Result<TlsOptions> {
-    install_crypto_provider();
+    driver_provider()?;
     let certificates = certificates(tls)?;
     let driver_certificates = tls.driver_certificates.get_or_init(|| TlsDynamicCerts::new(certificates.clone()));
     driver_certificates.update(certificates);
@@ -159,35 +166,20 @@ pub(crate) async fn is_offered(host: &Host, stream: TcpStream, clock: &Arc<dyn C
     };
     match within(clock, OPERATION_LIMIT, handshake).await.flatten() {
         Some(Ok(_)) => true,
-        Some(Err(error)) => explain(error, host).kind() == ErrorKind::Misconfigured,
+        Some(Err(error)) => tls_cause(&error).is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_))),
         None => false,
     }
 }
 
 /// Converts a TLS failure to an error that names its cause.
 fn explain(error: io::Error, host: &Host) -> Error {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(rustls::Error::InvalidCertificate(why)) => {
-            Error::misconfigured(format!("the certificate of {host} is not trusted ({why:?})"))
-                .with_advice("put its authority or the certificate itself into ca-file, and check server-name")
+    match tls_cause(&error) {
+        // Whether the port speaks TLS at all is for the caller to find out, with a request in plain text.
+        None | Some(rustls::Error::InvalidMessage(_)) => {
+            Error::unavailable(format!("TLS with {host} failed")).with_source(error).no_effect(true)
         }
-        Some(rustls::Error::AlertReceived(alert)) => {
-            let advice = match alert {
-                // With TLS 1.2, a server also sends `HandshakeFailure` for a missing client certificate.
-                AlertDescription::HandshakeFailure
-                | AlertDescription::ProtocolVersion
-                | AlertDescription::InsufficientSecurity => {
-                    "check that the server allows TLS 1.3, or TLS 1.2 with an ECDHE cipher suite that uses GCM or \
-                     ChaCha20 (ssl.enabledProtocols, ssl.ciphersuites); it may also require a client certificate \
-                     (cert-file, key-file)"
-                }
-                _ => "provide a client certificate that the server trusts (cert-file, key-file)",
-            };
-            Error::misconfigured(format!("{host} rejected the TLS handshake ({alert:?})")).with_advice(advice)
-        }
-        _ => Error::unavailable(format!("the TLS handshake with {host} failed")).with_source(error),
+        Some(cause) => tls_error(host, cause),
     }
-    .no_effect(true)
 }
 
 #[cfg(test)]

@@ -14,7 +14,6 @@ use std::time::Duration;
 use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
@@ -69,15 +68,13 @@ impl Tunnel {
 
 /// Creates one certificate, which both ends present and trust.
 fn credentials() -> Result<(TlsAcceptor, TlsOptions)> {
-    pilotman_session::install_crypto_provider();
+    let provider = tls::driver_provider()?;
     let rcgen::CertifiedKey { cert, signing_key } =
         rcgen::generate_simple_self_signed([Ipv4Addr::LOCALHOST.to_string()]).map_err(tunnel_error)?;
     let mut roots = RootCertStore::empty();
     roots.add(cert.der().clone()).map_err(tunnel_error)?;
-    let provider =
-        CryptoProvider::get_default().ok_or_else(|| Error::misconfigured("rustls has no crypto provider"))?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-    let server = ServerConfig::builder_with_provider(provider.clone())
+    let server = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(tunnel_error)?
         .with_client_cert_verifier(verifier.build().map_err(tunnel_error)?)
@@ -124,8 +121,7 @@ impl Route {
         let connect = async {
             driver.set_nodelay(true).map_err(tunnel_error)?;
             let driver = self.acceptor.accept(driver).await.map_err(tunnel_error)?;
-            let member =
-                tcp::connect_preferring(&self.clock, &self.host, self.preferred).await.map_err(tunnel_error)?;
+            let member = tcp::connect_preferring(&self.host, self.preferred).await.map_err(tunnel_error)?;
             member.set_nodelay(true).map_err(tunnel_error)?;
             Ok::<_, Error>((driver, tls::handshake(&self.tls, CertificateRules::Tunnel, &self.host, member).await?))
         };

@@ -146,7 +146,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     // No server is needed: the tests use a stand-in.
     BackendNeeds {
         backend: "oracle",
-        crates: &["pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],
+        crates: &["pilotman-connect", "pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],
         programs: &[],
         full_tier_programs: &[],
         servers: &[],
@@ -162,7 +162,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "redis",
-        crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
+        crates: &["pilotman-connect", "pilotman-redis", "pilotman-sqlx", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         full_tier_programs: if cfg!(target_os = "linux") { &[REDIS_PY, NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
@@ -174,7 +174,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "redlock",
-        crates: &["pilotman-redis", "pilotman", "pilotman-cli"],
+        crates: &["pilotman-connect", "pilotman-redis", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         full_tier_programs: if cfg!(target_os = "linux") { &[NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
@@ -182,7 +182,14 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "postgres",
-        crates: &["pilotman-session", "pilotman-postgres", "pilotman", "pilotman-cli"],
+        crates: &[
+            "pilotman-connect",
+            "pilotman-session",
+            "pilotman-postgres",
+            "pilotman-sqlx",
+            "pilotman",
+            "pilotman-cli",
+        ],
         programs: if cfg!(target_os = "linux") { &[PGBOUNCER] } else { &[] },
         full_tier_programs: &[],
         servers: if cfg!(target_os = "linux") { &["postgres"] } else { &[] },
@@ -195,7 +202,14 @@ pub const BACKENDS: &[BackendNeeds] = &[
     // No server is needed: the tests use a stand-in. PILOTMAN_TEST_MSSQL_URL selects a real server.
     BackendNeeds {
         backend: "mssql",
-        crates: &["pilotman-session", "pilotman-testkit-mssql", "pilotman-mssql", "pilotman", "pilotman-cli"],
+        crates: &[
+            "pilotman-connect",
+            "pilotman-session",
+            "pilotman-testkit-mssql",
+            "pilotman-mssql",
+            "pilotman",
+            "pilotman-cli",
+        ],
         programs: &[],
         full_tier_programs: &[],
         servers: &[],
@@ -203,7 +217,14 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "mysql",
-        crates: &["pilotman-session", "pilotman-mysql", "pilotman", "pilotman-cli"],
+        crates: &[
+            "pilotman-connect",
+            "pilotman-session",
+            "pilotman-mysql",
+            "pilotman-sqlx",
+            "pilotman",
+            "pilotman-cli",
+        ],
         programs: &[],
         full_tier_programs: &[],
         servers: if cfg!(target_os = "linux") { &["mariadb"] } else { &[] },
@@ -211,7 +232,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "zookeeper",
-        crates: &["pilotman-zookeeper", "pilotman", "pilotman-cli"],
+        crates: &["pilotman-connect", "pilotman-zookeeper", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: if cfg!(target_os = "linux") { &[JDK, CURATOR, NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["zookeeper"] } else { &[] },
@@ -223,7 +244,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "azure",
-        crates: &["pilotman-azure", "pilotman", "pilotman-cli"],
+        crates: &["pilotman-connect", "pilotman-azure", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: if cfg!(target_os = "linux") { &[NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },

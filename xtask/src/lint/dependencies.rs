@@ -17,9 +17,12 @@ const BANNED: [(&str, &str); 4] =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role<'a> {
     Core,
+    Connect,
     Session,
     /// A backend crate, with the backend's name.
     Backend(&'a str),
+    /// A crate that works inside another library's connections: `pilotman-sqlx`.
+    Adapter,
     /// The `pilotman` library.
     Facade,
     /// `pilotman-cli`.
@@ -37,13 +40,15 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
         "examples" | "xtask" => Role::Tool,
         other => match other.strip_prefix("pilotman-")? {
             "core" => Role::Core,
+            "connect" => Role::Connect,
             "session" => Role::Session,
+            "sqlx" => Role::Adapter,
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
             "testkit" => Role::Testkit,
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
-            "bench" | "models" => Role::Tool,
+            "bench" | "models" | "simulator" => Role::Tool,
             backend => Role::Backend(backend),
         },
     })
@@ -52,14 +57,18 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
 /// Returns whether a crate in the layer `from` is allowed to depend on a crate in `to`.
 /// `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
-    use Role::{Backend, Command, Conformance, Core, Facade, Session, Testkit, Tool};
+    use Role::{Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Testkit, Tool};
     let always_allowed = match from {
         Core => false,
         // Stand-in servers build on the test kit.
         Testkit => to == Testkit,
-        Session | Conformance => to == Core,
-        Backend(_) => matches!(to, Core | Session),
+        Connect | Conformance => to == Core,
+        Session => matches!(to, Core | Connect),
+        // These two have no database sessions.
+        Backend("redis" | "zookeeper") => matches!(to, Core | Connect),
+        Backend(_) => matches!(to, Core | Connect | Session),
         Facade => matches!(to, Core | Session | Backend(_)),
+        Adapter => matches!(to, Core | Session),
         Command => to == Facade,
         Tool => to != Tool,
     };
@@ -67,6 +76,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Conformance | Testkit => true,
         // The facade's and the command's tests may use the lower layers directly.
         Core | Backend(_) => matches!(from, Facade | Command | Conformance),
+        Facade => from == Adapter,
         _ => false,
     };
     always_allowed || (for_tests && allowed_in_tests)
@@ -147,11 +157,15 @@ mod tests {
     fn layering_is_enforced() {
         assert_eq!(violations("pilotman-file", "pilotman-core", None), 0);
         assert_eq!(violations("pilotman-postgres", "pilotman-session", None), 0);
+        assert_eq!(violations("pilotman-session", "pilotman-connect", None), 0);
+        assert_eq!(violations("pilotman-redis", "pilotman-connect", None), 0);
         assert_eq!(violations("pilotman", "pilotman-file", None), 0);
         assert_eq!(violations("pilotman-cli", "pilotman", None), 0);
         assert_eq!(violations("pilotman-core", "tokio", None), 0);
 
         assert_eq!(violations("pilotman-core", "pilotman-session", None), 1);
+        assert_eq!(violations("pilotman-connect", "pilotman-session", None), 1);
+        assert_eq!(violations("pilotman-redis", "pilotman-session", None), 1);
         assert_eq!(violations("pilotman-file", "pilotman", None), 1);
         assert_eq!(violations("pilotman-file", "pilotman-redis", None), 1, "backends must not depend on each other");
         assert_eq!(violations("pilotman-cli", "pilotman-file", None), 1);

@@ -41,7 +41,6 @@ impl std::fmt::Debug for Thin {
 impl Thin {
     /// Parses the options. The only I/O is the lookup of an alias.
     pub(crate) fn new(oracle: &Oracle) -> Result<Self> {
-        pilotman_session::install_crypto_provider();
         let config = oracledb::Config::default();
         let config = config.set_program(oracle.program()).map_err(|_| {
             Error::misconfigured("the application name has characters that Oracle's network names don't support")
@@ -59,6 +58,11 @@ impl Thin {
         let descriptor = config.get_connect_descriptor().to_uppercase();
         if descriptor.contains("(SERVER=POOLED)") {
             return Err(crate::options::pooled_server_error());
+        }
+        if descriptor.contains("(PROTOCOL=TCPS)") {
+            // The driver takes no provider, and may panic if the process has none.
+            pilotman_connect::install_crypto_provider();
+            pilotman_connect::crypto_provider()?;
         }
         let address_count = descriptor.matches("(ADDRESS=").count().clamp(2, 20) as u32;
         Ok(Self {

@@ -11,6 +11,7 @@ use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_postgres::{Postgres, TlsMode};
 use pilotman_testkit::servers::postgres::{DATABASE, Encryption, LOCKER, PASSWORD, Postgres as Cluster};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
 use crate::common::{
     Server, TIMEOUT, assert_error, client, locks, ms, options_for_port, terminate_sessions, unique, within,
@@ -52,6 +53,24 @@ async fn password_is_read_for_each_session() {
     *password.lock().unwrap() = "two".to_owned();
     terminate_sessions(&admin, "rotated").await;
     within("the lock is acquired", TIMEOUT, locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
+}
+
+/// Runs in a child process, because the provider is process-wide.
+#[tokio::test(flavor = "multi_thread")]
+async fn program_can_install_its_provider_after_its_first_lock() {
+    let Ok(port) = std::env::var("TLS_SERVER_PORT") else {
+        let server = Cluster::start_with(Encryption::Required, &[]).unwrap();
+        let mut test = Command::new(std::env::current_exe().unwrap());
+        test.arg("program_can_install_its_provider").env("TLS_SERVER_PORT", server.port().to_string());
+        let output = test.output().unwrap();
+        return assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    };
+    let options = options_for_port(port.parse().unwrap());
+    locks(options.clone()).mutex("m").acquire().await.unwrap().release().await.unwrap();
+    // The next connection uses the installed provider, which can't connect.
+    let unusable = CryptoProvider { cipher_suites: Vec::new(), ..aws_lc_rs::default_provider() };
+    assert!(unusable.install_default().is_ok());
+    assert_error(&locks(options).check().await.unwrap_err(), ErrorKind::Misconfigured, &["no TLS version"]);
 }
 
 /// `pg_hba.conf` may accept only unencrypted connections.
@@ -142,7 +161,7 @@ async fn unusual_server_certificates_are_accepted_or_refused_as_documented() {
         server.restart().unwrap();
     });
     let error = locks(other.server_name("db.example")).check().await.unwrap_err();
-    assert_error(&error, ErrorKind::Misconfigured, &["for this host"]);
+    assert_error(&error, ErrorKind::Misconfigured, &["another name"]);
 }
 
 /// Before the login, a server uses its own encoding, which the driver can't read.

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_connect::{CertificateCheck, install_crypto_provider};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
-use pilotman_session::{CertificateCheck, install_crypto_provider};
 use redis::aio::{AsyncPushSender, MultiplexedConnection};
 use redis::io::tcp::{TcpSettings, socket2};
 use redis::{
@@ -110,7 +110,8 @@ impl Connector {
     }
 
     fn tls_client(&self) -> Result<Option<TlsClient>> {
-        if self.is_tls() {
+        // The driver makes the handshake for a user-supplied client, and takes no provider.
+        if matches!(self.info.addr(), ConnectionAddr::TcpTls { .. }) {
             install_crypto_provider();
         }
         let (Some(tls), ConnectionAddr::Tcp(host, _)) = (&self.tls, self.info.addr()) else { return Ok(None) };

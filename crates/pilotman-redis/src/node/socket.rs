@@ -4,7 +4,6 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures_util::future::select_ok;
 use redis::io::tcp::{TcpSettings, socket2};
 use redis::{ConnectionAddr, ConnectionInfo};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -58,14 +57,9 @@ impl Socket {
     }
 }
 
-/// Tries all addresses of the host at once.
+/// Connects with the driver's settings, which may come from a user-supplied client.
 async fn connect_tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStream> {
-    let addresses = tokio::net::lookup_host((host, port)).await?;
-    let attempts: Vec<_> = addresses.map(|address| Box::pin(TcpStream::connect(address))).collect();
-    if attempts.is_empty() {
-        return Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
-    }
-    let (stream, _) = select_ok(attempts).await?;
+    let stream = pilotman_connect::connect_tcp(host, port).await?;
     stream.set_nodelay(settings.nodelay())?;
     let socket = socket2::SockRef::from(&stream);
     if let Some(keepalive) = settings.keepalive() {

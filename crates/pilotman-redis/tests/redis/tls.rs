@@ -7,8 +7,9 @@ use std::process::Command;
 use pilotman_core::{ErrorKind, Result};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Node, ServerVersion, Tls};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
-use crate::common::{LONG, assert_error, at, cluster_at, eventually, locks};
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, locks, run_isolated};
 
 /// Starts a cluster of one node, which announces itself as 127.0.0.1.
 pub(crate) async fn tls_cluster() -> Tls {
@@ -116,6 +117,20 @@ async fn doctor_names_the_user_of_a_client_certificate() {
         let rights = findings.iter().find(|finding| finding.about == "rights").unwrap();
         assert_eq!(rights.advice.as_deref(), Some("ACL SETUSER job +time"), "{version:?}");
     }
+}
+
+#[tokio::test]
+async fn program_can_install_its_provider_after_its_first_lock() {
+    if !run_isolated(module_path!(), "program_can_install_its_provider_after_its_first_lock") {
+        return;
+    }
+    let Tls { node, certificates } = Tls::start(&[]).unwrap();
+    let options = at(node.port()).ca(std::fs::read(certificates.ca).unwrap());
+    lock_once(options.clone()).await.unwrap();
+    // The next connection uses the installed provider, which can't connect.
+    let unusable = CryptoProvider { cipher_suites: Vec::new(), ..aws_lc_rs::default_provider() };
+    assert!(unusable.install_default().is_ok());
+    assert_error(&lock_once(options).await.unwrap_err(), ErrorKind::Misconfigured, &["no TLS version"]);
 }
 
 /// A load balancer behaves like this while its server restarts.

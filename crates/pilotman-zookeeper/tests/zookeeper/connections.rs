@@ -60,8 +60,8 @@ async fn certificate_is_checked_for_server_name_and_revocation() {
     let server = server_with(&params.signed_by(&key, &ca).unwrap().pem(), &key);
     let proxy = Proxy::in_front_of(server.secure_port().unwrap()).unwrap();
     let trusting = || options(proxy.port()).session_timeout(ms(30_000)).ca(ca.pem());
-    assert_misconfigured(trusting(), "NotValidForName").await;
-    assert_misconfigured(trusting().server_name("other.test"), "NotValidForName").await;
+    assert_misconfigured(trusting(), "another name").await;
+    assert_misconfigured(trusting().server_name("other.test"), "another name").await;
 
     let locks = locks_with(trusting().server_name("zk.test"));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -132,7 +132,7 @@ async fn client_certificate_can_be_untidy_pem() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it restarts a server with TLS"]
 async fn client_certificate_can_have_version_1() {
-    let identity = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../pilotman-session/tests/version-1.pem")).unwrap();
+    let identity = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/../pilotman-connect/tests/version-1.pem")).unwrap();
     let mut server =
         Server::start_with(Security::Tls, &["ssl.clientAuth=need", "ssl.hostnameVerification=false"]).unwrap();
     // The server trusts the certificates in this file.
@@ -146,7 +146,7 @@ async fn client_certificate_can_have_version_1() {
 async fn tls_alert_gets_advice_that_fits_its_cause() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     // The alerts are handshake_failure, protocol_version, insufficient_security and bad_certificate.
-    for (alert, advice) in [(40, "ssl.ciphersuites"), (70, "TLS 1.3"), (71, "ssl.ciphersuites"), (42, "cert-file")] {
+    for (alert, advice) in [(40, "ECDHE"), (70, "TLS 1.3"), (71, "ECDHE"), (42, "cert-file")] {
         let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let zookeeper = options(member.local_addr().unwrap().port()).ca(authority("ca.test").pem());
         tokio::spawn(async move {

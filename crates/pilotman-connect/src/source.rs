@@ -9,7 +9,7 @@ use pilotman_core::Result;
 /// value.
 ///
 /// ```
-/// use pilotman_session::Source;
+/// use pilotman_connect::Source;
 ///
 /// # fn main() -> pilotman_core::Result<()> {
 /// let (fixed, changing) = (Source::given("s3cret"), Source::asked(|| Ok("today's password")));

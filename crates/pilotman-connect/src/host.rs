@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::within;
-use pilotman_core::clock::Clock;
+use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 
-use crate::stagger::{first_success, host_list_error, race};
+use crate::panics::catch_connect_panic;
+use crate::stagger::{ADDRESS_HEAD_START, first_success, host_list_error, race};
 
-/// How long to wait for one address of a host before the host's next address is tried as well.
-const ADDRESS_HEAD_START: Duration = Duration::from_millis(250);
 /// How long to wait for a host before the next host is tried as well.
 const HOST_HEAD_START: Duration = Duration::from_millis(1000);
 
@@ -69,7 +68,8 @@ where
             opened.unwrap_or_else(|| Err(unresolved(&host)))
         }
     };
-    let opened = race(clock, Vec::from(hosts), HOST_HEAD_START, try_host).await;
+    let pause = || Sleep::new(clock.clone(), HOST_HEAD_START);
+    let opened = race(Vec::from(hosts), pause, |host| catch_connect_panic(try_host(host))).await;
     opened.map_err(|errors| host_list_error(&errors).unwrap_or_else(|| Error::misconfigured("no host is set")))
 }
 
@@ -100,7 +100,7 @@ pub fn connect_timed_out(host: &impl fmt::Display, limit: Duration) -> Error {
 /// input, which may contain a misplaced password.
 ///
 /// ```
-/// use pilotman_session::host_and_port;
+/// use pilotman_connect::host_and_port;
 ///
 /// assert_eq!(host_and_port("[::1]:7", 5432), Ok(("::1", 7)));
 /// assert_eq!(host_and_port("db.example", 5432), Ok(("db.example", 5432)));

@@ -1,15 +1,17 @@
 //! Staggered connection attempts ("happy eyeballs"), so that an unresponsive host doesn't block the others.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, ErrorKind, Result};
-use tokio::task::JoinSet;
 
 use crate::panics::catch_connect_panic;
+
+/// How long to wait for one address of a host before the host's next address is tried as well.
+pub(crate) const ADDRESS_HEAD_START: Duration = Duration::from_millis(250);
 
 /// The advice in the error for a host that is a standby or replica. If another host fails for a different reason, that
 /// error takes precedence.
@@ -43,42 +45,36 @@ where
     U: Send + 'static,
     F: Future<Output = Result<U>> + Send + 'static,
 {
-    match race(clock, items, head_start, attempt).await {
+    let pause = move || Sleep::new(clock.clone(), head_start);
+    match race(items, pause, move |item| catch_connect_panic(attempt(item))).await {
         Ok(found) => Some(Ok(found)),
         Err(errors) => errors.into_iter().min_by_key(rank).map(Err),
     }
 }
 
-/// Runs the attempts of [`first_success`]. If all fail, returns their errors in the order of the items.
-pub(crate) async fn race<T, U, F>(
-    clock: &Arc<dyn Clock>,
+/// Returns the first success of `attempt`, or all errors in the order of the items. An attempt starts when another one
+/// fails, or after a `pause`.
+pub(crate) async fn race<T, U, E, P: Future<Output = ()>, F: Future<Output = Result<U, E>>>(
     items: impl IntoIterator<Item = T>,
-    head_start: Duration,
+    pause: impl Fn() -> P,
     attempt: impl Fn(T) -> F,
-) -> Result<U, Vec<Error>>
-where
-    U: Send + 'static,
-    F: Future<Output = Result<U>> + Send + 'static,
-{
+) -> Result<U, Vec<E>> {
     let mut items = items.into_iter().enumerate().peekable();
-    let mut running = JoinSet::new();
+    let mut running = FuturesUnordered::new();
     let mut failures = BTreeMap::new();
     loop {
         if let Some((nth, item)) = items.next() {
-            let attempt = catch_connect_panic(attempt(item));
-            running.spawn(async move { (nth, attempt.await) });
+            let attempt = Box::pin(attempt(item));
+            running.push(async move { (nth, attempt.await) });
         }
-        let pause = Sleep::new(clock.clone(), head_start);
         let ended = tokio::select! {
             biased;
-            ended = running.join_next() => ended,
-            () = pause, if items.peek().is_some() => continue,
+            ended = running.next() => ended,
+            () = pause(), if items.peek().is_some() => continue,
         };
         match ended {
-            Some(Ok((_, Ok(found)))) => return Ok(found),
-            Some(Ok((nth, Err(error)))) => drop(failures.insert(nth, error)),
-            // The task's runtime has ended.
-            Some(Err(_)) => {}
+            Some((_, Ok(found))) => return Ok(found),
+            Some((nth, Err(error))) => drop(failures.insert(nth, error)),
             None => return Err(failures.into_values().collect()),
         }
     }

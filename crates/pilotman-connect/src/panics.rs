@@ -1,4 +1,4 @@
-//! Turns a database driver's panic into an error.
+//! Turns a driver's panic into an error.
 
 use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +22,7 @@ pub async fn catch_panic<T, E>(
 }
 
 /// Runs `connect`, and turns a panic into `Unavailable`. Tokio's resolver panics if the system refuses it a thread.
-pub(crate) async fn catch_connect_panic<T>(connect: impl Future<Output = Result<T, Error>> + Send) -> Result<T, Error> {
+pub async fn catch_connect_panic<T>(connect: impl Future<Output = Result<T, Error>> + Send) -> Result<T, Error> {
     let make_error = |_| {
         Error::unavailable("the driver or the resolver panicked while connecting")
             .with_advice("check the process's limits on threads and open files")

@@ -1,0 +1,41 @@
+//! Reads two fields that the TLS library ignores. Other database clients check the common name if there are no subject
+//! alternative names. The public key is needed for version 1 certificates, which the commands in PostgreSQL's
+//! documentation produce.
+
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
+use x509_cert::der::{Any, Decode, Encode};
+
+/// A certificate. The `Raw` profile allows serial numbers of any length, as the TLS library does.
+pub(crate) struct Certificate(CertificateInner<Raw>);
+
+impl Certificate {
+    pub(crate) fn read(der: &[u8]) -> Option<Self> {
+        CertificateInner::from_der(der).ok().map(Self)
+    }
+
+    /// Returns the public key with its algorithm, in DER.
+    pub(crate) fn key(&self) -> Option<Vec<u8>> {
+        self.0.tbs_certificate().subject_public_key_info().to_der().ok()
+    }
+
+    /// Returns the algorithm identifier and the bytes of the public key.
+    pub(crate) fn split_key(&self) -> Option<(Vec<u8>, Vec<u8>)> {
+        let key = self.0.tbs_certificate().subject_public_key_info();
+        Some((Any::encode_from(&key.algorithm).ok()?.value().to_vec(), key.subject_public_key.as_bytes()?.to_vec()))
+    }
+
+    /// Returns whether the common name matches this host. The common name is ignored if there are alternative names.
+    pub(crate) fn matches_host(&self, host: &str) -> bool {
+        let fields = self.0.tbs_certificate();
+        if fields.extensions().into_iter().flatten().any(|extension| extension.extn_id == ID_CE_SUBJECT_ALT_NAME) {
+            return false;
+        }
+        let mut attributes = fields.subject().iter_rdn().filter_map(|names| names.iter().next());
+        let name = attributes.find(|attribute| attribute.oid == COMMON_NAME);
+        let Some(name) = name.and_then(|name| str::from_utf8(name.value.value()).ok()) else { return false };
+        let domain = name.strip_prefix("*.").filter(|domain| domain.contains('.'));
+        name.eq_ignore_ascii_case(host)
+            || domain.zip(host.split_once('.')).is_some_and(|(domain, (_, rest))| domain.eq_ignore_ascii_case(rest))
+    }
+}

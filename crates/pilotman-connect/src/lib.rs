@@ -1,0 +1,43 @@
+//! Connects backends to their servers.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `host` | parses hosts, and connects to the first that answers |
+//! | `stagger` | tries hosts and addresses without waiting for unresponsive ones |
+//! | `tcp` | opens a TCP connection, and keeps it alive |
+//! | `panics` | turns a panic of a driver or the resolver into an error |
+//! | `source` | passwords, certificates and keys that may change |
+//! | `tls` | loads certificates, and builds the TLS settings (feature `tls`, like the files below) |
+//! | `provider` | chooses the crypto provider of rustls |
+//! | `verifier`, `certificate` | checks server certificates |
+//! | `diagnosis` | explains a failed handshake |
+
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "tls")]
+mod certificate;
+#[cfg(feature = "tls")]
+mod diagnosis;
+mod host;
+mod panics;
+#[cfg(feature = "tls")]
+mod provider;
+mod source;
+mod stagger;
+mod tcp;
+#[cfg(feature = "tls")]
+mod tls;
+#[cfg(feature = "tls")]
+mod verifier;
+
+#[cfg(feature = "tls")]
+pub use diagnosis::{tls_cause, tls_error};
+pub use host::{Host, connect_any, connect_timed_out, host_and_port};
+pub use panics::{catch_connect_panic, catch_panic};
+#[cfg(feature = "tls")]
+pub use provider::{crypto_provider, install_crypto_provider};
+pub use source::Source;
+pub use stagger::{STANDBY_ADVICE, first_success};
+pub use tcp::{connect_tcp, keep_alive, race_addresses};
+#[cfg(feature = "tls")]
+pub use tls::{CertificateCheck, Certificates};

@@ -1,0 +1,81 @@
+//! Opens TCP connections to hosts with several addresses, and keeps them alive.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpStream, lookup_host};
+
+use crate::stagger::{ADDRESS_HEAD_START, race};
+
+/// The shortest keepalive time that the operating system accepts.
+const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
+
+/// Tries all addresses of the host at once, and returns the first connection.
+///
+/// # Errors
+///
+/// Fails if the name has no address, or with the error of the last address.
+pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+    let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
+    race(addresses, || std::future::ready(()), TcpStream::connect).await.map_err(last_error)
+}
+
+/// Calls `attempt` for one address after another, and returns the first success. An attempt starts when another one
+/// fails, or 250 ms after the previous one.
+///
+/// # Errors
+///
+/// Fails if there is no address, or with the error of the last address.
+pub async fn race_addresses<T, F: Future<Output = io::Result<T>> + Send>(
+    addresses: Vec<SocketAddr>,
+    attempt: impl Fn(SocketAddr) -> F + Send,
+) -> io::Result<T> {
+    race(addresses, || tokio::time::sleep(ADDRESS_HEAD_START), attempt).await.map_err(last_error)
+}
+
+fn last_error(mut errors: Vec<io::Error>) -> io::Error {
+    errors.pop().unwrap_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host has no address"))
+}
+
+/// Lets the operating system detect a vanished host, which a waiter that sends nothing would never notice.
+///
+/// Three probes start after `idle`, half of that time apart. On Linux, the connection also ends when the host has
+/// acknowledged nothing for `limit`.
+///
+/// # Errors
+///
+/// Fails if the system refuses a setting. Linux accepts an `idle` of at most 32,767 s.
+pub fn keep_alive(stream: &TcpStream, idle: Duration, limit: Duration) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    let keepalive = TcpKeepalive::new().with_time(idle.max(MIN_KEEPALIVE));
+    #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd", target_vendor = "apple", windows))]
+    let keepalive = keepalive.with_interval((idle / 2).max(MIN_KEEPALIVE)).with_retries(3);
+    // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    socket.set_tcp_user_timeout(Some(limit))?;
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let _ = limit;
+    socket.set_tcp_keepalive(&keepalive)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn silent_or_failing_address_does_not_block_the_next() {
+        let addresses = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let attempt = |address: SocketAddr| async move {
+            match address.port() {
+                1 => std::future::pending().await,
+                2 => Err(io::ErrorKind::ConnectionRefused.into()),
+                port => Ok(port),
+            }
+        };
+        let raced = tokio::time::timeout(Duration::from_secs(30), race_addresses(addresses.into(), attempt)).await;
+        assert_eq!(raced.unwrap().unwrap(), 3);
+        assert_eq!(race_addresses(Vec::new(), attempt).await.unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}
