@@ -8,6 +8,7 @@ mod docs;
 mod faults;
 mod guide;
 mod lint;
+mod own_stack;
 mod servers;
 mod shell;
 mod test;
@@ -38,6 +39,8 @@ enum Task {
     Faults(faults::Options),
     /// Check that code and scripts written for the releases still work.
     Compat(compat::Options),
+    /// Check pilotman in a project that has its own TLS on ring.
+    OwnStack(own_stack::Options),
     /// Build the API documentation with warnings denied, and update the generated tables.
     Docs(docs::Options),
     /// Run the examples and the code in the documentation, and build the book.
@@ -55,6 +58,7 @@ fn main() -> ExitCode {
         Task::Bench(options) => bench::run(&options),
         Task::Faults(options) => faults::run(&options),
         Task::Compat(options) => compat::run(&options),
+        Task::OwnStack(options) => own_stack::run(&options),
         Task::Docs(options) => docs::run(&options),
         Task::Guide(options) => guide::run(&options),
         Task::Chapters(options) => guide::chapters::run(&options),
