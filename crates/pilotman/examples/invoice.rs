@@ -20,6 +20,5 @@ async fn main() -> pilotman::Result<()> {
         Some(_guard) => println!("archiving invoice 42"),
         None => println!("invoice 42 is in use"),
     }
-    locks.close().await;
     Ok(())
 }
