@@ -39,7 +39,7 @@ pub(crate) struct QueuePoll {
 
 impl QueuePoll {
     /// Returns the pause before the next request, or [`Duration::MAX`] if this process gets notifications. The pause
-    /// grows only while the queue stands still, because a lock that is reserved for this waiter stays unused until then.
+    /// grows only while the queue stands still, because a reserved lock stays unused until the next request.
     pub(crate) fn next(&mut self, node: &Node, position: u64, longest: Duration) -> Duration {
         if !process::polls(node.process()) {
             return Duration::MAX;

@@ -46,7 +46,8 @@ local function hand_off(publish_command, now)
     -- A waiter that isn't subscribed may be dead, so it doesn't block others.
     if is_subscribed and not admitted then return true end
     local token = is_subscribed and admitted and next_token()
-    if token and notify(publish_command, channel, 'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) then
+    if token and notify(publish_command, channel,
+        'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) then
       leave(entry)
       hold(member, owner, tonumber(ms), now, token)
     else

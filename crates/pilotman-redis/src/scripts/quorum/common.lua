@@ -76,8 +76,8 @@ local function notify(publish_command, channel, message)
   return polls(channel) or redis.call(publish_command, channel, message) > 0
 end
 
--- Returns whether a process polls or is subscribed on this server. A message can also reach a process through a replica,
--- and PUBLISH doesn't count that. The process would then act on a grant that never happened.
+-- Returns whether a process polls or is subscribed on this server. A message can also reach a process through a
+-- replica, and PUBLISH doesn't count that. The process would then act on a grant that never happened.
 local function listens(publish_command, channel)
   if polls(channel) then return true end
   return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0

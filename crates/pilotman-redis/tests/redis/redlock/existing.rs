@@ -2,14 +2,14 @@
 
 use pilotman_core::{ErrorKind, Lock, Locks};
 use pilotman_redis::{RedisNode, Redlock, RedlockBackend};
-use pilotman_testkit::servers::redis::Node;
+use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use redis::aio::ConnectionManager;
 
 use crate::common::{LONG, SHORT_TIMEOUT, assert_error, at, considers_held, granted, ms, waiter, within};
 use crate::existing::{
     assert_fails_at_once_without_its_runtime, assert_no_connection_changed, assert_take_turns, manager, program_runtime,
 };
-use crate::redlock::quorum::{TestNodes, checked, detach, queued, quorum_locks, redlock};
+use crate::redlock::quorum::{TestNodes, checked, detach, queued, quorum_locks, redlock, start};
 
 fn managers(nodes: &TestNodes) -> Vec<ConnectionManager> {
     nodes.ports().into_iter().map(manager).collect()
@@ -60,8 +60,8 @@ async fn connections_are_left_as_they_were() {
 }
 
 /// A holder has nodes 0 and 1, and node 1 then loses the lock. Without a quarantine, a rival would get nodes 1 and 2.
-async fn assert_no_second_holder(has_snapshot: bool, lose_lock: impl FnOnce(&mut Node)) {
-    let mut nodes = TestNodes::start_initialized(3).await;
+async fn assert_no_second_holder(version: ServerVersion, has_snapshot: bool, lose_lock: impl FnOnce(&mut Node)) {
+    let mut nodes = TestNodes(start(3, |_| Node::start_version(version, &[]).unwrap())).initialize().await;
     if has_snapshot {
         nodes.0[1].cli(&["SAVE"]).unwrap();
     }
@@ -84,19 +84,27 @@ async fn assert_no_second_holder(has_snapshot: bool, lose_lock: impl FnOnce(&mut
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_restarts_empty_lets_no_second_holder_in() {
-    assert_no_second_holder(false, |node| node.restart().unwrap()).await;
+    assert_no_second_holder(ServerVersion::Debian, false, |node| node.restart().unwrap()).await;
 }
 
 /// The node still has its membership record, so only the run id reveals the restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_restarts_from_a_snapshot_lets_no_second_holder_in() {
-    assert_no_second_holder(true, |node| node.restart().unwrap()).await;
+    assert_no_second_holder(ServerVersion::Debian, true, |node| node.restart().unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts the oldest and the newest servers"]
+async fn scripts_detect_a_restart_on_all_versions() {
+    for version in ServerVersion::available() {
+        assert_no_second_holder(version, true, |node| node.restart().unwrap()).await;
+    }
 }
 
 /// Even the run id stays the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_is_promoted_again_lets_no_second_holder_in() {
-    assert_no_second_holder(false, |node| {
+    assert_no_second_holder(ServerVersion::Debian, false, |node| {
         node.cli(&["DEL", "m"]).unwrap();
         let _primary = detach(node);
         node.cli(&["REPLICAOF", "NO", "ONE"]).unwrap();
