@@ -47,8 +47,5 @@ async fn main() -> pilotman::Result<()> {
     // Several locks, all or none. The order of the names does not matter.
     let both = locks.acquire_all(["account:1", "account:2"]).await?;
     both.release().await?;
-
-    // Wait for background releases before the program ends.
-    locks.close().await;
     Ok(())
 }
