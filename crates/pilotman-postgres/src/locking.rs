@@ -139,7 +139,10 @@ impl PostgresSession {
         };
         let found = self.query(&format!("{};{attempt}", statements::begin(&self.identity))).await;
         match found.map(|messages| permits::parse_outcome(&messages, mode)) {
-            Ok(PermitOutcome::Granted(_)) => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
+            Ok(PermitOutcome::Granted(cookie)) => {
+                self.transaction_cookie.store(cookie, Ordering::Release);
+                Ok(Attempted::Granted(Granted { cookie, token: None }))
+            }
             Ok(_) => match self.query("rollback").await {
                 Ok(_) => Ok(Attempted::Contended),
                 Err(error) => Err(self.undo_after_error(error, "rollback").await),
@@ -154,7 +157,7 @@ impl PostgresSession {
         if !request.wants_token {
             return Ok(Granted { cookie, token: None });
         }
-        match self.token().await {
+        match self.token(request).await {
             Ok(token) => Ok(Granted { cookie, token: Some(token) }),
             Err(error) => Err(self.undo(request, cookie, error).await),
         }
@@ -278,11 +281,11 @@ impl Session for PostgresSession {
         MAX_CALLS
     }
 
-    async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {
+    async fn mint(&mut self, request: &PostgresRequest) -> Result<u64> {
         if !self.is_usable() {
             return Err(Error::lost(LossReason::SessionEnded));
         }
-        let token = self.token().await;
+        let token = self.token(request).await;
         if token.is_err() && self.scope() == Scope::Transaction {
             // The failed transaction has released the lock.
             self.mark_lost();

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use pilotman_core::backend::OPERATION_LIMIT;
@@ -38,6 +38,8 @@ pub(crate) struct PostgresSession {
     /// Whether the running statements are a batch with one common `lock_timeout`. The server runs them one by one, so
     /// separate timeouts could add up to more than a heartbeat.
     pub(crate) shares_lock_timeout: bool,
+    /// With [`Scope::Transaction`], the cookie of the session's only hold.
+    pub(crate) transaction_cookie: AtomicU32,
     try_lock: KeyFunction,
     unlock: KeyFunction,
 }
@@ -64,6 +66,7 @@ impl PostgresSession {
             is_lost: AtomicBool::new(false),
             stored_wait: None,
             shares_lock_timeout: false,
+            transaction_cookie: AtomicU32::new(0),
             try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
             unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
         })

@@ -42,14 +42,32 @@ pub(crate) fn keepalives(set: &str) -> String {
     )
 }
 
-/// Returns the SQL that begins the transaction of a hold. Its settings are local, so that a pooler's other clients
-/// don't see them.
+/// Returns the SQL that begins the transaction of a hold.
 pub(crate) fn begin(identity: &Identity) -> String {
+    format!("begin isolation level read committed read write;{}", hold_settings(identity))
+}
+
+/// Returns the SQL that commits the transaction of a hold, and continues the hold in a new one.
+///
+/// The session holds the lock in between. The server grants a lock at once to a session that has it, even if others
+/// wait. A pooler can't give the session to another client meanwhile, because the session is always in a transaction.
+pub(crate) fn move_to_new_transaction(identity: &Identity, key: PostgresKey, mode: Mode) -> String {
+    format!(
+        "select {};commit and chain;{};select {};select {}",
+        wait(key, Scope::Session, mode),
+        hold_settings(identity),
+        wait(key, Scope::Transaction, mode),
+        unlock(key, mode)
+    )
+}
+
+/// Returns the settings for the transaction of a hold. They are local, so that a pooler's other clients don't see them.
+fn hold_settings(identity: &Identity) -> String {
     let settings_17 = if identity.version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
     // The pooler's machine can vanish too. Without a pooler, the session already has these settings.
     let keepalives = if identity.is_pooled() { keepalives("set local") } else { String::new() };
     format!(
-        "begin isolation level read committed read write;set local lock_timeout=0;set local statement_timeout=0;\
+        "set local lock_timeout=0;set local statement_timeout=0;\
          set local idle_in_transaction_session_timeout=0{settings_17}{keepalives}"
     )
 }

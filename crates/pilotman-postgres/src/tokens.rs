@@ -9,6 +9,7 @@ use crate::connect::Sequence;
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::Scope;
+use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
 use crate::statements;
 
@@ -102,7 +103,7 @@ impl PostgresSession {
     }
 
     /// Returns a new token for a hold of this session.
-    pub(crate) async fn token(&self) -> Result<u64> {
+    pub(crate) async fn token(&self, request: &PostgresRequest) -> Result<u64> {
         let floor = self.token_floor();
         let next = self.next_number_sql();
         let sql = match self.scope() {
@@ -111,7 +112,25 @@ impl PostgresSession {
             Scope::Transaction => format!("savepoint token;select {next};rollback to token;release token"),
         };
         let drawn = self.query_value(&sql).await.map_err(failure::statement_error)?;
-        self.validate_token(drawn.as_deref(), floor).await
+        let token = self.validate_token(drawn.as_deref(), floor).await?;
+        if self.scope() == Scope::Transaction {
+            self.move_to_new_transaction(request).await?;
+        }
+        Ok(token)
+    }
+
+    /// Continues the session's hold in a new transaction. Writing to the sequence has given the old one a transaction
+    /// id, which would stop `VACUUM` for as long as the hold lasts.
+    async fn move_to_new_transaction(&self, request: &PostgresRequest) -> Result<()> {
+        let key = match request.mode {
+            Mode::Permit(_) => request.key.permit(self.transaction_cookie.load(Ordering::Acquire)),
+            _ => request.key,
+        };
+        let sql = statements::move_to_new_transaction(&self.identity, key, request.mode);
+        let Err(error) = self.query(&sql).await else { return Ok(()) };
+        // One request, because a pooler could send a second one to another session.
+        let undo = format!("rollback;select {}", statements::unlock(key, request.mode));
+        Err(self.undo_after_error(error, &undo).await)
     }
 
     /// Turns the result of [`Self::next_number_sql`] into a token.
@@ -149,8 +168,8 @@ impl PostgresSession {
         self.sequence().is_validated.store(false, Ordering::Release);
         match self.scope() {
             Scope::Session => self.ensure_sequence().await,
-            // Use another session. If the hold's transaction created the sequence, other clients would not see it until
-            // the release.
+            // Use another session. A race with another client that creates the sequence would abort the hold's
+            // transaction.
             Scope::Transaction => {
                 let other = Self::open(&self.connector).await?;
                 let created = other.ensure_sequence().await;

@@ -17,5 +17,6 @@ mod sessions;
 mod stopped;
 mod tokens;
 mod user_connection;
+mod vacuum;
 mod versions;
 mod waiting;

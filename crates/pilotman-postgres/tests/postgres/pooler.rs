@@ -30,7 +30,7 @@ async fn set_mode(pool: &PgBouncer, mode: &str) {
     run_on_console(pool, &format!("set pool_mode='{mode}'")).await;
 }
 
-async fn run_on_console(pool: &PgBouncer, command: &str) {
+pub(crate) async fn run_on_console(pool: &PgBouncer, command: &str) {
     let mut console = Config::new();
     console.host("127.0.0.1").port(pool.port()).user(LOCKER).password(PASSWORD).dbname("pgbouncer");
     let (console, connection) = console.connect(NoTls).await.unwrap();
@@ -295,7 +295,7 @@ async fn missing_database_behind_a_pooler_is_a_misconfiguration() {
 async fn server_probes_the_pooler_only_during_a_hold() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
-    // The hold's transaction calls `setval` for its token.
+    // The first transaction of the hold calls `setval` for its token.
     let sql = "create table seen(setting text);\
                alter function pg_catalog.setval(regclass,int8) rename to real_setval;\
                create function pg_catalog.setval(regclass,int8) returns int8 language sql as \

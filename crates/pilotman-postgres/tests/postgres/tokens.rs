@@ -97,8 +97,8 @@ async fn tokens_increase_across_mixed_client_versions() {
     let old_client_token =
         || async { value(&admin, "select nextval('pilotman_fencing_token')").await.unwrap().parse::<u64>().unwrap() };
     let mut last = old_client_token().await;
-    for _ in 0..5 {
-        let ours = token(&locks(options_for_port(server.port())), "m").await;
+    for scope in [Scope::Session, Scope::Transaction].repeat(3) {
+        let ours = token(&locks(options_for_port(server.port()).scope(scope)), "m").await;
         assert!(ours > last, "{ours} after {last}");
         last = old_client_token().await;
         assert!(last > ours, "{last} after {ours}");

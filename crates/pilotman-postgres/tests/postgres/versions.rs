@@ -6,7 +6,7 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::postgres::VERSION_ENV_VAR;
 
 #[test]
-#[ignore = "long: repeats seven modules on two more servers"]
+#[ignore = "long: repeats eight modules on two more servers"]
 fn oldest_and_newest_version_behave_alike() {
     for version in ["postgres-oldest", "postgres-newest"].into_iter().filter(|version| !is_skipped(version)) {
         let mut tests = Command::new(std::env::current_exe().unwrap());
@@ -17,6 +17,7 @@ fn oldest_and_newest_version_behave_alike() {
             "sessions::",
             "stopped::",
             "tokens::",
+            "vacuum::",
             "waiting::",
             "--include-ignored",
         ]);
