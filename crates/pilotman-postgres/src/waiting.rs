@@ -15,6 +15,9 @@
 //! reader gets the lock while a writer waits, the reader compares their start times, and releases the lock if the
 //! writer came first.
 //!
+//! Each slice sends a `NOTICE`. If one is more than a heartbeat late, the connection counts as silent: the backend ends
+//! the session over another connection, and waits again.
+//!
 //! The server grants a lock even if the client is stopped. So a transaction with an idle timeout follows each wait.
 //! The waiter *claims* the lock by committing that transaction. If the waiter doesn't commit in time, the server ends
 //! the session, which has no other holds.
