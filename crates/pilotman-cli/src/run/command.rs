@@ -111,7 +111,7 @@ mod tests {
         std::fs::write(second.path().join("job"), "").unwrap();
         std::fs::set_permissions(second.path().join("job"), PermissionsExt::from_mode(0o755)).unwrap();
         assert_eq!(code("job"), None);
-        assert_eq!(find("job".as_ref(), &path), Ok(second.path().join("job")));
+        assert_eq!(find("job".as_ref(), &path).unwrap(), second.path().join("job"));
 
         assert_eq!(code(""), Some(Code::NotFound));
         assert_eq!(code("./no/such"), Some(Code::NotFound));
