@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `local_queue` | a lock's in-process queue, under every interleaving of its callers |
 //! | `redis_hand_off` | the hand-off of a mutex on one Redis server: queue, notifications, leases, faults |
-//! | `redlock_quorum` | the hand-off on a two-of-three quorum: votes, yielding to earlier waiters, renewals, faults |
+//! | `redlock_quorum` | the hand-off on a quorum (votes, yielding, renewals, faults), and split votes of single attempts |
 //! | `redlock_tokens` | whether a quorum's tokens keep increasing, even if a node loses its counter |
 //! | `redlock_quarantine` | how nodes join a quorum, and when a node that lost its data can safely vote again |
 #![forbid(unsafe_code)]
@@ -14,4 +14,5 @@ pub mod hand_off;
 pub mod list;
 pub mod quarantine;
 pub mod quorum;
+pub mod split;
 pub mod tokens;

@@ -5,6 +5,7 @@
 
 use pilotman_models::explore::explore;
 use pilotman_models::quorum::{Faults, Mutant, Plan, Quorum, Setup};
+use pilotman_models::split::{self, Split};
 
 const MAX_STATES: usize = 3_000_000;
 const NONE: Faults = Faults {
@@ -243,4 +244,43 @@ fn unnoticed_clock_step_breaks_a_bare_majority() {
         TWO_HOLDERS,
         with_faults(1, Faults { step_unnoticed: 1, ..NONE }, NO_FAULTS),
     );
+}
+
+/// Two single attempts on three nodes, of which one is silent.
+const TICK: Split = Split { clients: 2, live: 2, silent: 1, held: 0, rounds: 3, mutant: None };
+const ALL_UP: Split = Split { live: 3, silent: 0, ..TICK };
+
+/// Returns the violation that a search finds, if any.
+fn split_violation(model: Split) -> Option<String> {
+    let explored = explore(&model, MAX_STATES);
+    println!("{model:?}: {explored}");
+    explored.violation.map(|violation| violation.what)
+}
+
+#[test]
+fn split_vote_is_never_skipped_by_all_clients() {
+    let three = Split { clients: 3, rounds: 2, ..TICK };
+    for model in [TICK, three, ALL_UP, Split { live: 3, silent: 2, ..TICK }, Split { live: 4, rounds: 2, ..TICK }] {
+        assert_eq!(split_violation(model), None);
+    }
+}
+
+#[test]
+fn split_vote_with_a_holder_is_skipped_by_all_clients() {
+    for model in [Split { held: 1, ..TICK }, Split { held: 2, ..TICK }, Split { live: 3, silent: 2, held: 1, ..TICK }] {
+        assert_eq!(split_violation(Split { clients: 3, ..model }), None);
+    }
+}
+
+#[test]
+fn split_vote_mutants_are_caught() {
+    const ALL_SKIPPED: &str = "all clients skipped a free lock";
+    for (mutant, model, what) in [
+        (split::Mutant::CountsSilenceForRival, TICK, ALL_SKIPPED),
+        (split::Mutant::CountsAnyRefusal, Split { clients: 3, rounds: 1, ..ALL_UP }, ALL_SKIPPED),
+        (split::Mutant::IgnoresAge, Split { held: 1, ..TICK }, "a held lock gave an error"),
+        (split::Mutant::OvertakesRelease, TICK, TWO_HOLDERS),
+    ] {
+        assert_eq!(split_violation(Split { mutant: Some(mutant), ..model }).as_deref(), Some(what));
+    }
 }
