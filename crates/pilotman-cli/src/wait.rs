@@ -37,6 +37,7 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
     let acquire = Acquire {
         locks: &locks,
         wait_options: args.wait_options,
+        waits_out_quarantine: false,
         start,
         signals: &signals,
         wrapper: &wrapper,

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::LossReason;
-use crate::votes::Votes;
+use crate::votes::{Vote, Votes};
 
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -242,6 +242,14 @@ impl Error {
     /// Returns whether the backend is temporarily down or unreachable.
     pub(crate) fn is_outage(&self) -> bool {
         self.is_retryable() && matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum)
+    }
+
+    /// Returns whether an acquire on a quorum failed because nodes are quarantined, although enough of them are up. A
+    /// quarantine ends by itself, so a later attempt can succeed.
+    pub fn is_quarantine(&self) -> bool {
+        let Some(votes) = self.votes().filter(|_| self.kind() == ErrorKind::NoQuorum) else { return false };
+        let mut up = votes.nodes.iter().filter(|node| !matches!(node.vote, Vote::Failed(_)));
+        up.clone().count() >= votes.needed && up.any(|node| matches!(node.vote, Vote::SetAside))
     }
 
     /// Returns whether the operation is known to have changed nothing at the backend.

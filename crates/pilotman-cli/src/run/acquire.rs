@@ -132,6 +132,8 @@ enum AcquireResult {
 pub(crate) struct Acquire<'a> {
     pub(crate) locks: &'a Connection,
     pub(crate) wait_options: WaitOptions,
+    /// Whether a call that doesn't wait for the lock still waits for the end of a quarantine.
+    pub(crate) waits_out_quarantine: bool,
     /// When the wait began. The time spent opening the backend counts as part of the wait.
     pub(crate) start: Moment,
     pub(crate) signals: &'a Signals,
@@ -210,6 +212,7 @@ impl Acquire<'_> {
             start,
             queries_holders,
             retries_until_answered: self.wait_options.no_wait && self.wait_options.retry_unreachable,
+            waits_out_quarantine: self.waits_out_quarantine,
             sender,
         };
         let worker = thread::Builder::new()

@@ -209,8 +209,11 @@ impl Job<'_> {
         let outer = OuterHolds::from_env();
         let nested_limit = outer.wait_limit(&self.request, locks, backend)?;
         let held_variable = outer.variable_for_job(&self.request, locks, backend)?;
-        let (wait_options, campaign) = (self.wait_options(), self.campaign.as_ref());
-        let acquire = Acquire { locks, wait_options, start, signals, wrapper: self.wrapper, nested_limit, campaign };
+        let (wait_options, campaign, wrapper) = (self.wait_options(), self.campaign.as_ref(), self.wrapper);
+        // An explicit `-n` fails at once. The one that `--skip-if-held` implies only concerns other holders.
+        let waits_out_quarantine = wait_options.no_wait && !self.args.wait_options.no_wait;
+        let acquire =
+            Acquire { locks, wait_options, waits_out_quarantine, start, signals, wrapper, nested_limit, campaign };
         let hold = match acquire.run(&self.request, reporter)? {
             Ok(hold) => hold,
             Err(ending) => return Ok((ending, true)),

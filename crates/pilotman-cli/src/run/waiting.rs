@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
-use pilotman::{Error, Result};
+use pilotman::{Error, ErrorKind, Result};
 
 use super::acquire::{INSPECT_TIMEOUT, WaitLimit, inspect};
 use super::clock::Moment;
@@ -32,6 +32,12 @@ pub(super) fn is_outage(error: &Error) -> bool {
     Code::of(error.kind()) == Code::Unavailable && error.is_retryable()
 }
 
+/// Returns whether enough nodes of a quorum have voted, but no client is known to have won.
+fn is_split_vote(error: &Error) -> bool {
+    error.kind() == ErrorKind::NoQuorum
+        && error.votes().is_some_and(|votes| votes.granted() + votes.conflicted() >= votes.needed)
+}
+
 /// Returns whether waits continue during an outage.
 pub(super) fn retries_unreachable(locks: &Locks) -> bool {
     locks.default_options().retry_unreachable
@@ -47,6 +53,8 @@ pub(super) struct Waiting {
     pub(super) queries_holders: bool,
     /// Whether to repeat a non-waiting attempt until the backend answers it.
     pub(super) retries_until_answered: bool,
+    /// Whether to repeat a non-waiting attempt until a quarantine has ended.
+    pub(super) waits_out_quarantine: bool,
     pub(super) sender: Sender<Report>,
 }
 
@@ -69,15 +77,22 @@ impl Waiting {
         self.request.wait(&self.locks, self.time_left())
     }
 
-    /// Makes one attempt. With `--retry-unreachable`, repeats it during an outage.
+    /// Makes one attempt. While there is time, repeats it during a quarantine or a split vote, and with
+    /// `--retry-unreachable` during any outage.
     fn try_until_answered(&self) -> Result<Option<Hold>> {
         let mut is_reported = false;
         loop {
             let error = match self.request.try_once(&self.locks) {
-                Err(error) if retries_unreachable(&self.locks) && is_outage(&error) => error,
+                Err(error) => error,
                 result => return result,
             };
-            let time_left = if self.retries_until_answered { Duration::MAX } else { self.time_left() };
+            let retries_outage = retries_unreachable(&self.locks) && is_outage(&error);
+            let time_left = match () {
+                () if retries_outage && self.retries_until_answered => Duration::MAX,
+                () if error.is_quarantine() && self.waits_out_quarantine => Duration::MAX,
+                () if retries_outage || error.is_quarantine() || is_split_vote(&error) => self.time_left(),
+                () => Duration::ZERO,
+            };
             if time_left.is_zero() {
                 return Err(error);
             }

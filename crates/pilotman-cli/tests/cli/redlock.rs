@@ -1,11 +1,12 @@
 //! Tests the command on a Redlock quorum.
 
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::*;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::redis::Node;
 
@@ -22,6 +23,115 @@ fn command_for(url: &str, arguments: &[&str]) -> Command {
     let mut command = pilotman_command(arguments);
     command.env("PILOTMAN_BACKEND", url);
     command
+}
+
+/// Returns a URL with the default lease, and a name under which clients behind different proxies see one quorum.
+fn named_url(ports: impl Iterator<Item = u16>) -> String {
+    let hosts: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+    format!("redlock://{}?quorum-name=test", hosts.join(","))
+}
+
+/// Starts `run` for a job that prints `ran`.
+fn start_job(url: &str, options: &[&str], name: &str) -> Child {
+    let arguments = [&["run"], options, &[name, "--", "echo", "ran"]].concat();
+    command_for(url, &arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+}
+
+#[track_caller]
+fn assert_ends(job: Child, status: i32, printed: &str) {
+    let output = job.wait_with_output().unwrap();
+    assert_eq!((code(&output), out(&output).as_str()), (status, printed), "{output:?}");
+}
+
+const TICK: [&str; 3] = ["--skip-if-held", "--at-least", "30m"];
+
+#[test]
+fn job_is_skipped_for_a_holder_but_not_for_a_split_vote_while_a_node_is_down() {
+    if is_skipped("redis") {
+        return;
+    }
+    let mut nodes = nodes();
+    let url = named_url(nodes.iter().map(Node::port));
+    assert_ends(start_job(&url, &[], "first"), 0, "ran\n");
+    let _holder =
+        Running::start(command_for(&url, &["run", "held", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    nodes[2].kill().unwrap();
+    assert_ends(start_job(&url, &TICK, "held"), 0, "");
+    assert_ends(start_job(&url, &["-n"], "held"), 75, "");
+
+    // A rival has one of the two live nodes, and gives up once the job has been granted the other.
+    nodes[0].cli(&["SET", "split", "a rival", "PX", "600000"]).unwrap();
+    let job = start_job(&url, &TICK, "split");
+    let counter = "pilotman:quorum:token:mutex:{split}";
+    until("the job has a grant", || nodes[1].cli(&["EXISTS", counter]).unwrap().integer() == Some(1));
+    nodes[0].cli(&["DEL", "split"]).unwrap();
+    assert_ends(job, 0, "ran\n");
+
+    // This rival stays. A call that may wait outlasts the attempt that fails.
+    nodes[0].cli(&["SET", "unclear", "a rival", "PX", "600000"]).unwrap();
+    let waiting = start_job(&url, &[], "unclear");
+    assert_ends(start_job(&url, &TICK, "unclear"), 69, "");
+    nodes[0].cli(&["DEL", "unclear"]).unwrap();
+    assert_ends(waiting, 0, "ran\n");
+}
+
+#[test]
+fn job_waits_out_a_quarantine_unless_it_must_not_wait() {
+    if is_skipped("redis") {
+        return;
+    }
+    let mut nodes = nodes();
+    let url = named_url(nodes.iter().map(Node::port)) + "&longest-lease=5s";
+    assert_ends(start_job(&url, &[], "first"), 0, "ran\n");
+    nodes[..2].iter_mut().for_each(|node| node.restart().unwrap());
+    let start = Instant::now();
+    let patient = [start_job(&url, &[], "a"), start_job(&url, &["-w", "60"], "b"), start_job(&url, &TICK, "c")];
+    let impatient = [&["-n"][..], &["-n", "--skip-if-held"], &["-w", "0.5", "--skip-if-held"]];
+    for job in impatient.map(|options| start_job(&url, options, "d")) {
+        assert_ends(job, 69, "");
+    }
+    for job in patient {
+        assert_ends(job, 0, "ran\n");
+        assert!(start.elapsed() >= Duration::from_secs(5), "the quarantine was cut short");
+    }
+}
+
+/// Starts a job on two machines at once, `count` times. Each machine is in the zone of one of the two live nodes, and
+/// 5 ms from the other. `options` are added in turn.
+fn each_tick_runs_once(count: usize, options: &[&[&str]], silence: fn(&mut Node)) {
+    if is_skipped("redis") {
+        return;
+    }
+    let mut nodes = nodes();
+    assert_ends(start_job(&named_url(nodes.iter().map(Node::port)), &[], "first"), 0, "ran\n");
+    let far = [1, 0].map(|node| Proxy::in_front_of(nodes[node].port()).unwrap());
+    far.iter().for_each(|proxy| proxy.delay(Duration::from_millis(5), Duration::from_millis(5)));
+    let urls = [[nodes[0].port(), far[0].port()], [far[1].port(), nodes[1].port()]]
+        .map(|live| named_url(live.into_iter().chain([nodes[2].port()])));
+    silence(&mut nodes[2]);
+    // The number of ticks that ran never, once and twice.
+    let (mut runs, mut errors, start) = ([0; 3], Vec::new(), Instant::now());
+    for tick in 0..count {
+        let options = [&TICK, options[tick % options.len()]].concat();
+        let jobs = urls.each_ref().map(|url| start_job(url, &options, &format!("tick-{tick}")));
+        let outputs = jobs.map(|job| job.wait_with_output().unwrap());
+        runs[outputs.iter().filter(|output| out(output) == "ran\n").count()] += 1;
+        errors.extend(outputs.iter().filter(|output| code(output) != 0).map(err));
+    }
+    println!("{count} ticks in {:.1?}: never, once, twice: {runs:?}; {} errors", start.elapsed(), errors.len());
+    assert_eq!((runs, errors), ([0, count, 0], Vec::new()));
+}
+
+#[test]
+#[ignore = "long: 200 ticks"]
+fn each_tick_runs_once_while_a_node_is_down() {
+    each_tick_runs_once(200, &[&[]], |node| _ = node.kill().unwrap());
+}
+
+#[test]
+#[ignore = "long: 50 ticks"]
+fn each_tick_runs_once_while_a_node_hangs() {
+    each_tick_runs_once(50, &[&[], &["-w", "3"]], |node| node.freeze().unwrap());
 }
 
 #[test]

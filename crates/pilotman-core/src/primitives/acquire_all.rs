@@ -175,6 +175,8 @@ impl AcquireAll {
                     Ok(true) => continue,
                     Ok(false) if can_wait => {}
                     Err(error) if can_wait && self.mutexes[index].should_retry(&error) => {}
+                    // A wait outlasts a split vote or a quarantine.
+                    Err(error) if can_wait && error.kind() == ErrorKind::NoQuorum => {}
                     failed => return failed,
                 }
                 self.roll_back().await;

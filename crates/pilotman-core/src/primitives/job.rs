@@ -18,6 +18,8 @@ use crate::{Error, Result};
 /// How long to keep repeating a write whose outcome is unknown, and the pause between the attempts.
 const WRITE_RETRY_PERIOD: Duration = Duration::from_secs(1);
 const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause between attempts while too many nodes of a quorum are quarantined.
+const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time for which the record of an unfinished run is kept.
 const RUNNING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const FUTURE_RUN_WARNING: &str =
@@ -196,6 +198,8 @@ impl Job {
     }
 
     /// Skips the job if it is already running. The default is to wait for that run to finish.
+    ///
+    /// On a quorum, the job still waits for the end of a [quarantine](Error::is_quarantine).
     #[must_use]
     pub fn skip_if_held(self) -> Self {
         Self { skip_if_held: true, ..self }
@@ -262,9 +266,15 @@ impl Job {
             Some(_) => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
             None => &*self.mutex,
         };
-        match self.skip_if_held {
-            true => lock.try_acquire().await,
-            false => lock.acquire().await.map(Some),
+        if !self.skip_if_held {
+            return lock.acquire().await.map(Some);
+        }
+        loop {
+            match lock.try_acquire().await {
+                Err(error) if error.is_quarantine() => {}
+                result => return result,
+            }
+            Sleep::new(self.mutex.engine().clock.clone(), QUARANTINE_POLL_INTERVAL).await;
         }
     }
 

@@ -196,7 +196,7 @@ impl Lock {
     ///
     /// One round trip, which times out after 2 s or a sixth of the lease, whichever is shorter. On backends that create
     /// fencing tokens only on request, asking for a token adds one durable write. Local backends make a few system
-    /// calls on this thread.
+    /// calls on this thread. A quorum repeats the round trip while its votes are split, within the same time limit.
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         Ok(self.acquire_ownership(Wait::No).await?.map(Guard))
     }

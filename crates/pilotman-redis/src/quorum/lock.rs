@@ -77,11 +77,21 @@ pub(super) enum Reply {
         /// The sequence number of the request that added our queue entry; 0 without an entry.
         entry_number: u64,
         holder_kind: HolderKind,
-        /// A hash that identifies the holder; empty if there are several holders.
-        holder: String,
+        rival: Rival,
         /// The number of waiters ahead.
         position: u64,
     },
+}
+
+/// The grant because of which a node refuses an acquire.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Rival {
+    /// Identifies the holder; empty if there are several holders.
+    pub(super) hash: String,
+    /// The token of the holder, or of one of them; 0 if there is none.
+    pub(super) token: u64,
+    /// Whether that holder is another pilotman client, and still connected to the node.
+    pub(super) is_alive: bool,
 }
 
 /// Returns the quorum size: the smallest number of votes that keeps the number of holders within the permits.
@@ -203,14 +213,30 @@ pub(super) fn parse_reply(value: &Value, proposal: u64) -> Option<(Reply, u64)> 
             is_quarantined: *quarantined != Value::Int(0),
             free: Duration::from_millis(number(free)?),
         },
-        [Value::Int(0), _, _, quarantined, Value::Int(left), entry_number, holder_kind, holder, position] => {
+        [
+            Value::Int(0),
+            _,
+            _,
+            quarantined,
+            Value::Int(left),
+            entry_number,
+            holder_kind,
+            hash,
+            position,
+            token,
+            alive,
+        ] => {
             Reply::Contended {
                 is_quarantined: *quarantined != Value::Int(0),
                 // Negative if the hold never expires.
                 left: u64::try_from(*left).ok().map(Duration::from_millis),
                 entry_number: number(entry_number)?,
                 holder_kind: HolderKind::read(holder_kind),
-                holder: text(holder)?.to_owned(),
+                rival: Rival {
+                    hash: text(hash)?.to_owned(),
+                    token: number(token).unwrap_or(0),
+                    is_alive: *alive == Value::Int(1),
+                },
                 // Nil if the entry has left the queue. The next request adds it again.
                 position: number(position).unwrap_or(0),
             }
@@ -282,13 +308,14 @@ mod tests {
         assert_eq!(reply(ours), Some(Reply::Granted { token: 17, is_quarantined: true, free }));
         let [seconds, micros] = now();
         let rest = [Value::Int(0), Value::Int(-1), bulk("4"), Value::Int(1), bulk("abc"), Value::Int(2)];
-        let others = [Value::Int(0), seconds, micros].into_iter().chain(rest).collect();
+        let others =
+            [Value::Int(0), seconds, micros].into_iter().chain(rest).chain([bulk("9"), Value::Int(1)]).collect();
         let expected = Reply::Contended {
             is_quarantined: false,
             left: None,
             entry_number: 4,
             holder_kind: HolderKind::OtherProgram,
-            holder: "abc".to_owned(),
+            rival: Rival { hash: "abc".to_owned(), token: 9, is_alive: true },
             position: 2,
         };
         assert_eq!(reply(others), Some(expected));

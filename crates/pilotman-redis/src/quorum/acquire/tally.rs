@@ -1,32 +1,26 @@
 //! Counts the votes of an attempt.
 
-use pilotman_core::clock::Time;
-use pilotman_core::{Vote, Votes};
+use std::time::Duration;
 
-use super::{NodeGrant, NodeState, QuorumAcquire};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Verdict, Vote, Votes};
+
+use super::QuorumAcquire;
+use super::node::{NodeGrant, NodeState};
 use crate::lock::grant_deadline;
-use crate::quorum::lock::{NodeSet, bit};
+use crate::quorum::lock::{NodeSet, Rival, bit};
 
 /// The result of an attempt so far.
 pub(super) enum Progress {
     Won,
-    /// The attempt lost the vote: it can't get a quorum now. This is unrelated to a lost hold.
-    Lost(Winner),
+    /// Another client has a quorum.
+    Taken,
+    /// Enough nodes have answered, but their answers give nobody a quorum.
+    Split,
     /// Too few nodes can vote.
     NoQuorum,
-    /// Pending replies may still complete a quorum.
+    /// Too few nodes have answered so far.
     Pending,
-}
-
-/// Who got the lock instead of this attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Winner {
-    /// Another client has a quorum or is assumed to have one, or this attempt has no grant at all.
-    Another,
-    /// Another client has a quorum if the nodes that haven't replied yet voted for it.
-    Undecided,
-    /// The votes are split.
-    Nobody,
 }
 
 impl QuorumAcquire<'_> {
@@ -61,59 +55,82 @@ impl QuorumAcquire<'_> {
         };
         let is_quarantined =
             |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
-        let (mut pending, mut pending_quarantined, mut unusable) = (0, 0, 0);
+        let (mut unusable, mut pending, mut answered) = (0, 0, 0);
         for (index, node) in self.nodes.iter().enumerate() {
             if has_failed(index, node) || !is_waiter && node.in_flight.is_none() && is_quarantined(index) {
                 unusable += 1;
             } else if node.in_flight.is_some() {
                 pending += 1;
-                pending_quarantined += usize::from(!is_waiter && is_quarantined(index));
+            } else {
+                answered += 1;
             }
         }
-        if self.nodes.len() - unusable < needed {
-            return Progress::NoQuorum;
+        match () {
+            () if self.nodes.len() - unusable < needed => Progress::NoQuorum,
+            // The pending replies may still show that too many nodes are quarantined, which is not contention.
+            () if answered < needed => Progress::Pending,
+            () if self.rival_has_quorum() => Progress::Taken,
+            () if self.rivals().next().is_none() && granted + pending >= needed => Progress::Pending,
+            () => Progress::Split,
         }
-        // If pending replies from quarantined nodes are about to rule out a quorum, wait for them instead of reporting
-        // contention.
-        if granted + pending >= needed || self.nodes.len() - unusable - pending_quarantined < needed {
-            return Progress::Pending;
-        }
-        let holders = || self.nodes.iter().filter_map(|node| node.refusal.as_ref()).map(|refusal| &refusal.holder);
-        // A grant that we offered to an earlier waiter stays ours until the node replies. If two attempts each assumed
-        // that the other had received that grant, both would give up.
-        let is_unknown = |node: &&NodeState| node.vote.is_none() && node.refusal.is_none() && !node.is_offered();
-        let unknown = self.nodes.iter().filter(is_unknown).count();
-        let rival_has_at_least = |min_votes: usize| {
-            // A refusal names the holder by a hash, which is empty if several readers or permits hold the lock.
-            holders().any(|one| one.is_empty() || holders().filter(|other| *other == one).count() >= min_votes)
-        };
-        let awaits_reply = |node: &NodeState| is_unknown(&node) && node.in_flight.is_some();
-        Progress::Lost(match () {
-            () if rival_has_at_least(needed) => Winner::Another,
-            () if rival_has_at_least(needed.saturating_sub(unknown)) && self.nodes.iter().any(awaits_reply) => {
-                Winner::Undecided
-            }
-            () if rival_has_at_least(needed.saturating_sub(unknown))
-                || !self.nodes.iter().any(NodeState::has_grant) =>
-            {
-                Winner::Another
-            }
-            () => Winner::Nobody,
+    }
+
+    /// Returns the grants that the current refusals name, each with its age when the refused request was sent.
+    fn rivals(&self) -> impl Iterator<Item = (&Rival, Duration)> {
+        self.nodes.iter().filter_map(|node| {
+            let (refusal, (rival, since)) = node.refusal.as_ref().zip(node.rival.as_ref())?;
+            Some((rival, refusal.sent.since(*since)))
         })
+    }
+
+    /// Returns whether a quorum of the nodes names the same rival. A node with several holders counts for any rival.
+    fn rival_has_quorum(&self) -> bool {
+        let hashes = || self.rivals().map(|(rival, _)| &rival.hash);
+        hashes().any(|one| hashes().filter(|other| other.is_empty() || *other == one).count() >= self.lock.needed)
+    }
+
+    /// Returns the number of nodes that don't show who has the lock. A quarantined node may have lost the holder's key.
+    fn silent(&self) -> usize {
+        self.nodes.iter().filter(|node| node.refusal.is_none() && (!node.has_grant() || node.is_quarantined)).count()
+    }
+
+    /// Returns the age from which a grant can't belong to a single attempt that is about to give up. It is more than
+    /// half the length of an attempt, so two attempts can't each take the other for the holder.
+    fn min_hold_age(&self) -> Duration {
+        // While a node hangs, an attempt of pilotman 0.1.1 keeps its grants for the whole limit.
+        let is_reply_pending = self.nodes.iter().any(|node| node.in_flight.is_some());
+        if is_reply_pending { self.limit * 13 / 12 } else { self.limit * 2 / 3 }
+    }
+
+    /// Returns whether old grants and silent nodes together rule out a quorum. The owner of such a grant is taken to
+    /// have the silent nodes too, but only if it is known to be alive.
+    pub(super) fn is_blocked_by_old_holds(&self) -> bool {
+        let (silent, min_age) = (self.silent(), self.min_hold_age());
+        let old = self.rivals().filter(|(rival, age)| *age >= min_age && (rival.is_alive || silent == 0)).count();
+        old > 0 && self.nodes.len() - old - silent < self.lock.needed
+    }
+
+    /// Returns whether a waiter has found that others hold the lock.
+    pub(super) fn is_contended(&self) -> bool {
+        self.tally().verdict() == Verdict::Conflicted
+            && (self.silent() == 0 || self.rival_has_quorum() || self.is_blocked_by_old_holds())
     }
 
     /// Returns the vote of each node, given the nodes whose grants count.
     pub(super) fn node_votes(&self, counted: NodeSet) -> impl Iterator<Item = Vote> {
         let is_majority_voting = self.quorum.votes_count_from() != Time::NEVER;
+        let now = self.quorum.now();
+        let is_quarantined =
+            move |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
         self.nodes.iter().enumerate().map(move |(index, node)| match node {
             NodeState { error: Some(error), .. } => Vote::Failed(error.clone()),
             NodeState { vote: Some(_), .. } if counted & bit(index) != 0 => Vote::Granted,
             // No grant counts until a majority is out of quarantine. This node itself is not quarantined, so don't
             // report it as `SetAside`.
-            NodeState { vote: Some(_), is_quarantined: false, .. } if !is_majority_voting => Vote::Granted,
+            NodeState { vote: Some(_), .. } if !is_majority_voting && !is_quarantined(index) => Vote::Granted,
             NodeState { vote: Some(_), .. } => Vote::SetAside,
             // This is no proof of contention: the node's "holder" may be a client that waits for the quarantine to end.
-            NodeState { refusal: Some(_), is_quarantined: true, .. } => Vote::SetAside,
+            NodeState { refusal: Some(_), .. } if is_quarantined(index) => Vote::SetAside,
             NodeState { refusal: Some(_), .. } => Vote::Conflicted,
             _ => Vote::Open,
         })
@@ -127,6 +144,13 @@ impl QuorumAcquire<'_> {
 
     /// Stores the current votes with the lock, so that the error of a failed acquire can include them.
     pub(super) fn remember_votes(&self) {
-        self.lock.set_refusal(Some(self.tally()));
+        let mut votes = self.tally();
+        if !self.was_contended && self.silent() > 0 {
+            // The engine judges a wait that times out by these votes, and a split must end as "no quorum".
+            for node in votes.nodes.iter_mut().filter(|node| matches!(node.vote, Vote::Conflicted)) {
+                node.vote = Vote::Failed(Error::unavailable("granted to a client that may have no quorum"));
+            }
+        }
+        self.lock.set_refusal(Some(votes));
     }
 }

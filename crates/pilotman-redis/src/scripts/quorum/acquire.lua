@@ -5,16 +5,16 @@
 -- A waiter adds: entry, ticket, request number, and a time in ms on the node's clock. Until that time, this request is
 -- allowed to pass the waiter's grant to an earlier waiter. That limit keeps a delayed request from giving up what a
 -- newer request was granted.
--- A single attempt adds an empty entry. If the attempt queues to resolve split votes, it instead adds a waiter's four
--- arguments, followed by 1.
+-- A single attempt adds an empty entry.
 -- Returns one of:
 -- - {-1} if the membership record doesn't match
 -- - {1, seconds, microseconds, quarantined, token, ms the lock is still left free} if granted
--- - {0, seconds, microseconds, quarantined, ms the holder has left, place, kind of holder, holder, position}; see
---   enqueue() for the place and holder() for the kinds. Kind 3 means that the lock is left free.
+-- - {0, seconds, microseconds, quarantined, ms the holder has left, place, kind of holder, holder, position,
+--   holder's token, whether the holder is another client that is alive}; see enqueue() for the place and holder() for
+--   the kinds. Kind 3 means that the lock is left free.
 local member, owner, ms, publish_command, permits, entry =
   ARGV[3], ARGV[4], tonumber(ARGV[5]), ARGV[6], ARGV[7], ARGV[8]
-local is_single, free = entry == '' or ARGV[12], left_free()
+local is_single, free = entry == '', left_free()
 if entry == '' then entry = nil end
 local ticket = entry and tonumber(ARGV[9])
 
@@ -44,8 +44,12 @@ if token then
   if entry then leave(entry) end
   return {1, time[1], time[2], quarantined, token, free}
 end
+local function refusal(left, kind, tag, its_token, is_alive)
+  local position = entry and redis.call('ZRANK', QUEUE, entry) or 0
+  return {0, time[1], time[2], quarantined, left, place, kind, tag, position, its_token or '0', is_alive and 1 or 0}
+end
 if free > 0 and not is_single and admits(member, permits) then
-  return {0, time[1], time[2], quarantined, free, place, 3, '', entry and redis.call('ZRANK', QUEUE, entry) or 0}
+  return refusal(free, 3, '')
 end
 -- Grant the lock if no subscribed waiter is ahead.
 if (not first_waiter or entry and not is_ahead_of_us(first_waiter, first_ticket)) and admits(member, permits) then
@@ -54,5 +58,10 @@ if (not first_waiter or entry and not is_ahead_of_us(first_waiter, first_ticket)
   grant(member, owner, ms, token)
   return {1, time[1], time[2], quarantined, token, free}
 end
-local tag, kind = holder()
-return {0, time[1], time[2], quarantined, time_left(), place, kind, tag, entry and redis.call('ZRANK', QUEUE, entry) or 0}
+local tag, kind, hold = holder()
+local its_token, its_owner = string.match(hold or '', '^(%d+):(.+)$')
+-- A client listens on <prefix>push:<owner>. On a cluster, the record has another name and a holder may not listen.
+local prefix = string.match(RECORD, '^(.*)quorum$')
+local is_alive = its_owner and its_owner ~= owner
+  and (not prefix or listens(publish_command, prefix .. 'push:' .. its_owner))
+return refusal(time_left(), kind, tag, its_token, is_alive)

@@ -61,5 +61,5 @@ local function holder()
   for _, id in ipairs(ids) do
     if not is_ours(id) then kind = 1 end
   end
-  return #ids == 1 and string.sub(redis.sha1hex(ids[1]), 1, 12) or '', kind
+  return #ids == 1 and string.sub(redis.sha1hex(ids[1]), 1, 12) or '', kind, ids[1] and details(ids[1])
 end

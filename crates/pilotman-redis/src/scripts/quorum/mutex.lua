@@ -55,9 +55,9 @@ end
 local function holder()
   local value = redis.call('GET', LOCK)
   if not value then return '', 0 end
-  local ours = string.match(value, '^pq:%x+')
+  local ours, hold = string.match(value, '^(pq:%x+):?(.*)$')
   local kind = string.match(shown(value, redis.call('PTTL', LOCK)), '^%a+')
-  return string.sub(redis.sha1hex(ours or value), 1, 12), kind == 'pq' and 0 or kind == 'data' and 2 or 1
+  return string.sub(redis.sha1hex(ours or value), 1, 12), kind == 'pq' and 0 or kind == 'data' and 2 or 1, hold
 end
 
 local function holds()

@@ -51,8 +51,8 @@ end
 
 local function holder()
   local first = redis.call('ZRANGE', LOCK, 0, 1)
-  if not first[1] or first[2] then return '', 0 end
-  return string.sub(redis.sha1hex(first[1]), 1, 12), 0
+  if not first[1] then return '', 0 end
+  return first[2] and '' or string.sub(redis.sha1hex(first[1]), 1, 12), 0, details(first[1])
 end
 
 local function holds()

@@ -19,6 +19,7 @@ mod hung;
 mod loss;
 mod release;
 mod renewal;
+mod split;
 mod tokens;
 mod waiting;
 

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Severity;
-use pilotman_core::{ErrorKind, Locks, Primitive, Vote, blocking};
+use pilotman_core::{ErrorKind, JobOutcome, Locks, Primitive, Vote, blocking};
 use pilotman_redis::RedlockBackend;
 use pilotman_testkit::servers::redis::Cluster;
 
-use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter};
+use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter, within};
 use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock};
 
 /// The nodes grant the lock to the first waiter, but two of them are quarantined, so that waiter doesn't hold it.
@@ -25,6 +25,25 @@ async fn quarantine_is_not_contention_for_a_second_client() {
     assert_error(&error, ErrorKind::NoQuorum, &["quarantined"]);
     assert_error(&second.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::NoQuorum, &["quarantined"]);
     waiting.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_that_skips_if_held_waits_out_a_quarantine_but_not_an_outage() {
+    const LONGEST_LEASE: Duration = Duration::from_secs(4);
+    let mut quorum = TestNodes::start(3);
+    let options = quorum.redlock().longest_lease(LONGEST_LEASE);
+    quorum.initialize_with(options.clone()).await;
+    quorum.0[..2].iter_mut().for_each(|node| node.restart().unwrap());
+    let start = Instant::now();
+    let mutex = checked(quorum_locks(options)).await.mutex("m");
+    assert_error(&mutex.try_acquire().await.unwrap_err(), ErrorKind::NoQuorum, &["quarantined"]);
+    let job = mutex.job().skip_if_held().at_least(LONG);
+    let outcome = within("the job", LONG, job.run(async |_| ())).await;
+    assert!(matches!(outcome, Ok(JobOutcome::Ran(()))), "{outcome:?}");
+    assert!(start.elapsed() >= LONGEST_LEASE - ms(10), "the quarantine was cut short");
+
+    quorum.0[..2].iter_mut().for_each(|node| _ = node.kill().unwrap());
+    assert_error(&within("the job", LONG, job.run(async |_| ())).await.unwrap_err(), ErrorKind::NoQuorum, &[]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
