@@ -81,7 +81,8 @@ fn job_waits_out_a_quarantine_unless_it_must_not_wait() {
         return;
     }
     let mut nodes = nodes();
-    let url = named_url(nodes.iter().map(Node::port)) + "&longest-lease=5s";
+    // A shorter lease would shorten the time that the nodes have to answer.
+    let url = named_url(nodes.iter().map(Node::port)) + "&longest-lease=12s";
     assert_ends(start_job(&url, &[], "first"), 0, "ran\n");
     nodes[..2].iter_mut().for_each(|node| node.restart().unwrap());
     let start = Instant::now();
@@ -92,7 +93,7 @@ fn job_waits_out_a_quarantine_unless_it_must_not_wait() {
     }
     for job in patient {
         assert_ends(job, 0, "ran\n");
-        assert!(start.elapsed() >= Duration::from_secs(5), "the quarantine was cut short");
+        assert!(start.elapsed() >= Duration::from_secs(12), "the quarantine was cut short");
     }
 }
 

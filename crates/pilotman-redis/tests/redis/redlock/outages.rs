@@ -29,7 +29,8 @@ async fn quarantine_is_not_contention_for_a_second_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn job_that_skips_if_held_waits_out_a_quarantine_but_not_an_outage() {
-    const LONGEST_LEASE: Duration = Duration::from_secs(4);
+    // A shorter lease would shorten the time that the nodes have to answer.
+    const LONGEST_LEASE: Duration = Duration::from_secs(12);
     let mut quorum = TestNodes::start(3);
     let options = quorum.redlock().longest_lease(LONGEST_LEASE);
     quorum.initialize_with(options.clone()).await;
@@ -38,7 +39,7 @@ async fn job_that_skips_if_held_waits_out_a_quarantine_but_not_an_outage() {
     let mutex = checked(quorum_locks(options)).await.mutex("m");
     assert_error(&mutex.try_acquire().await.unwrap_err(), ErrorKind::NoQuorum, &["quarantined"]);
     let job = mutex.job().skip_if_held().at_least(LONG);
-    let outcome = within("the job", LONG, job.run(async |_| ())).await;
+    let outcome = within("the job", LONGEST_LEASE + LONG, job.run(async |_| ())).await;
     assert!(matches!(outcome, Ok(JobOutcome::Ran(()))), "{outcome:?}");
     assert!(start.elapsed() >= LONGEST_LEASE - ms(10), "the quarantine was cut short");
 
