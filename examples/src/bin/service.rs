@@ -21,6 +21,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use pilotman::{Candidate, Fence, LeaderStatus, Locks};
 use pilotman_sqlx::postgres::{admit, create_table};
 use sqlx::PgPool;
+use sqlx::postgres::PgConnectOptions;
 use tokio::net::TcpListener;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,7 +49,9 @@ async fn main() -> Result<(), Error> {
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
     let night_starts: u64 = env::var("NIGHT_STARTS").map_or(Ok(0), |hour| hour.parse())?;
     let (database_url, locks_url) = examples::service_urls()?;
-    let (pool, locks) = (PgPool::connect(&database_url).await?, Locks::connect(&locks_url).await?);
+    // Otherwise the open transaction of a copy that has frozen or vanished would block its successor.
+    let options = database_url.parse::<PgConnectOptions>()?.options([("idle_in_transaction_session_timeout", "10s")]);
+    let (pool, locks) = (PgPool::connect_with(options).await?, Locks::connect(&locks_url).await?);
 
     let guard = locks.mutex("schema").acquire().await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;

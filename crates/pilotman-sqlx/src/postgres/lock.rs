@@ -32,7 +32,8 @@ pub enum Wait {
     Forever,
 }
 
-/// Acquires the lock of `locks.mutex(name)` until this transaction ends. Returns `false` if others hold it.
+/// Acquires the lock of `locks.mutex(name)` until this transaction ends. Returns `false` if others hold it. The lock
+/// is not re-entrant: with [`Wait::No`], a connection that has it already gets `false` too.
 ///
 /// `locks` only maps the name to a key, and opens no connection. It must use the transaction's database.
 ///
@@ -54,7 +55,7 @@ pub enum Wait {
 ///
 /// # Cost
 ///
-/// One round trip, and one more for every 2 s of waiting. No durable write.
+/// One round trip, which reads `pg_locks`, and one more for every 2 s of waiting. No durable write.
 pub async fn lock_in(
     transaction: &mut Transaction<'_, Postgres>,
     locks: &Locks,

@@ -34,8 +34,14 @@ impl Shutdown {
 
     pub(super) fn is_requested(&self) -> bool {
         let (mut signal, waker) = (lock(&self.signal), Waker::from(self.waiters.clone()));
-        signal.take_if(|signal| signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
-        signal.is_none()
+        let completed = signal.take_if(|signal| signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+        let is_requested = signal.is_none();
+        drop(signal);
+        // A signal can be ready before it has woken anybody, and it wakes nobody once it is dropped.
+        if completed.is_some() {
+            waker.wake();
+        }
+        is_requested
     }
 
     pub(super) async fn requested(&self) {
@@ -48,5 +54,31 @@ impl Shutdown {
             if self.is_requested() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    struct Flag(AtomicBool);
+
+    impl Wake for Flag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn task_that_sees_the_signal_first_wakes_the_others() {
+        let mut results = [Poll::Pending, Poll::Ready(())].into_iter();
+        let shutdown = Shutdown::new(poll_fn(move |_| results.next().unwrap()));
+        let woken = Arc::new(Flag(AtomicBool::new(false)));
+        let mut idle = pin!(shutdown.requested());
+        assert!(idle.as_mut().poll(&mut Context::from_waker(&woken.clone().into())).is_pending());
+        assert!(shutdown.is_requested());
+        assert!(woken.0.load(Ordering::Relaxed));
     }
 }

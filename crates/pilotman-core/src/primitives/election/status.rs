@@ -11,7 +11,7 @@ use crate::engine::select::{Either, either};
 /// The hold of a candidate's current term.
 pub(super) type CurrentTerm = watch::Sender<Option<Held>>;
 
-/// A cloneable handle that says whether a [`Candidate`](super::Candidate) leads, for example to a readiness probe.
+/// A cloneable handle that says whether a [`Candidate`](super::Candidate) leads, for example to a load balancer.
 #[derive(Debug, Clone)]
 pub struct LeaderStatus {
     current: watch::Receiver<Option<Held>>,
