@@ -12,10 +12,15 @@ use crate::{shell, workspace};
 pub(super) struct Release {
     pub(super) version: &'static str,
     commit: &'static str,
+    /// Items that a later release changed, so that no version can match both. Only the later one is compared.
+    pub(super) superseded: &'static [&'static str],
 }
 
-pub(super) const RELEASES: [Release; 2] =
-    [Release { version: "0.1.0", commit: "83581d7" }, Release { version: "0.1.1", commit: "3e254158" }];
+pub(super) const RELEASES: [Release; 2] = [
+    // 0.1.1 inserted a variant, which changed the results of `kind as u8`.
+    Release { version: "0.1.0", commit: "83581d7", superseded: &["ErrorKind"] },
+    Release { version: "0.1.1", commit: "3e254158", superseded: &[] },
+];
 
 impl Release {
     /// Checks the release out below `directory`, calls `build` with the path of its manifest, and removes the files.
@@ -62,7 +67,7 @@ mod tests {
     #[test]
     fn contributing_lists_every_release() {
         let page = fs::read_to_string(workspace::root().join("CONTRIBUTING.md")).unwrap();
-        for Release { version, commit } in RELEASES {
+        for Release { version, commit, .. } in RELEASES {
             assert!(page.contains(&format!("| {version} | {commit} |")), "{version}");
         }
     }

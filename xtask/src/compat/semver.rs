@@ -42,6 +42,9 @@ pub(super) fn run(target: &Path) -> Result<()> {
             let (mut old, new) = (read(&released.join(&file))?, read(&current.join(&file))?);
             let roots = (old["root"].clone(), new["root"].clone());
             hide_moved_items(&mut old, &roots.0, &new, &roots.1);
+            let mut kept = members(&old, &roots.0);
+            kept.retain(|member| name(&old, member).is_none_or(|name| !release.superseded.contains(&name)));
+            set_members(&mut old, &roots.0, kept);
             let baseline = directory.join("baseline.json");
             fs::write(&baseline, old.to_string()).with_context(|| format!("cannot write {}", baseline.display()))?;
 
@@ -124,7 +127,7 @@ fn hide_moved_items(old: &mut Value, old_module: &Value, new: &Value, new_module
             kept.push(old_member);
         }
     }
-    old["index"][old_module.to_string()]["inner"]["module"]["items"] = kept.into();
+    set_members(old, old_module, kept);
 }
 
 /// Returns the item with this id, or null if it belongs to another crate.
@@ -134,6 +137,10 @@ fn item<'a>(api: &'a Value, id: &Value) -> &'a Value {
 
 fn members(api: &Value, module: &Value) -> Vec<Value> {
     item(api, module)["inner"]["module"]["items"].as_array().cloned().unwrap_or_default()
+}
+
+fn set_members(api: &mut Value, module: &Value, members: Vec<Value>) {
+    api["index"][module.to_string()]["inner"]["module"]["items"] = members.into();
 }
 
 fn name<'a>(api: &'a Value, id: &Value) -> Option<&'a str> {
