@@ -200,6 +200,8 @@ pub trait Session: Send + 'static {
     /// requested. Returns `false` if the hold is unchanged. If the server grants the upgrade just as the wait is
     /// stopped, the session keeps the write lock until the hold is released.
     ///
+    /// No heartbeat runs during the wait, so the call must fail if the server is silent for about a heartbeat.
+    ///
     /// # Errors
     ///
     /// Returns an error if the upgrade failed. Then the hold is unchanged, or the session is no longer

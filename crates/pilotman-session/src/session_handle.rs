@@ -1,6 +1,6 @@
 //! The shared state of one session: its holds, whether it can be used, and its command queue.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use std::time::Duration;
@@ -39,7 +39,8 @@ pub(crate) struct State<S: Session> {
     reserved: bool,
     /// The number of commands that were sent and haven't finished.
     pub(crate) unfinished_commands: usize,
-    holds: HashMap<AttemptId, Held<S>>,
+    /// Ordered, so that losses are reported in a repeatable order.
+    holds: BTreeMap<AttemptId, Held<S>>,
     /// The ids in `holds`, grouped by lock.
     keys: HashMap<Key<S>, Vec<AttemptId>>,
     /// Attempts that were sent but not answered. Each may become a hold.
@@ -80,7 +81,7 @@ impl<S: Session> SessionHandle<S> {
             is_over: false,
             reserved: false,
             unfinished_commands: 0,
-            holds: HashMap::new(),
+            holds: BTreeMap::new(),
             keys: HashMap::new(),
             pending: Vec::new(),
             command_started_at: None,
@@ -253,6 +254,6 @@ impl<S: Session> State<S> {
     pub(crate) fn end(&mut self) -> Vec<AttemptId> {
         self.is_over = true;
         self.keys.clear();
-        self.holds.drain().map(|(id, _)| id).collect()
+        std::mem::take(&mut self.holds).into_keys().collect()
     }
 }

@@ -180,6 +180,7 @@ impl<D: Driver> Sessions<D> {
                         return Err(error);
                     }
                     tokio::select! {
+                        biased;
                         () = freed => {}
                         () = Sleep::until(clock.clone(), deadline) => {}
                     }

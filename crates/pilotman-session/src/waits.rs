@@ -107,6 +107,7 @@ impl<D: Driver> Sessions<D> {
         while matches!(tried, Ok(None)) && !is_gone && clock.now() < until {
             let pause = self.0.pause()?;
             is_gone = tokio::select! {
+                biased;
                 () = self.0.registry.until_gone(&dropped) => true,
                 () = pause => false,
             };

@@ -279,7 +279,7 @@ impl Engine {
             return;
         }
         if !self.closed.swap(true, Ordering::AcqRel) {
-            for lock_queue in self.registry.in_use(|_| true) {
+            for lock_queue in self.registry.in_use_sorted() {
                 lock_queue.fail_all_waiters(&closed_during_wait());
             }
             self.request_deadlines.expire_all();

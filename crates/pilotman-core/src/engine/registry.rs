@@ -110,6 +110,17 @@ impl Registry {
         };
         lock(&self.state).entries.iter().filter_map(queue).collect()
     }
+
+    /// Returns all queues in use, in a repeatable order.
+    pub(super) fn in_use_sorted(&self) -> Vec<Arc<LockQueue>> {
+        let mut queues = self.in_use(|_| true);
+        // Primitives and options have no order of their own.
+        let key = |Spec { target, options, .. }: &Spec| {
+            format!("{} {:?} {options:?}", target.name.as_str(), target.primitive)
+        };
+        queues.sort_by_cached_key(|queue| key(&queue.spec));
+        queues
+    }
 }
 
 /// A waker that drops all idle locks, even recently used ones. Preparing those again is cheaper than timestamping every

@@ -1,6 +1,6 @@
 //! Renews leases in batches. A renewal is due after a third of the lease and is retried until the deadline.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -118,8 +118,8 @@ impl Renewer {
 
     /// Removes the due holds from the schedule. Returns them, grouped by lease duration, and the next wakeup time. To
     /// form larger batches, also takes holds that will become due within a thirtieth of their lease.
-    fn take_due(&self, now: Time) -> (HashMap<Duration, Vec<Arc<Hold>>>, Time) {
-        let mut batches: HashMap<Duration, Vec<Arc<Hold>>> = HashMap::new();
+    fn take_due(&self, now: Time) -> (BTreeMap<Duration, Vec<Arc<Hold>>>, Time) {
+        let mut batches: BTreeMap<Duration, Vec<Arc<Hold>>> = BTreeMap::new();
         let mut due = lock(&self.due);
         let mut taken = Vec::new();
         let is_any_due = due.holds.first_key_value().is_some_and(|((at, _), _)| *at <= now);

@@ -424,6 +424,7 @@ impl<S: Session> Task<S> {
             // Don't wait long for a server that hangs.
             let limit = Sleep::new(self.drop_guard.environment.clock.clone(), self.heartbeat);
             tokio::select! {
+                biased;
                 () = self.session.end() => {}
                 () = limit => {}
             }
