@@ -1,6 +1,7 @@
 //! Tests how waiters behave during a backend outage.
 
-use pilotman_conformance::faults::Operation;
+use pilotman_conformance::faults::{Faulty, Operation};
+use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, LossReason, Waiting};
 
 use crate::world::*;
@@ -157,5 +158,28 @@ fn wait_behind_a_failed_release_survives_server_restart_but_not_permanent_outage
         assert!(waiter.is_finished(), "{waiting:?}");
         let expected = if server_recovers { Ok(true) } else { Err(ErrorKind::Unavailable) };
         assert_eq!(world.run(waiter).unwrap().map_err(|error| error.kind()), expected, "{waiting:?}");
+    }
+}
+
+/// The first attempt gets the lock, but its reply is lost. A later attempt of the same wait finds the lock taken.
+#[test]
+fn own_unanswered_attempt_is_not_contention() {
+    for waiting in [Waiting::Watch, Waiting::Poll] {
+        // The longer wait outlasts the first attempt, which then can't be abandoned.
+        for (limit, is_direct) in [(SECOND, false), (3 * SECOND, true)] {
+            let backend = Faulty::new(MemoryBackend::new()).waiting(waiting);
+            let world = world_with_backend(if is_direct { backend.made_by_callers() } else { backend });
+            world.faults.drop_replies(Operation::TryAcquire);
+            world.faults.hang(Operation::Abandon);
+            let mutex = world.locks.mutex("a");
+            let wait = world.spawn(async move { mutex.try_acquire_for(limit).await });
+            world.faults.heal_one(Operation::TryAcquire);
+            world.advance(limit + 50 * MILLI);
+            let error = world.run(wait).unwrap().expect_err("nobody else has the lock");
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{waiting:?}, {limit:?}: {error}");
+            world.faults.heal();
+            world.advance(10 * SECOND);
+            world.assert_no_locks_left();
+        }
     }
 }

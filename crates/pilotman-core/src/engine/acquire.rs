@@ -211,7 +211,8 @@ impl LockQueue {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
                 return Ok(FirstAttempt::Undecided(None));
             }
-            let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::Undecided(None)) };
+            let Some(mut attempt_guard) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::Undecided(None)) };
+            attempt_guard.begin_request();
             let (attempt, sent_at, reserved_ticket) =
                 (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
             let limit = match wait {

@@ -1,10 +1,12 @@
 //! Tracks an attempt until its outcome is known.
 
+use std::num::NonZeroU64;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockQueue;
+use super::contention::UnansweredRequest;
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::releaser::Stray;
@@ -21,10 +23,12 @@ pub(super) struct AttemptGuard {
     /// When the operation timeout started: at the last request, or at the last call of [`Self::restart_timeout`].
     sent: Time,
     /// Set if the attempt has a *reservation*: the lock queue has set room aside for its hold. The value is the ticket
-    /// that keeps the caller's position in that queue.
-    reserved_ticket: Option<u64>,
+    /// that keeps the caller's position in that queue. Tickets start at 1, which keeps acquire futures small.
+    reserved_ticket: Option<NonZeroU64>,
     /// Counts the attempt as open in its lock queue, for as long as it could block other attempts of this process.
     open_attempt: Option<Pending>,
+    /// Set from a request until its reply.
+    unanswered: Option<UnansweredRequest>,
     /// Makes `close` wait for the attempt.
     _pending: Pending,
 }
@@ -45,8 +49,9 @@ impl AttemptGuard {
         Self {
             attempt: Some(attempt),
             sent: lock_queue.engine.clock.now(),
-            reserved_ticket,
+            reserved_ticket: reserved_ticket.and_then(NonZeroU64::new),
             open_attempt: Some(lock_queue.begin_attempt()),
+            unanswered: None,
             _pending: lock_queue.engine.releaser.begin(),
             lock_queue: lock_queue.clone(),
         }
@@ -70,7 +75,7 @@ impl AttemptGuard {
 
     /// Returns the queue ticket, if any.
     pub(super) fn reserved_ticket(&self) -> Option<u64> {
-        self.reserved_ticket
+        self.reserved_ticket.map(NonZeroU64::get)
     }
 
     /// Disarms the guard after a grant. The new hold takes over the reservation.
@@ -82,7 +87,12 @@ impl AttemptGuard {
     /// Disarms the guard of an attempt that is known to have had no effect. Returns its queue ticket, if any.
     pub(super) fn disarm(mut self) -> Option<u64> {
         self.attempt = None;
-        self.reserved_ticket
+        self.reserved_ticket()
+    }
+
+    /// Records that a request is being sent, which may take the lock even if no reply arrives.
+    pub(super) fn begin_request(&mut self) {
+        self.unanswered = Some(self.lock_queue.begin_request());
     }
 
     /// Restarts the operation timeout after a reply from the backend.
@@ -108,6 +118,8 @@ impl AttemptGuard {
             return Ok(None);
         }
         self.sent = engine.clock.now();
+        self.begin_request();
+        let has_caller = caller.is_some();
         let left = async {
             match caller {
                 Some(caller) => caller.answer.closed().await,
@@ -118,7 +130,11 @@ impl AttemptGuard {
             return Ok(None);
         };
         if let Ok(Outcome::Contended { .. }) = outcome {
-            lock_queue.note_contended();
+            self.unanswered = None;
+            // The holder may be another attempt for these waiters, whose reply is late or lost. That is an outage.
+            if has_caller || !lock_queue.has_unanswered_request() {
+                lock_queue.note_contended();
+            }
         }
         outcome.map(|outcome| Some((outcome, self.sent))).map_err(|error| lock_queue.add_context(error))
     }
@@ -173,6 +189,7 @@ impl AttemptGuard {
                 metrics: self.lock_queue.metrics,
                 _lock_queue: self.lock_queue.clone(),
                 _open_attempt: open_attempt,
+                _unanswered: self.unanswered.take(),
                 _pending: engine.releaser.begin(),
                 _exit_delay: if may_be_granted { engine.delay_exit_for_cleanup() } else { None },
             });

@@ -20,6 +20,8 @@ pub(super) struct Contention {
     live_holds: AtomicU32,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
     is_probing: AtomicBool,
+    /// The number of [`UnansweredRequest`]s.
+    unanswered_requests: AtomicU32,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
 }
@@ -29,6 +31,16 @@ impl LockQueue {
     pub(super) fn note_contended(&self) {
         let now = self.engine.clock.now().as_nanos().saturating_add(1);
         self.contention.last_seen_taken.fetch_max(now, Ordering::AcqRel);
+    }
+
+    pub(super) fn begin_request(self: &Arc<Self>) -> UnansweredRequest {
+        self.contention.unanswered_requests.fetch_add(1, Ordering::AcqRel);
+        UnansweredRequest(self.clone())
+    }
+
+    /// Returns whether this process may hold the lock without knowing it.
+    pub(super) fn has_unanswered_request(&self) -> bool {
+        self.contention.unanswered_requests.load(Ordering::Acquire) > 0
     }
 
     pub(super) fn hold_began(&self) {
@@ -162,6 +174,15 @@ impl Engine {
             lock_queue.note_contended();
             lock_queue.log_first_waiter();
         }
+    }
+}
+
+/// A request that the backend may have granted. It exists until the reply arrives or the attempt has been abandoned.
+pub(super) struct UnansweredRequest(Arc<LockQueue>);
+
+impl Drop for UnansweredRequest {
+    fn drop(&mut self) {
+        self.0.contention.unanswered_requests.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tracing::Instrument;
 
 use super::adapter::no_answer;
+use super::contention::UnansweredRequest;
 use super::select::within;
 use super::wait_group::{Pending, WaitGroup};
 use super::{Engine, ExitDelay};
@@ -60,6 +61,7 @@ pub(super) struct Stray {
     pub(super) _lock_queue: Arc<dyn Send + Sync>,
     /// Makes the lock queue count this attempt as open, because a stray grant could block new attempts.
     pub(super) _open_attempt: Pending,
+    pub(super) _unanswered: Option<UnansweredRequest>,
     pub(super) _pending: Pending,
     pub(super) _exit_delay: Option<ExitDelay>,
 }
