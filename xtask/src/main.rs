@@ -1,4 +1,4 @@
-//! Development tasks for this repository: `cargo xtask test | lint | compat | servers | bench | faults | docs | guide`.
+//! Development tasks for this repository. `cargo xtask --help` lists them.
 
 #![forbid(unsafe_code)]
 
@@ -11,6 +11,7 @@ mod lint;
 mod own_stack;
 mod servers;
 mod shell;
+mod simulate;
 mod test;
 mod workspace;
 
@@ -37,6 +38,8 @@ enum Task {
     Bench(bench::Options),
     /// Run the long fault-injection tests.
     Faults(faults::Options),
+    /// Run the seeded simulator.
+    Simulate(simulate::Options),
     /// Check that code and scripts written for the releases still work.
     Compat(compat::Options),
     /// Check pilotman in a project that has its own TLS on ring.
@@ -57,6 +60,7 @@ fn main() -> ExitCode {
         Task::Servers(options) => servers::run(&options),
         Task::Bench(options) => bench::run(&options),
         Task::Faults(options) => faults::run(&options),
+        Task::Simulate(options) => simulate::run(&options),
         Task::Compat(options) => compat::run(&options),
         Task::OwnStack(options) => own_stack::run(&options),
         Task::Docs(options) => docs::run(&options),

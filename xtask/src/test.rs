@@ -24,7 +24,7 @@ use interrupt::Interrupt;
 use run::{Settings, Summary};
 use running::Servers;
 
-use crate::{shell, workspace};
+use crate::{shell, simulate, workspace};
 
 #[derive(Args, Default)]
 pub(crate) struct Options {
@@ -109,7 +109,7 @@ fn select_backends(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
     names.iter().map(find).collect()
 }
 
-/// Returns cargo's package arguments. The quick tier skips the tests of the unpublished test tools.
+/// Returns cargo's package arguments. Of the unpublished test tools, the quick tier runs only the simulator.
 pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<Vec<String>> {
     if options.full && options.backend.is_empty() {
         return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/oracle".to_owned()]);
@@ -117,7 +117,7 @@ pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<
     let metadata = workspace::metadata()?;
     let published = metadata.packages.iter().filter(|package| package.is_published()).map(|package| &*package.name);
     let mut names: Vec<&str> = match options.backend.is_empty() {
-        true => published.collect(),
+        true => published.chain([simulate::PACKAGE]).collect(),
         false => backends.iter().flat_map(|needs| needs.crates).copied().collect(),
     };
     names.sort_unstable();
@@ -183,6 +183,7 @@ mod tests {
     fn quick_tier_covers_published_crates_and_full_tier_covers_all() {
         let quick = packages(&options(false, &[]), &[]).unwrap();
         assert!(quick.iter().any(|name| name == "pilotman-cli") && quick.iter().any(|name| name == "pilotman-core"));
+        assert!(quick.iter().any(|name| name == "pilotman-simulator"), "{quick:?}");
         assert!(quick.iter().all(|name| !name.contains("testkit")), "{quick:?}");
         assert_eq!(packages(&options(true, &[]), &[]).unwrap(), ["--workspace", "--features=pilotman-cli/oracle"]);
     }

@@ -1,0 +1,198 @@
+//! A history as calls and faults, with the exceptions that several checkers share.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::{Answer, Event, Fault, Guarantees, History, Mode};
+
+/// The time of something that has not happened.
+const NEVER: Duration = Duration::MAX;
+
+/// One call, from its beginning to the end of its hold.
+pub(super) struct Call<'a> {
+    pub(super) id: u64,
+    pub(super) process: usize,
+    pub(super) lock: &'a str,
+    pub(super) mode: Mode,
+    pub(super) limit: Option<Duration>,
+    pub(super) begun: Duration,
+    /// `None` if the call never returned. A crash cancels it.
+    pub(super) answer: Option<&'a Answer>,
+    pub(super) answered: Duration,
+    /// The end of the hold, or of a call that acquired nothing.
+    pub(super) ended: Duration,
+    pub(super) is_lost: bool,
+    /// Until when the hold must exclude others: its end, or the start of a fault that excuses the rest.
+    pub(super) excludes_until: Duration,
+    /// Until when the server may have a hold or a queue entry for this call.
+    pub(super) occupies_until: Duration,
+}
+
+impl Call<'_> {
+    pub(super) fn is_acquired(&self) -> bool {
+        matches!(self.answer, Some(Answer::Acquired(_)))
+    }
+
+    /// Returns whether the caller got a hold that was certainly still valid.
+    pub(super) fn is_valid_hold(&self) -> bool {
+        self.is_acquired() && self.excludes_until > self.answered
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        matches!(self.mode, Mode::Exclusive | Mode::Leader | Mode::Job { .. })
+    }
+}
+
+impl fmt::Display for Call<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "call {} (p{}, {:?} on '{}', at {:?})", self.id, self.process, self.mode, self.lock, self.begun)
+    }
+}
+
+pub(super) struct FaultSpan {
+    pub(super) kind: Fault,
+    process: Option<usize>,
+    pub(super) from: Duration,
+    pub(super) to: Duration,
+}
+
+pub(super) struct Calls<'a> {
+    pub(super) history: &'a History,
+    pub(super) guarantees: Guarantees,
+    /// The calls of each lock, in the order in which they began.
+    pub(super) by_lock: BTreeMap<&'a str, Vec<Call<'a>>>,
+    /// The lock of each call, and the call's index there.
+    positions: BTreeMap<u64, (&'a str, usize)>,
+    /// In the order in which they began.
+    pub(super) faults: Vec<FaultSpan>,
+}
+
+impl<'a> Calls<'a> {
+    pub(super) fn new(history: &'a History) -> Self {
+        let (by_lock, positions, faults) = Default::default();
+        let mut calls = Self { history, guarantees: history.guarantees, by_lock, positions, faults };
+        for entry in &history.entries {
+            calls.add(entry.at, entry.process, &entry.event);
+        }
+        let mut by_lock = std::mem::take(&mut calls.by_lock);
+        for call in by_lock.values_mut().flatten() {
+            (call.excludes_until, call.occupies_until) = (calls.excludes_until(call), calls.occupies_until(call));
+        }
+        Self { by_lock, ..calls }
+    }
+
+    fn add(&mut self, at: Duration, process: Option<usize>, event: &'a Event) {
+        match event {
+            Event::Called { call, lock, mode, limit } => {
+                let calls = self.by_lock.entry(lock.as_str()).or_default();
+                self.positions.insert(*call, (lock.as_str(), calls.len()));
+                calls.push(Call {
+                    id: *call,
+                    process: process.expect("a call belongs to a process"),
+                    lock,
+                    mode: *mode,
+                    limit: *limit,
+                    begun: at,
+                    answer: None,
+                    answered: NEVER,
+                    ended: NEVER,
+                    is_lost: false,
+                    excludes_until: NEVER,
+                    occupies_until: NEVER,
+                });
+            }
+            Event::Answered(id, answer) => {
+                let call = self.get_mut(*id);
+                (call.answer, call.answered) = (Some(answer), at);
+                call.ended = if call.is_acquired() { NEVER } else { at };
+            }
+            Event::Released(id) | Event::Lost(id) => {
+                let call = self.get_mut(*id);
+                (call.ended, call.is_lost) = (at, matches!(event, Event::Lost(_)));
+            }
+            Event::Fault(kind, length) => {
+                self.faults.push(FaultSpan { kind: *kind, process, from: at, to: at + *length });
+                if *kind == Fault::Crashed {
+                    self.end_calls_of(process, at);
+                }
+            }
+            Event::WriteAccepted(_) | Event::WriteRefused(_) | Event::Found(_) | Event::Closed(_) | Event::Note(_) => {}
+        }
+    }
+
+    fn end_calls_of(&mut self, process: Option<usize>, at: Duration) {
+        for call in self.by_lock.values_mut().flatten() {
+            if process.is_none_or(|process| process == call.process) {
+                call.answer.get_or_insert(&Answer::Cancelled);
+                (call.answered, call.ended) = (call.answered.min(at), call.ended.min(at));
+            }
+        }
+    }
+
+    pub(super) fn get(&self, id: u64) -> &Call<'a> {
+        let (lock, index) = self.positions[&id];
+        &self.by_lock[lock][index]
+    }
+
+    fn get_mut(&mut self, id: u64) -> &mut Call<'a> {
+        let (lock, index) = self.positions[&id];
+        &mut self.by_lock.get_mut(lock).expect("the lock of a call is known")[index]
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Call<'a>> {
+        self.by_lock.values().flatten()
+    }
+
+    /// Returns the calls that may have had a hold or a queue entry on `lock` at some time from `from` to `to`.
+    pub(super) fn occupying(&self, lock: &str, from: Duration, to: Duration) -> impl Iterator<Item = &Call<'a>> {
+        let calls = self.by_lock.get(lock).map_or(&[][..], Vec::as_slice);
+        let begun = &calls[..calls.partition_point(|call| call.begun <= to)];
+        begun.iter().rev().filter(move |call| call.occupies_until >= from)
+    }
+
+    fn faults_of(&self, process: usize) -> impl Iterator<Item = &FaultSpan> {
+        self.faults.iter().filter(move |fault| fault.process.is_none_or(|affected| affected == process))
+    }
+
+    /// Returns the faults whose effects `process` may feel at some time from `from` to `to`.
+    pub(super) fn causes(&self, process: usize, from: Duration, to: Duration) -> impl Iterator<Item = &FaultSpan> {
+        self.faults_of(process).filter(move |fault| fault.from <= to && fault.to + self.guarantees.linger >= from)
+    }
+
+    /// Returns the time `allowed` after `from`. Each fault that `delays` the process starts that time again.
+    pub(super) fn deadline(
+        &self,
+        process: usize,
+        from: Duration,
+        allowed: Duration,
+        delays: impl Fn(Fault) -> bool,
+    ) -> Duration {
+        let faults = self.faults_of(process).filter(|fault| delays(fault.kind));
+        faults.fold(from + allowed, |end, fault| if fault.from <= end { end.max(fault.to + allowed) } else { end })
+    }
+
+    /// A paused holder, and one whose hold the server has ended, can overlap with the next holder. The guarantees allow
+    /// that only if the holder then stops in time.
+    fn excludes_until(&self, call: &Call<'_>) -> Duration {
+        let Guarantees { reaction, loss_notice, .. } = self.guarantees;
+        let stops_in_time = |fault: &FaultSpan| match fault.kind {
+            Fault::Paused => {
+                call.ended <= self.deadline(call.process, fault.to, reaction, |kind| kind == Fault::Paused)
+            }
+            Fault::Revoked => call.ended <= self.deadline(call.process, fault.to, loss_notice, |_| true),
+            _ => false,
+        };
+        let excuse = self.faults_of(call.process).find(|fault| fault.from <= call.ended && stops_in_time(fault));
+        excuse.map_or(call.ended, |fault| fault.from)
+    }
+
+    /// Whatever a call was granted is released in the background. After a fault, it may last until its lease or its
+    /// session ends.
+    fn occupies_until(&self, call: &Call<'_>) -> Duration {
+        let Guarantees { cleanup, linger, .. } = self.guarantees;
+        self.causes(call.process, call.begun, NEVER).fold(call.ended.saturating_add(cleanup), |end, fault| {
+            if fault.from <= end { end.max(fault.to.max(call.ended).saturating_add(linger)) } else { end }
+        })
+    }
+}

@@ -1,0 +1,223 @@
+//! What some processes did with their locks, and the checkers that compare it with the documented guarantees.
+//!
+//! This module knows neither the simulator nor a backend. A history contains only what a client, an inspection or the
+//! injector of a fault can see, so real processes can record one too. All times are on one clock.
+
+mod calls;
+mod progress;
+mod safety;
+
+use std::fmt;
+use std::time::Duration;
+
+use calls::Calls;
+
+/// The events of one run, and what its backend promises.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct History {
+    /// The bounds that the checkers apply.
+    pub guarantees: Guarantees,
+    /// The events, in order of time. The last one comes after all calls should have returned.
+    pub entries: Vec<Entry>,
+}
+
+/// The times within which a backend keeps its promises.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Guarantees {
+    /// The longest lease, or `None` if holds belong to sessions.
+    pub lease: Option<Duration>,
+    /// How long a holder may take to learn that the server has ended its hold: a third of the lease, or two heartbeats.
+    pub loss_notice: Duration,
+    /// How long the effects of a fault may last, such as the hold of a crashed process.
+    pub linger: Duration,
+    /// How long a few requests in a row may take without a fault, such as those of a background release.
+    pub cleanup: Duration,
+    /// How long after the last fault an election must have a leader.
+    pub recovery: Duration,
+    /// How long a process that resumes after a pause may take to notice a loss.
+    pub reaction: Duration,
+    /// Whether a process may run out of sessions. Only a wait without a limit must then succeed.
+    pub may_run_out_of_sessions: bool,
+    /// Whether the backend itself runs each wait. A wait then can't tell others' holds from a grant whose reply it lost.
+    pub has_server_queue: bool,
+}
+
+/// An event, with its time and process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The time since the start of the run.
+    pub at: Duration,
+    /// The process, or `None` if the event concerns all of them. A restarted process has a new number.
+    pub process: Option<usize>,
+    /// What happened.
+    pub event: Event,
+}
+
+/// Something that happened. A *call* is an acquire, a campaign, or one process's attempt at a tick of a job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// A call is about to begin.
+    Called {
+        /// A number that is unique in the history.
+        call: u64,
+        /// The name of the lock. Different kinds of lock have different names.
+        lock: String,
+        /// What the call asks for.
+        mode: Mode,
+        /// The timeout, if any. Zero means one attempt.
+        limit: Option<Duration>,
+    },
+    /// A call has returned, or its work has begun.
+    Answered(u64, Answer),
+    /// The holder has stopped its work, and is about to release the lock.
+    Released(u64),
+    /// The holder has learned of its loss.
+    Lost(u64),
+    /// A resource has accepted a write with the fence of this call.
+    WriteAccepted(u64),
+    /// A resource has refused a write with the fence of this call.
+    WriteRefused(u64),
+    /// An inspection of the server shows the process as a holder of this lock.
+    Found(String),
+    /// `close` has returned after this time.
+    Closed(Duration),
+    /// A fault begins, and lasts this long.
+    Fault(Fault, Duration),
+    /// A remark for the reader. The checkers ignore it.
+    Note(String),
+}
+
+/// What a call asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// A mutex, or the write side of a reader-writer lock.
+    Exclusive,
+    /// A read.
+    Read,
+    /// An upgradeable read. Its upgrade is a call of its own.
+    UpgradeableRead,
+    /// A permit of a semaphore with this many permits.
+    Permit(u32),
+    /// A term as leader, for a candidate that campaigns until it is stopped.
+    Leader,
+    /// A run of a job.
+    Job {
+        /// Identifies the scheduled time. All processes use the same number for it.
+        tick: u64,
+        /// The job's interval.
+        at_least: Duration,
+    },
+}
+
+/// How a call has returned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Answer {
+    /// The caller holds the lock, with this fencing token.
+    Acquired(Option<u64>),
+    /// The call returned `None`, or the job was skipped.
+    Contended,
+    /// The call failed with this message.
+    Failed(String),
+    /// The caller dropped the future.
+    Cancelled,
+}
+
+/// Something that excuses a process from some guarantees for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The process, or the task that uses the lock, doesn't run.
+    Paused,
+    /// The process has died.
+    Crashed,
+    /// The network is cut, or the server is down.
+    Unreachable,
+    /// One message is lost, late or repeated.
+    Message,
+    /// The server has ended a hold or a session of the process: by a force release, a restart or a broken connection.
+    Revoked,
+    /// The server has lost the records of jobs and elections.
+    RecordsLost,
+}
+
+/// A property of a history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Checker {
+    /// Holds don't overlap, unless a loss was reported first.
+    Overlap,
+    /// Fencing tokens rise.
+    Tokens,
+    /// A fence refuses stale writes, and only those.
+    Fence,
+    /// A wait ends neither before its timeout nor more than 50 ms after it, and `close` takes at most 4 s.
+    Timeouts,
+    /// `None` comes only after real contention.
+    Contention,
+    /// A hold is lost only after a fault, and a lease survives a brief outage.
+    Losses,
+    /// Every waiter is served, and a call fails only after a fault.
+    Served,
+    /// Candidates keep campaigning, and one leads after the faults end.
+    Leader,
+    /// Nothing stays held.
+    Leftovers,
+    /// Each tick of a job runs once, or some process gets an error.
+    Ticks,
+}
+
+/// A guarantee that a history breaks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    /// The checker that found it.
+    pub checker: Checker,
+    /// What happened, with the numbers of the calls.
+    pub message: String,
+}
+
+impl History {
+    /// Runs all checkers.
+    ///
+    /// # Panics
+    ///
+    /// If an event refers to a call that has not begun, or a call belongs to no process.
+    pub fn check(&self) -> Vec<Violation> {
+        type Check = fn(&Calls<'_>) -> Vec<String>;
+        let checks: [(Checker, Check); 10] = [
+            (Checker::Overlap, safety::overlap),
+            (Checker::Tokens, safety::tokens),
+            (Checker::Fence, safety::fence),
+            (Checker::Timeouts, safety::timeouts),
+            (Checker::Contention, safety::contention),
+            (Checker::Losses, progress::losses),
+            (Checker::Served, progress::served),
+            (Checker::Leader, progress::leader),
+            (Checker::Leftovers, progress::leftovers),
+            (Checker::Ticks, progress::ticks),
+        ];
+        let calls = Calls::new(self);
+        let run = |(checker, check): (Checker, Check)| {
+            check(&calls).into_iter().map(move |message| Violation { checker, message })
+        };
+        checks.into_iter().flat_map(run).collect()
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:?}", self.guarantees)?;
+        for Entry { at, process, event } in &self.entries {
+            let process = process.map_or("all".to_owned(), |process| format!("p{process}"));
+            write!(f, "{:10.6} {process:3} ", at.as_secs_f64())?;
+            match event {
+                Event::Note(note) => writeln!(f, "  {note}")?,
+                event => writeln!(f, "{event:?}")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.checker, self.message)
+    }
+}

@@ -1,0 +1,133 @@
+//! The checkers for what must never happen. Each returns one message for each violation.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::calls::{Call, Calls};
+use super::{Answer, Event, Fault, Mode};
+
+/// How long after its timeout an acquire may return.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
+/// The longest time that `close` may take.
+const CLOSE_LIMIT: Duration = Duration::from_secs(4);
+
+/// Returns the most by which a process's clock may be wrong over this time.
+pub(super) fn drift(time: Duration) -> Duration {
+    time / 100
+}
+
+/// Returns the holds of one lock in the order in which their callers got them.
+pub(super) fn holds<'a, 'b>(calls: &'a [Call<'b>]) -> Vec<&'a Call<'b>> {
+    let mut holds: Vec<_> = calls.iter().filter(|call| call.is_acquired()).collect();
+    holds.sort_by_key(|hold| hold.answered);
+    holds
+}
+
+pub(super) fn overlap(calls: &Calls<'_>) -> Vec<String> {
+    let mut found = Vec::new();
+    for calls in calls.by_lock.values() {
+        let mut holders: Vec<&Call<'_>> = Vec::new();
+        for hold in holds(calls).into_iter().filter(|hold| hold.is_valid_hold()) {
+            holders.retain(|holder| holder.excludes_until > hold.answered);
+            let rival = holders.iter().find(|holder| match (holder.mode, hold.mode) {
+                (Mode::Permit(_), Mode::Permit(permits)) => holders.len() >= permits as usize,
+                (Mode::UpgradeableRead, Mode::UpgradeableRead) => true,
+                _ => holder.is_exclusive() || hold.is_exclusive(),
+            });
+            if let Some(rival) = rival {
+                found.push(format!("{hold} got the lock at {:?}, while {rival} held it", hold.answered));
+            }
+            holders.push(hold);
+        }
+    }
+    found
+}
+
+pub(super) fn tokens(calls: &Calls<'_>) -> Vec<String> {
+    let mut found = Vec::new();
+    for calls in calls.by_lock.values() {
+        // The holds that raised the greatest token so far.
+        let mut greatest: Vec<(&Call<'_>, u64)> = Vec::new();
+        for hold in holds(calls) {
+            let Some(&Answer::Acquired(Some(token))) = hold.answer else { continue };
+            // Holders that share a lock have an order only if one had the lock before the other asked for it.
+            let ordered_before = if hold.is_exclusive() { hold.answered } else { hold.begun };
+            let earlier = greatest.iter().rev().find(|(earlier, _)| earlier.answered < ordered_before);
+            if let Some((earlier, earlier_token)) = earlier
+                && token <= *earlier_token
+                && hold.is_valid_hold()
+            {
+                found.push(format!("{hold} got token {token} after {earlier} got token {earlier_token}"));
+            }
+            if greatest.last().is_none_or(|(_, greatest)| token > *greatest) {
+                greatest.push((hold, token));
+            }
+        }
+    }
+    found
+}
+
+/// Judges writes by the order of their holds, not by their tokens. Only exclusive holders write.
+pub(super) fn fence(calls: &Calls<'_>) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut newest_writers: BTreeMap<&str, &Call<'_>> = BTreeMap::new();
+    for entry in &calls.history.entries {
+        match entry.event {
+            Event::WriteAccepted(id) => {
+                let writer = calls.get(id);
+                match newest_writers.get(writer.lock) {
+                    Some(newest) if newest.answered > writer.answered => {
+                        found.push(format!("a write of {writer} was accepted after a write of {newest}"));
+                    }
+                    _ if writer.is_valid_hold() => {
+                        newest_writers.insert(writer.lock, writer);
+                    }
+                    _ => {}
+                }
+            }
+            Event::WriteRefused(id) if entry.at < calls.get(id).excludes_until => {
+                found.push(format!("a write of {} was refused while it held the lock", calls.get(id)));
+            }
+            _ => {}
+        }
+    }
+    found
+}
+
+pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
+    let is_pause = |kind| kind == Fault::Paused;
+    let mut found = Vec::new();
+    for call in calls.all().filter(|call| call.answer.is_some()) {
+        let Some(limit) = call.limit.filter(|limit| !limit.is_zero()) else { continue };
+        let took = call.answered - call.begun;
+        let is_early = call.answer == Some(&Answer::Contended) && took < limit - drift(limit);
+        let deadline = calls.deadline(call.process, call.begun + limit + drift(limit), TIMEOUT_MARGIN, is_pause);
+        if is_early || call.answered > deadline {
+            found.push(format!("{call} had a timeout of {limit:?}, and returned after {took:?}"));
+        }
+    }
+    let allowed = CLOSE_LIMIT + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
+    for entry in &calls.history.entries {
+        if let (&Event::Closed(took), Some(process)) = (&entry.event, entry.process)
+            && entry.at > calls.deadline(process, entry.at - took, allowed, is_pause)
+        {
+            found.push(format!("p{process} took {took:?} to close"));
+        }
+    }
+    found
+}
+
+/// A rival need not have acquired the lock: it may have been granted the lock without learning of it, and a waiting
+/// writer keeps readers out. The checker for ticks judges skipped jobs.
+pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
+    let is_unexplained = |call: &&Call<'_>| {
+        let is_rival = |other: &Call<'_>| other.id != call.id && (other.mode, call.mode) != (Mode::Read, Mode::Read);
+        let may_be_own_rival = calls.guarantees.has_server_queue
+            && call.limit != Some(Duration::ZERO)
+            && calls.causes(call.process, call.begun, call.answered).any(|fault| fault.to >= call.begun);
+        !may_be_own_rival && !calls.occupying(call.lock, call.begun, call.answered).any(is_rival)
+    };
+    let contended =
+        calls.all().filter(|call| call.answer == Some(&Answer::Contended) && !matches!(call.mode, Mode::Job { .. }));
+    contended.filter(is_unexplained).map(|call| format!("{call} found the lock taken, but nobody had it")).collect()
+}

@@ -1,0 +1,124 @@
+//! A seeded, deterministic simulator for the real engine, primitives, elections, jobs and session pool.
+//!
+//! Several processes use one simulated server, on one thread and on simulated time. The seed chooses the server, the
+//! workloads, the order of tasks, the drift of clocks, and the faults. The same seed gives the same [`history`], which
+//! the checkers then compare with the documented guarantees.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`history`] | events and checkers. It uses no other module |
+//! | `plan` | what a seed chooses before its run |
+//! | `simulation` | one run: its steps and its faults |
+//! | `world` | time, clocks and random choices |
+//! | `process` | the tasks and threads of one process |
+//! | `network` | lost, late and repeated messages |
+//! | `services` | the simulated servers, and their backends |
+//! | `workload` | the programs that use the locks |
+//! | `defects` | deliberate defects, which test the checkers |
+//!
+//! The engine takes its clock, randomness and runtime as arguments, and a backend needs no socket. So the simulator
+//! doesn't use turmoil, which simulates Tokio's timers and sockets, and advances all hosts in fixed ticks of one clock.
+
+#![forbid(unsafe_code)]
+
+mod defects;
+pub mod history;
+mod network;
+mod plan;
+mod process;
+mod services;
+mod simulation;
+mod workload;
+mod world;
+
+use std::cell::RefCell;
+use std::fmt;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::Once;
+
+pub use defects::Defect;
+use history::{History, Violation};
+use simulation::Simulation;
+use world::World;
+
+/// The tests run the seeds below this number.
+pub const DEFAULT_SEEDS: u64 = 1000;
+
+thread_local! {
+    /// The last panic of this thread. The engine and Tokio catch panics, so only a hook sees them all.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// What to simulate.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Run {
+    /// Determines everything that happens.
+    pub seed: u64,
+    /// A defect to inject.
+    pub defect: Option<Defect>,
+    /// Whether the history also has a note for each request. The run is otherwise the same.
+    pub is_traced: bool,
+}
+
+/// The result of a run. It displays as the failures, followed by the command that repeats them.
+#[derive(Debug)]
+pub struct Report {
+    /// What was simulated.
+    pub run: Run,
+    /// What happened.
+    pub history: History,
+    /// What the checkers found.
+    pub violations: Vec<Violation>,
+    /// A panic, an endless loop, or a task that never finished.
+    pub breakdown: Option<String>,
+}
+
+impl Run {
+    /// Returns the run of this seed, without a defect or notes.
+    pub fn new(seed: u64) -> Self {
+        Self { seed, ..Self::default() }
+    }
+
+    /// Simulates the run on this thread, and checks its history.
+    pub fn simulate(self) -> Report {
+        watch_panics();
+        let world = World::new(self.seed, self.is_traced);
+        let mut simulation = Simulation::new(&world, self.seed, self.defect);
+        let ended = panic::catch_unwind(AssertUnwindSafe(|| simulation.run()));
+        let history = History { guarantees: simulation.guarantees(), entries: world.finish() };
+        drop(simulation);
+        let breakdown = PANIC.take().or_else(|| ended.unwrap_or_else(|_| Err("a task panicked".to_owned())).err());
+        Report { run: self, violations: history.check(), history, breakdown }
+    }
+}
+
+fn watch_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            PANIC.set(Some(info.to_string()));
+            previous(info);
+        }));
+    });
+    PANIC.set(None);
+}
+
+impl Report {
+    /// Returns whether the run kept all guarantees.
+    pub fn is_clean(&self) -> bool {
+        self.violations.is_empty() && self.breakdown.is_none()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Run { seed, defect, .. } = self.run;
+        writeln!(f, "seed {seed} {}", if self.is_clean() { "passed" } else { "failed" })?;
+        // Later violations are usually consequences of the first ones.
+        self.violations.iter().take(3).try_for_each(|violation| writeln!(f, "  {violation}"))?;
+        self.breakdown.iter().try_for_each(|breakdown| writeln!(f, "  {breakdown}"))?;
+        write!(f, "  repeat it with: cargo xtask simulate --seed {seed}")?;
+        defect.iter().try_for_each(|defect| write!(f, " --defect {defect:?}"))
+    }
+}

@@ -1,0 +1,118 @@
+//! The network between the processes and the server. It loses, delays and repeats messages, and records each fault.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::clock::{Clock, Sleep};
+use pilotman_core::{Error, Result};
+
+use crate::history::Fault;
+use crate::plan::{MESSAGE_FAULTS_END, Plan};
+use crate::world::{Timer, World, lock, ms};
+
+/// The longest extra delay of a late or repeated message.
+const MAX_DELAY: Duration = ms(2000);
+
+/// A time in which one process, or all, can't reach the server.
+#[derive(Debug)]
+struct Outage {
+    process: Option<usize>,
+    until: Duration,
+    /// Whether new requests fail at once. Otherwise they get no answer.
+    refuses: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Network {
+    world: Arc<World>,
+    plan: Arc<Plan>,
+    outages: Mutex<Vec<Outage>>,
+}
+
+impl Network {
+    pub(crate) fn new(world: &Arc<World>, plan: &Arc<Plan>) -> Arc<Self> {
+        Arc::new(Self { world: world.clone(), plan: plan.clone(), outages: Mutex::default() })
+    }
+
+    pub(crate) fn cut(&self, process: Option<usize>, length: Duration, refuses: bool) {
+        self.world.fault(process, Fault::Unreachable, length);
+        lock(&self.outages).push(Outage { process, until: self.world.now() + length, refuses });
+    }
+
+    pub(crate) fn link(self: &Arc<Self>, process: usize, clock: Arc<dyn Clock>) -> Arc<Link> {
+        let latencies = [self.plan.latency, Duration::from_micros(400)];
+        let latency = if self.plan.is_quiet { latencies[process % 2] } else { self.world.pick(&latencies) };
+        Arc::new(Link { world: self.world.clone(), network: self.clone(), process, clock, latency })
+    }
+}
+
+/// The path between one process and the server.
+#[derive(Debug)]
+pub(crate) struct Link {
+    pub(crate) world: Arc<World>,
+    network: Arc<Network>,
+    pub(crate) process: usize,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// The longest time that a message takes without a fault.
+    latency: Duration,
+}
+
+impl Link {
+    fn has_outage(&self, matches: impl Fn(&Outage) -> bool) -> bool {
+        let now = self.world.now();
+        let is_current = |outage: &Outage| now < outage.until && outage.process.is_none_or(|cut| cut == self.process);
+        lock(&self.network.outages).iter().any(|outage| is_current(outage) && matches(outage))
+    }
+
+    /// Decides whether a message has a fault that happens to `percent` of them. Returns a time of up to `longest`.
+    fn message_fault(&self, percent: u64, longest: Duration) -> Option<Duration> {
+        (self.world.now() < MESSAGE_FAULTS_END && self.world.chance(percent)).then(|| {
+            let length = self.world.up_to(longest / self.world.pick(&[1, 5]));
+            self.world.fault(Some(self.process), Fault::Message, length);
+            length
+        })
+    }
+
+    /// Returns how long the next message takes, in either direction, or `None` if it is lost.
+    pub(crate) fn transit(&self) -> Option<Duration> {
+        let plan = &self.network.plan;
+        if self.has_outage(|_| true) || self.message_fault(plan.lost_percent, Duration::ZERO).is_some() {
+            return None;
+        }
+        let delay = self.message_fault(plan.late_percent, MAX_DELAY).unwrap_or_default();
+        Some(self.latency / 2 + self.world.up_to(self.latency / 2) + delay)
+    }
+
+    /// Returns how long a second copy of the next request takes, if there is one.
+    pub(crate) fn repetition(&self) -> Option<Duration> {
+        if self.has_outage(|_| true) {
+            return None;
+        }
+        self.message_fault(self.network.plan.repeated_percent, MAX_DELAY).map(|delay| self.latency + delay)
+    }
+
+    /// Fails, after a round trip, if the server refuses connections.
+    pub(crate) async fn check_accepted(&self) -> Result<()> {
+        if !self.has_outage(|outage| outage.refuses) {
+            return Ok(());
+        }
+        Sleep::new(self.clock.clone(), self.latency * 2).await;
+        Err(Error::unavailable("the server refused the connection").no_effect(true))
+    }
+
+    /// Runs `action` in the process after `delay`, or when the process resumes.
+    pub(crate) fn deliver(&self, delay: Duration, action: impl FnOnce() + Send + 'static) {
+        self.world.after(delay, Timer::Message(self.process, Box::new(action)));
+    }
+
+    /// Sends a message from the server to the process.
+    pub(crate) fn push(&self, action: impl FnOnce() + Send + 'static) {
+        if let Some(delay) = self.transit() {
+            self.deliver(delay, action);
+        }
+    }
+
+    pub(crate) fn note(&self, note: std::fmt::Arguments<'_>) {
+        self.world.note(Some(self.process), note);
+    }
+}

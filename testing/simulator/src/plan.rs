@@ -1,0 +1,124 @@
+//! What a seed chooses before its run begins.
+//!
+//! Each seed leaves out most workloads and some kinds of fault. A fault excuses the processes that it hits, so runs
+//! with few faults are checked most strictly.
+
+use std::time::Duration;
+
+use crate::world::{World, ms};
+
+/// Pauses, crashes and outages begin before this time.
+pub(crate) const FAULTS_END: Duration = ms(6000);
+/// The workers stop making calls at this time, until their last round.
+pub(crate) const WORK_END: Duration = ms(7000);
+pub(crate) const MESSAGE_FAULTS_END: Duration = ms(8000);
+/// All faults have ended by this time.
+pub(crate) const HEALED: Duration = ms(10_000);
+/// The longest pause or outage.
+pub(crate) const MAX_FAULT_LENGTH: Duration = HEALED.saturating_sub(FAULTS_END);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Workload {
+    /// Two mutexes, alone and together.
+    Mutexes,
+    /// A mutex that only one task uses, so that contention is never real.
+    Private,
+    ReadersAndWriters,
+    Permits,
+    Election,
+    Jobs,
+}
+
+/// A fault that the simulator injects, or a clean exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disruption {
+    Pause,
+    /// The program's tasks stop, while the engine keeps running.
+    Block,
+    Crash,
+    /// The program drops its tasks, closes its locks, and exits.
+    Exit,
+    /// The network of one process is cut.
+    Cut,
+    /// The server ends a hold or a session.
+    Revoke,
+    /// The server is down for a while, and may lose its data.
+    Restart,
+}
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// Whether this is a *quiet* run: a distant and a near process take turns with long holds, and only a few faults
+    /// happen. Mistakes in deadlines and renewals rarely show in other runs.
+    pub(crate) is_quiet: bool,
+    pub(crate) processes: usize,
+    pub(crate) workloads: Vec<Workload>,
+    /// The tasks of each process that use the same lock.
+    pub(crate) tasks: usize,
+    /// The longest time that a message takes without a fault.
+    pub(crate) latency: Duration,
+    pub(crate) lost_percent: u64,
+    pub(crate) late_percent: u64,
+    pub(crate) repeated_percent: u64,
+    /// The share of acquires and releases whose futures are dropped.
+    pub(crate) dropped_percent: u64,
+    /// The share of holds that outlast a lease.
+    pub(crate) long_percent: u64,
+    /// The time of each job's first tick, and whether the job is skipped if it is held.
+    pub(crate) jobs: Vec<(Duration, bool)>,
+    pub(crate) disruptions: Vec<(Duration, Disruption)>,
+}
+
+impl Plan {
+    pub(crate) fn choose(world: &World, seed: u64) -> Self {
+        if seed % 4 == 3 { Self::quiet(world) } else { Self::mixed(world) }
+    }
+
+    fn quiet(world: &World) -> Self {
+        let disruption = || world.pick(&[Disruption::Cut, Disruption::Cut, Disruption::Cut, Disruption::Revoke]);
+        Self {
+            is_quiet: true,
+            processes: 2,
+            workloads: vec![Workload::Mutexes, Workload::Private],
+            tasks: 1,
+            latency: world.pick(&[ms(1), ms(70)]),
+            lost_percent: 0,
+            late_percent: 0,
+            repeated_percent: 0,
+            dropped_percent: 0,
+            long_percent: 100,
+            jobs: Vec::new(),
+            disruptions: (0..2).map(|_| (ms(1000) + world.up_to(ms(3000)), disruption())).collect(),
+        }
+    }
+
+    fn mixed(world: &World) -> Self {
+        use Disruption::{Block, Crash, Cut, Exit, Pause, Restart, Revoke};
+        use Workload::{Election, Jobs, Mutexes, Permits, Private, ReadersAndWriters};
+        let workload = || world.pick(&[Mutexes, Mutexes, Private, ReadersAndWriters, Permits, Election, Jobs]);
+        let mut workloads = vec![workload(), workload()];
+        workloads.dedup();
+        let disruption = || world.pick(&[Pause, Pause, Block, Crash, Exit, Cut, Cut, Cut, Revoke, Revoke, Restart]);
+        let kinds = [disruption(), disruption(), disruption()];
+        let percent = || world.pick(&[0, 0, 0, 0, 2, 10]);
+        Self {
+            is_quiet: false,
+            processes: world.pick(&[2, 2, 3, 4]),
+            workloads,
+            tasks: world.pick(&[1, 1, 2, 3]),
+            latency: world.pick(&[ms(1), ms(5), ms(70)]),
+            lost_percent: percent(),
+            late_percent: percent(),
+            repeated_percent: percent(),
+            dropped_percent: world.pick(&[0, 10, 40]),
+            long_percent: world.pick(&[0, 20, 70]),
+            jobs: (0..4).map(|_| (world.up_to(FAULTS_END), world.chance(75))).collect(),
+            disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
+        }
+    }
+
+    /// Returns how long a few requests in a row take without a fault.
+    pub(crate) fn cleanup(&self) -> Duration {
+        self.latency * 16 + ms(20)
+    }
+}

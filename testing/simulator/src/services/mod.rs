@@ -1,0 +1,42 @@
+//! The simulated lock services. To add one, implement [`Service`] and list it in [`choose`].
+
+mod connection;
+mod leases;
+mod sessions;
+mod table;
+
+use std::sync::Arc;
+
+use pilotman_core::backend::Backend;
+
+use crate::history::Guarantees;
+use crate::network::Link;
+use crate::plan::Plan;
+use crate::world::World;
+
+/// A simulated server, and the backend through which processes use it.
+pub(crate) trait Service {
+    fn guarantees(&self) -> Guarantees;
+
+    /// Returns the backend of a new process. All its messages must go through `link`.
+    fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend>;
+
+    /// Returns the name of the lock and the process of each hold that the server has.
+    fn holders(&self) -> Vec<(String, usize)>;
+
+    /// Ends a hold or a session of this process, if it has one, and records the fault.
+    fn revoke(&self, process: usize);
+
+    /// Restarts the server, and records what it loses. Its tokens keep rising.
+    fn restart(&self);
+
+    /// Called when a process has ended. `is_silent` means that its machine didn't close its connections.
+    fn disconnect(&self, process: usize, is_silent: bool);
+}
+
+pub(crate) fn choose(world: &Arc<World>, plan: &Plan) -> Box<dyn Service> {
+    match world.chance(60) {
+        true => Box::new(leases::LeaseService::new(world, plan)),
+        false => Box::new(sessions::SessionService::new(world, plan)),
+    }
+}

@@ -1,0 +1,405 @@
+//! A driver and a backend for the simulated database, on the real session pool.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Inspection, NewRecord, Prepared, Record, RecordKey, RecordStore, within,
+};
+use pilotman_core::clock::Sleep;
+use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
+use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
+
+use super::Service;
+use super::connection::{Connection, Database, KEEPALIVE_HEARTBEATS};
+use super::table::{Claim, Table};
+use crate::history::{Fault, Guarantees};
+use crate::network::Link;
+use crate::plan::Plan;
+use crate::world::{Mailbox, World, lock, ms};
+
+const CONNECT_TIMEOUT: Duration = ms(1500);
+/// The pause between two attempts of a waiting upgrade.
+const UPGRADE_INTERVAL: Duration = ms(200);
+/// A pool of this size runs out of sessions.
+const FEW_SESSIONS: usize = 4;
+
+/// The ways in which the real drivers differ.
+#[derive(Debug, Clone)]
+struct Settings {
+    options: SessionOptions,
+    shares_sessions: bool,
+    allows_inline: bool,
+    watches_socket: bool,
+    attempts_at_once: usize,
+}
+
+pub(super) struct SessionService {
+    world: Arc<World>,
+    database: Arc<Mutex<Database>>,
+    settings: Settings,
+    cleanup: Duration,
+}
+
+impl SessionService {
+    pub(super) fn new(world: &Arc<World>, plan: &Plan) -> Self {
+        let mut options = SessionOptions::default();
+        let shares_sessions = world.chance(85);
+        options.heartbeat = world.pick(&[ms(1000), ms(1000), ms(3000)]);
+        options.max_sessions = if shares_sessions && world.chance(25) { FEW_SESSIONS } else { options.max_sessions };
+        options.max_waiting = world.pick(&[1, options.max_waiting, options.max_waiting]);
+        options.idle = world.pick(&[ms(2000), options.idle]);
+        let settings = Settings {
+            options,
+            shares_sessions,
+            allows_inline: world.chance(50),
+            watches_socket: world.chance(70),
+            attempts_at_once: world.pick(&[1, 2]),
+        };
+        world.note(None, format_args!("sessions: {settings:?}"));
+        Self { world: world.clone(), database: Arc::default(), settings, cleanup: plan.cleanup() }
+    }
+
+    fn connections(&self, process: Option<usize>) -> Vec<Arc<Connection>> {
+        let is_wanted = |connection: &&Arc<Connection>| process.is_none_or(|p| p == connection.link.process);
+        lock(&self.database).sessions.values().filter(is_wanted).cloned().collect()
+    }
+
+    fn kill(&self, connection: &Connection) {
+        self.world.fault(Some(connection.link.process), Fault::Revoked, Duration::ZERO);
+        lock(&self.database).end_session(connection.id);
+    }
+}
+
+impl Service for SessionService {
+    fn guarantees(&self) -> Guarantees {
+        let options = &self.settings.options;
+        let may_run_out_of_sessions = options.max_sessions == FEW_SESSIONS;
+        // In a full pool, a record waits for half a second before it shares a session.
+        let cleanup = self.cleanup * 2 + if may_run_out_of_sessions { ms(1000) } else { Duration::ZERO };
+        let linger = options.heartbeat * (KEEPALIVE_HEARTBEATS + 1) + cleanup;
+        Guarantees {
+            lease: None,
+            loss_notice: options.heartbeat * 2,
+            linger,
+            cleanup,
+            recovery: linger + cleanup,
+            reaction: ms(2),
+            may_run_out_of_sessions,
+            has_server_queue: true,
+        }
+    }
+
+    fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
+        let driver = SimulatedDriver { database: self.database.clone(), link, settings: self.settings.clone() };
+        let sessions = Sessions::new(driver, self.settings.options.clone()).expect("the options are valid");
+        Arc::new(SessionBackend { sessions })
+    }
+
+    fn holders(&self) -> Vec<(String, usize)> {
+        lock(&self.database).table.holders(self.world.now())
+    }
+
+    fn revoke(&self, process: usize) {
+        for connection in self.connections(Some(process)) {
+            match self.world.below(3) {
+                0 => self.kill(&connection),
+                1 => connection.fall_silent(),
+                _ => {}
+            }
+        }
+    }
+
+    fn restart(&self) {
+        // No waiter may get a lock from a server that is going down.
+        lock(&self.database).table.claims.clear();
+        self.connections(None).iter().for_each(|connection| self.kill(connection));
+    }
+
+    fn disconnect(&self, process: usize, is_silent: bool) {
+        for connection in self.connections(Some(process)) {
+            if is_silent { connection.fall_silent() } else { hang_up(&connection) }
+        }
+    }
+}
+
+impl Drop for SessionService {
+    fn drop(&mut self) {
+        // Connections and the database refer to each other.
+        let database = std::mem::take(&mut *lock(&self.database));
+        drop(database);
+    }
+}
+
+fn hang_up(connection: &Arc<Connection>) {
+    let id = connection.id;
+    connection.send_to_server(move |database| database.end_session(id));
+}
+
+struct SimulatedDriver {
+    database: Arc<Mutex<Database>>,
+    link: Arc<Link>,
+    settings: Settings,
+}
+
+impl fmt::Debug for SimulatedDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.settings.fmt(f)
+    }
+}
+
+impl Driver for SimulatedDriver {
+    type Session = SimulatedSession;
+
+    fn connect(&self) -> BoxFuture<'_, Result<SimulatedSession>> {
+        Box::pin(async {
+            self.link.check_accepted().await?;
+            let connection = Connection::open(&self.database, &self.link, self.settings.options.heartbeat);
+            let session = SimulatedSession { connection, settings: self.settings.clone(), is_hung: false };
+            match within(&self.link.clock, CONNECT_TIMEOUT, session.connection.query("login", |_| ())).await {
+                Some(Ok(())) => Ok(session),
+                _ => Err(Error::unavailable("can't connect to the database").no_effect(true)),
+            }
+        })
+    }
+
+    fn shares_sessions(&self) -> bool {
+        self.settings.shares_sessions
+    }
+
+    fn allows_inline(&self) -> bool {
+        self.settings.allows_inline
+    }
+}
+
+#[derive(Debug, Clone)]
+struct LockRequest {
+    target: Target,
+    needs_token: bool,
+}
+
+impl Request for LockRequest {
+    type Key = Name;
+
+    fn key(&self) -> &Name {
+        &self.target.name
+    }
+
+    fn can_join(&self, other: &Self) -> bool {
+        self.target == other.target && matches!(self.target.primitive, Primitive::Read | Primitive::Permit(_))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.target.primitive == Primitive::UpgradeableRead
+    }
+
+    fn needs_token(&self) -> bool {
+        self.needs_token
+    }
+}
+
+struct SimulatedSession {
+    connection: Arc<Connection>,
+    settings: Settings,
+    is_hung: bool,
+}
+
+impl SimulatedSession {
+    fn new_claim(&self, request: &LockRequest) -> Claim {
+        let link = &self.connection.link;
+        let id = u128::from(self.connection.id) << 64 | u128::from(link.world.new_id());
+        Claim { id, process: link.process, target: request.target.clone(), expires: Duration::MAX, on_grant: None }
+    }
+}
+
+impl Session for SimulatedSession {
+    type Request = LockRequest;
+    /// The id of the claim.
+    type Cookie = u128;
+
+    async fn try_lock(&mut self, request: &LockRequest, _: &[u128]) -> Result<Attempted<u128>> {
+        let claim = self.new_claim(request);
+        let granted = Granted { cookie: claim.id, token: None };
+        match self.connection.query(("try", &request.target), |table| table.acquire(claim, Duration::MAX)).await? {
+            true => self.complete_wait(request, granted).await.map(Attempted::Granted),
+            false => Ok(Attempted::Contended),
+        }
+    }
+
+    fn attempts_at_once(&self) -> usize {
+        self.settings.attempts_at_once
+    }
+
+    async fn lock(&mut self, request: &LockRequest, mut stop: Stop) -> Result<Option<Granted<u128>>> {
+        let (connection, reply, claim) = (&self.connection, Mailbox::new(), self.new_claim(request));
+        connection.link.note(format_args!("session {} waits for {:?}", connection.id, request.target));
+        let answer = |is_granted: bool| {
+            let (connection, reply) = (connection.clone(), reply.clone());
+            move || connection.answer(reply, is_granted)
+        };
+        let (id, grant_now, grant_later, cancel) = (claim.id, answer(true), answer(true), answer(false));
+        connection.send_to_server(move |database| {
+            let claim = Claim { on_grant: Some(Box::new(move |_| grant_later())), ..claim };
+            if database.table.acquire(claim, Duration::MAX) {
+                grant_now();
+            }
+        });
+        let is_granted = tokio::select! {
+            biased;
+            is_granted = connection.receive(&reply) => is_granted?,
+            () = stop.requested() => {
+                connection.send_to_server(move |database| {
+                    if !database.table.remove(|claim| claim.id == id && !claim.is_hold(), Duration::MAX).is_empty() {
+                        cancel();
+                    }
+                });
+                connection.receive(&reply).await?
+            }
+        };
+        Ok(is_granted.then_some(Granted { cookie: id, token: None }))
+    }
+
+    async fn complete_wait(&mut self, request: &LockRequest, granted: Granted<u128>) -> Result<Granted<u128>> {
+        let token = if request.needs_token { Some(self.mint(request).await?) } else { None };
+        Ok(Granted { token, ..granted })
+    }
+
+    async fn unlock(&mut self, holds: &[(LockRequest, u128)]) -> Result<Vec<bool>> {
+        let ids: Vec<_> = holds.iter().map(|(_, id)| *id).collect();
+        let names: Vec<_> = holds.iter().map(|(request, _)| request.key()).collect();
+        let unlock = move |table: &mut Table| {
+            ids.iter().map(|id| !table.remove(|claim| claim.id == *id, Duration::MAX).is_empty()).collect::<Vec<_>>()
+        };
+        self.connection.query(("unlock", names), unlock).await
+    }
+
+    async fn upgrade(&mut self, request: &LockRequest, cookie: &u128, stop: Option<Stop>) -> Result<bool> {
+        loop {
+            let (id, target) = (*cookie, request.target.clone());
+            let upgrade = move |table: &mut Table| {
+                let is_alone = table.holds(&target).count() == 1;
+                table.hold(id).filter(|_| is_alone).map(|hold| hold.target.primitive = Primitive::Write).is_some()
+            };
+            let round = self.connection.query("upgrade", upgrade);
+            let Some(answer) = within(&self.connection.link.clock, self.settings.options.heartbeat, round).await else {
+                self.is_hung = true;
+                return Err(Error::unavailable("the server didn't answer an upgrade in time"));
+            };
+            let is_upgraded = answer?;
+            let Some(mut stop) = stop.clone().filter(|_| !is_upgraded) else { return Ok(is_upgraded) };
+            if within(&self.connection.link.clock, UPGRADE_INTERVAL, stop.requested()).await.is_some() {
+                return Ok(false);
+            }
+        }
+    }
+
+    async fn mint(&mut self, _: &LockRequest) -> Result<u64> {
+        self.connection.query("mint", Table::next_token).await
+    }
+
+    async fn ping(&mut self) -> Result<()> {
+        self.connection.query("ping", |_| ()).await
+    }
+
+    fn is_usable(&self) -> bool {
+        !self.is_hung && !self.connection.is_closed()
+    }
+
+    fn closed(&self) -> BoxFuture<'static, ()> {
+        let closed = if self.settings.watches_socket { self.connection.closed.clone() } else { Mailbox::new() };
+        Box::pin(async move { closed.take().await })
+    }
+
+    fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        let connection = self.connection.clone();
+        Box::pin(async move {
+            // This takes another connection.
+            if let Some(delay) = connection.link.transit() {
+                connection.end_at_server(delay * 3);
+                Sleep::new(connection.link.clock.clone(), delay * 4).await;
+            }
+        })
+    }
+
+    async fn end(self) {}
+}
+
+impl Drop for SimulatedSession {
+    fn drop(&mut self) {
+        hang_up(&self.connection);
+    }
+}
+
+#[derive(Debug)]
+struct SessionBackend {
+    sessions: Sessions<SimulatedDriver>,
+}
+
+impl SessionBackend {
+    /// Runs a statement on any session, and passes it the server's time.
+    fn query<T: fmt::Debug + Send + 'static>(
+        &self,
+        statement: &'static str,
+        run: impl FnOnce(&mut Table, Duration) -> T + Send + 'static,
+    ) -> BoxFuture<'_, Result<T>> {
+        Box::pin(self.sessions.visit(move |session| {
+            let world = session.connection.link.world.clone();
+            Box::pin(session.connection.query(statement, move |table| run(table, world.now())))
+        }))
+    }
+}
+
+impl Backend for SessionBackend {
+    pilotman_session::delegate_to_sessions!(LockRequest);
+
+    fn kind(&self) -> &'static str {
+        "sessions"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = Capabilities::default();
+        (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
+        (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
+        (capabilities.fencing, capabilities.waiting) = (Fencing::OnRequest, Waiting::Queue);
+        capabilities.upgradeable = true;
+        capabilities
+    }
+
+    fn start(&self, environment: Environment) {
+        self.sessions.start(environment);
+    }
+
+    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
+        Ok(Arc::new(LockRequest { target: target.clone(), needs_token: options.token }))
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        Ok(target.name.as_str().to_owned())
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        self.query("check", |_, _| ())
+    }
+
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        let target = target.clone();
+        self.query("inspect", move |table, _| table.inspect(&target))
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+}
+
+impl RecordStore for SessionBackend {
+    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
+        let key = key.clone();
+        self.query("read", move |table, now| table.read(&key, now))
+    }
+
+    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
+        let (key, record) = (key.clone(), record.clone());
+        self.query("write", move |table, now| table.write(&key, &record, now))
+    }
+}

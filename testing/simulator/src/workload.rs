@@ -1,0 +1,324 @@
+//! The programs that the simulated processes run. They use the public API, and record their calls in the history.
+
+use std::future::poll_fn;
+use std::ops::ControlFlow;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::{Fence, FenceGate, Guard, Held, Locks, LossReason, Primitive, Result, Term};
+
+use crate::history::{Answer, Event, Mode};
+use crate::plan::{Plan, WORK_END, Workload};
+use crate::world::{Timer, World, lock, ms};
+
+const PERMITS: u32 = 2;
+/// The interval of a job. It covers the spread of the start times, even after a pause.
+const AT_LEAST: Duration = ms(6000);
+/// The longest hold. It outlasts a lease, and the time in which a loss must be reported.
+const LONG_HOLD: Duration = ms(6000);
+
+/// The resource that all processes write to. Returns whether it accepts the fence.
+pub(crate) type Resource = Arc<dyn Fn(&Fence) -> bool + Send + Sync>;
+
+/// One call in the history. Dropping it records that the call was cancelled, or that its hold was released.
+struct Call {
+    world: Arc<World>,
+    process: Option<usize>,
+    id: u64,
+    on_drop: Option<Event>,
+}
+
+impl Call {
+    fn answer(&mut self, answer: Answer) {
+        self.on_drop = matches!(answer, Answer::Acquired(_)).then_some(Event::Released(self.id));
+        self.world.record(self.process, Event::Answered(self.id, answer));
+    }
+
+    /// Records the result of an acquire, which is `None` if its future was dropped. Returns the guard, if any.
+    fn answer_with<G>(&mut self, result: Option<Result<Option<G>>>, token: impl Fn(&G) -> Option<u64>) -> Option<G> {
+        self.answer(match &result {
+            None => Answer::Cancelled,
+            Some(Ok(None)) => Answer::Contended,
+            Some(Ok(Some(guard))) => Answer::Acquired(token(guard)),
+            Some(Err(error)) => Answer::Failed(error.to_string()),
+        });
+        result?.ok()?
+    }
+
+    fn end(mut self, loss: Option<LossReason>) {
+        if loss.is_some_and(|reason| reason != LossReason::HoldLimit) {
+            self.on_drop = Some(Event::Lost(self.id));
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if let Some(event) = self.on_drop.take() {
+            self.world.record(self.process, event);
+        }
+    }
+}
+
+/// The program of one process.
+#[derive(Clone)]
+pub(crate) struct Program {
+    pub(crate) world: Arc<World>,
+    pub(crate) plan: Arc<Plan>,
+    pub(crate) process: usize,
+    pub(crate) locks: Locks,
+    /// Shows the true time, unlike the engine's clock.
+    pub(crate) clock: Arc<dyn Clock>,
+    /// When the effects of all faults are over, and each task makes one more call.
+    pub(crate) last_round: Duration,
+    pub(crate) resource: Resource,
+}
+
+/// Returns a resource that checks its writes with a gate.
+pub(crate) fn fenced_resource(forgets: bool) -> Resource {
+    let gate = FenceGate::new();
+    Arc::new(move |fence| {
+        if forgets {
+            gate.forget(fence.lock());
+        }
+        gate.admit(fence).is_ok()
+    })
+}
+
+impl Program {
+    pub(crate) fn tasks(&self) -> Vec<BoxFuture<'static, ()>> {
+        let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
+        for &workload in &self.plan.workloads {
+            match workload {
+                Workload::Election => tasks.push(Box::pin(self.clone().campaign())),
+                Workload::Jobs => {
+                    (0..self.plan.jobs.len()).for_each(|job| tasks.push(Box::pin(self.clone().schedule(job))));
+                }
+                Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
+                _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
+            }
+        }
+        tasks
+    }
+
+    pub(crate) async fn close(self) {
+        let began = self.world.now();
+        self.locks.close().await;
+        self.world.record(Some(self.process), Event::Closed(self.world.now() - began));
+    }
+
+    fn sleep(&self, time: Duration) -> Sleep {
+        Sleep::new(self.clock.clone(), time)
+    }
+
+    fn sleep_until(&self, time: Duration) -> Sleep {
+        Sleep::until(self.clock.clone(), Time::ZERO.after(time))
+    }
+
+    fn is_working(&self) -> bool {
+        self.world.now() < WORK_END
+    }
+
+    fn call(&self, lock: &str, mode: Mode, limit: Option<Duration>) -> Call {
+        let (id, process) = (self.world.new_id(), Some(self.process));
+        self.world.record(process, Event::Called { call: id, lock: lock.to_owned(), mode, limit });
+        Call { world: self.world.clone(), process, id, on_drop: Some(Event::Answered(id, Answer::Cancelled)) }
+    }
+
+    /// Runs `future`, or drops it after some time or instead of one of its first polls.
+    async fn unless_dropped<F: Future + Send>(&self, future: F) -> Option<F::Output> {
+        if !(self.is_working() && self.world.chance(self.plan.dropped_percent)) {
+            return Some(future.await);
+        }
+        let (mut future, mut timer) = (pin!(future), pin!(self.sleep(self.world.any_up_to(ms(1000)))));
+        let mut polls_left = self.world.pick(&[1, 1, 2, 3, u32::MAX]);
+        poll_fn(|cx| {
+            if polls_left == 0 || timer.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            polls_left -= 1;
+            future.as_mut().poll(cx).map(Some)
+        })
+        .await
+    }
+
+    fn choose_limit(&self) -> Option<Duration> {
+        let timed = Some(ms(1) + self.world.any_up_to(ms(3000)));
+        self.world.pick(&[None, None, Some(Duration::ZERO), timed]).filter(|_| self.is_working())
+    }
+
+    fn hold_time(&self) -> Duration {
+        match self.is_working() && self.world.chance(self.plan.long_percent) {
+            true if self.plan.is_quiet => LONG_HOLD,
+            true => LONG_HOLD / 2 + self.world.up_to(LONG_HOLD / 2),
+            false => self.world.any_up_to(ms(400)),
+        }
+    }
+
+    async fn work(self, workload: Workload) {
+        // Most tasks keep their options, so that tasks of one process share a lock queue.
+        let mut options = self.locks.default_options();
+        options.token = self.world.chance(70);
+        options.retry_unreachable = self.world.chance(10);
+        options.hold_at_most = self.world.chance(10).then_some(ms(1000));
+        options.lease = self.locks.capabilities().lease.filter(|_| self.world.chance(15)).map(|bounds| bounds.min);
+        let locks = self.locks.with_options(options);
+        loop {
+            self.sleep(self.world.up_to(self.world.pick(&[ms(1), ms(1000), ms(2500)]))).await;
+            if !self.is_working() {
+                break;
+            }
+            self.use_lock(&locks, workload).await;
+        }
+        self.sleep_until(self.last_round).await;
+        self.use_lock(&locks, workload).await;
+    }
+
+    async fn use_lock(&self, locks: &Locks, workload: Workload) {
+        let private = format!("private-{}", self.process);
+        let (name, lock, mode) = match (workload, self.world.below(10)) {
+            (Workload::Mutexes, 0) => return self.use_both_mutexes(locks).await,
+            (Workload::Mutexes, 1) => ("b", locks.lock("b", Primitive::Mutex), Mode::Exclusive),
+            (Workload::Mutexes, _) => ("a", locks.lock("a", Primitive::Mutex), Mode::Exclusive),
+            (Workload::ReadersAndWriters, 0 | 1) if locks.capabilities().upgradeable => {
+                return self.read_and_upgrade(locks).await;
+            }
+            (Workload::ReadersAndWriters, 0..6) => ("rw", locks.lock("rw", Primitive::Read), Mode::Read),
+            (Workload::ReadersAndWriters, _) => ("rw", locks.lock("rw", Primitive::Write), Mode::Exclusive),
+            (Workload::Permits, _) => {
+                ("permits", (*locks.semaphore("permits", PERMITS)).clone(), Mode::Permit(PERMITS))
+            }
+            _ => (&*private, locks.lock(&private, Primitive::Mutex), Mode::Exclusive),
+        };
+        let limit = self.choose_limit();
+        let mut call = self.call(name, mode, limit);
+        let result = self.unless_dropped(lock.try_acquire_for(limit.unwrap_or(Duration::MAX))).await;
+        let Some(guard) = call.answer_with(result, Guard::token) else { return };
+        let fence = guard.fence().filter(|_| mode == Mode::Exclusive);
+        self.write(&call, fence.clone());
+        let loss = self.hold(guard.lost()).await;
+        // A careless holder writes without checking its lock.
+        self.write(&call, fence);
+        call.end(loss);
+        if self.world.chance(60) {
+            self.unless_dropped(guard.release()).await;
+        }
+    }
+
+    /// Works for a while, or until the lock is lost.
+    async fn hold(&self, lost: impl Future<Output = LossReason> + Send) -> Option<LossReason> {
+        tokio::select! {
+            biased;
+            reason = lost => Some(reason),
+            () = self.sleep(self.hold_time()) => None,
+        }
+    }
+
+    /// Sends a fenced write, which may reach the resource after the hold has ended.
+    fn write(&self, call: &Call, fence: Option<Fence>) {
+        let Some(fence) = fence else { return };
+        let (world, resource, process, id) = (self.world.clone(), self.resource.clone(), call.process, call.id);
+        let arrive = move || {
+            world.record(process, if resource(&fence) { Event::WriteAccepted(id) } else { Event::WriteRefused(id) });
+        };
+        self.world.after(self.world.any_up_to(ms(500)), Timer::Outside(Box::new(arrive)));
+    }
+
+    async fn use_both_mutexes(&self, locks: &Locks) {
+        let limit = self.choose_limit();
+        let mut calls = ["a", "b"].map(|name| self.call(name, Mode::Exclusive, limit));
+        let result = self.unless_dropped(locks.try_acquire_all_for(["b", "a"], limit.unwrap_or(Duration::MAX))).await;
+        // `None` doesn't say which lock was taken, and an error may be the end of a `hold_at_most` during the wait. So
+        // such calls count as cancelled.
+        let Some(Ok(Some(guards))) = result else { return };
+        for (call, guard) in calls.iter_mut().zip(guards.guards()) {
+            call.answer(Answer::Acquired(guard.token()));
+        }
+        self.hold(async { guards.lost().await.1 }).await;
+        drop(calls);
+        self.unless_dropped(guards.release()).await;
+    }
+
+    async fn read_and_upgrade(&self, locks: &Locks) {
+        let (rw_lock, limit) = (locks.rw_lock("rw"), self.choose_limit());
+        let mut read = self.call("rw", Mode::UpgradeableRead, limit);
+        let result = self.unless_dropped(rw_lock.try_upgradeable_read_for(limit.unwrap_or(Duration::MAX))).await;
+        let Some(mut guard) = read.answer_with(result, |_| None) else { return };
+        let limit = self.choose_limit();
+        let mut write = self.call("rw", Mode::Exclusive, limit);
+        let upgraded = tokio::select! {
+            biased;
+            reason = guard.lost() => return read.end(Some(reason)),
+            upgraded = self.unless_dropped(guard.try_upgrade_for(limit.unwrap_or(Duration::MAX))) => upgraded,
+        };
+        drop(read);
+        if write.answer_with(upgraded.map(|result| result.map(|is_done| is_done.then_some(()))), |()| None).is_some() {
+            write.end(self.hold(guard.lost()).await);
+        }
+    }
+
+    async fn campaign(self) {
+        let new_call = || self.call("leader", Mode::Leader, None);
+        // The candidate has a call at all times, except during a term, which takes that call with it.
+        let campaign = Mutex::new(Some(new_call()));
+        let work = |term: Term| {
+            let mut call = lock(&campaign).take().expect("terms don't overlap");
+            let next = OnDrop(|| *lock(&campaign) = Some(new_call()));
+            let program = &self;
+            async move {
+                let _next = next;
+                call.answer(Answer::Acquired(Some(term.token())));
+                program.write(&call, Some(term.fence()));
+                // The last term lasts until the end of the run.
+                let time = if program.is_working() { program.hold_time() + ms(300) } else { program.last_round * 2 };
+                program.sleep(time).await;
+                drop(call);
+                ControlFlow::<()>::Continue(())
+            }
+        };
+        let election = self.locks.election("leader").pause(ms(200));
+        let ended = tokio::select! {
+            biased;
+            () = self.sleep_until(self.last_round + ms(500)) => return,
+            ended = election.run(format!("p{}", self.process), work) => ended,
+        };
+        if let Some(call) = lock(&campaign).as_mut() {
+            call.answer(Answer::Failed(format!("{ended:?}")));
+        }
+    }
+
+    async fn schedule(self, index: usize) {
+        let (name, (first_tick, skips_if_held)) = (format!("job-{index}"), self.plan.jobs[index]);
+        let job = self.locks.mutex(&name).job().at_least(AT_LEAST);
+        let job = if skips_if_held { job.skip_if_held() } else { job };
+        for (tick, due) in [(0, first_tick), (1, self.last_round)] {
+            if self.world.now() > due {
+                continue;
+            }
+            self.sleep_until(due + self.world.any_up_to(ms(300))).await;
+            let mut unstarted = Some(self.call(&name, Mode::Job { tick, at_least: AT_LEAST }, None));
+            let (program, started) = (&self, &mut unstarted);
+            let work = move |held: Held| async move {
+                let mut call = started.take().expect("the work runs once");
+                call.answer(Answer::Acquired(held.token()));
+                program.sleep(program.world.any_up_to(ms(1500))).await;
+            };
+            let outcome = job.run(work).await;
+            if let Some(mut call) = unstarted {
+                call.answer(outcome.map_or_else(|error| Answer::Failed(error.to_string()), |_| Answer::Contended));
+            }
+        }
+    }
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}

@@ -1,0 +1,6 @@
+//! The simulator's seeds, and the tests of the simulator and its checkers.
+
+mod checkers;
+mod defects;
+mod determinism;
+mod seeds;

@@ -1,0 +1,28 @@
+//! The product keeps its guarantees in every run.
+
+use pilotman_simulator::{DEFAULT_SEEDS, Run};
+
+#[track_caller]
+pub(crate) fn assert_clean(runs: impl IntoIterator<Item = Run>) {
+    let failures = runs.into_iter().map(Run::simulate).filter(|report| !report.is_clean());
+    let failures: Vec<_> = failures.take(5).map(|report| report.to_string()).collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+}
+
+#[test]
+fn even_default_seeds_pass() {
+    assert_clean((0..DEFAULT_SEEDS).step_by(2).map(Run::new));
+}
+
+#[test]
+fn odd_default_seeds_pass() {
+    assert_clean((1..DEFAULT_SEEDS).step_by(2).map(Run::new));
+}
+
+#[test]
+fn seeds_that_found_faults_pass() {
+    // A wait took its own grant, whose reply was late or lost, for contention.
+    assert_clean([498, 540].map(Run::new));
+    // A repeated write of a job's end re-created the expired record, so the next tick was skipped.
+    assert_clean([Run::new(2910)]);
+}
