@@ -22,6 +22,8 @@ const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time for which the record of an unfinished run is kept.
 const RUNNING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// The least time for which the record of an ended run is kept.
+const ENDED_LIFETIME: Duration = Duration::from_secs(60 * 60);
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 
@@ -479,9 +481,10 @@ impl JobRun {
         let version = RecordVersion { token: self.token, revision: state as u32 };
         let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
-        // The record holds the start time. If it expired during the run, recording the end would restart the interval.
-        let keep = if matches!(state, State::Running) { RUNNING_LIFETIME.max(*at_least) } else { *at_least };
-        records.write(NewRecord { version, value, keep: Some(keep) }).await
+        // The record holds the start time. If it expired, recording the end, or repeating that write, would restart the
+        // interval.
+        let lifetime = if matches!(state, State::Running) { RUNNING_LIFETIME } else { ENDED_LIFETIME };
+        records.write(NewRecord { version, value, keep: Some(lifetime.max(*at_least)) }).await
     }
 }
 

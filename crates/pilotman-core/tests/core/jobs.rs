@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::testing::TestLocks;
-use pilotman_core::{Error, ErrorKind, JobOutcome, Locks, Primitive, blocking};
+use pilotman_core::{Error, ErrorKind, JobOutcome, JobStart, Locks, Primitive, blocking};
 
 use crate::common::{RecordFault, Scripted};
 
@@ -74,6 +74,20 @@ fn end_of_a_long_run_does_not_restart_the_interval() {
     assert!(matches!(job.run(|_, _| test.advance(2 * interval)).unwrap(), JobOutcome::Ran(())));
     assert!(matches!(job.run(|_, _| ()).unwrap(), JobOutcome::Ran(())));
     assert!(job.run(|_, _| ()).unwrap().is_skipped());
+}
+
+#[tokio::test]
+async fn repeated_end_does_not_restart_the_interval() {
+    let (test, interval) = (TestLocks::new(), Duration::from_secs(1));
+    let mutex = test.locks().mutex("a");
+    let (job, guard) = (mutex.job().at_least(interval), mutex.fenced().unwrap().acquire().await.unwrap());
+    let JobStart::Started(run) = job.start(&guard).await.unwrap() else { panic!("the job has never run") };
+    run.clone().finish(true).await.unwrap();
+    // If the reply is lost, the write is repeated after its timeout.
+    test.advance(2 * interval);
+    run.finish(true).await.unwrap();
+    drop(guard);
+    assert!(matches!(job.run(async |_| ()).await.unwrap(), JobOutcome::Ran(())));
 }
 
 #[tokio::test]
