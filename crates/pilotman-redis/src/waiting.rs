@@ -1,4 +1,8 @@
 //! Waits in the server's queue until the lock is granted.
+//!
+//! A release hands the lock to the first living waiter, and notifies its process in the same script. A notification can
+//! get lost, so a waiter also asks once a second, and when the holder's lease is due to expire. After 16 hand-offs in a
+//! row, a mutex stays free for a moment, for programs that don't use the queue.
 
 use std::future::Future;
 use std::pin::pin;

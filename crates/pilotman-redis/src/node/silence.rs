@@ -1,4 +1,7 @@
 //! Detects connections that stay open but deliver nothing, such as behind a hung proxy. A new connection may work.
+//!
+//! The old connection is then closed with `CLIENT KILL`. If that fails, an acquire that was stuck in it may run after
+//! the release that was meant to undo it. Nobody gets or renews that hold, so it blocks the lock for one lease at most.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

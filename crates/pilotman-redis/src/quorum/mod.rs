@@ -1,4 +1,10 @@
 //! Redlock: locks on a quorum of independent nodes.
+//!
+//! The published criticism of Redlock, and where each point is answered: no fencing token (`tokens`); delays and pauses
+//! during an acquire (`acquire` counts a lease from before the request); stepped clocks, restarts without data,
+//! promotions and different lists of nodes (`nodes`); a bare majority that loses a node (`fill`); an extension that
+//! revives a lost lock (`renew`); live-lock and unfairness (the queues of `acquire`). What remains is on the backend's
+//! page, under "What can give two holders".
 
 // Each module imports only those listed after it:
 // - `records`, `backend`: the interface to the engine
