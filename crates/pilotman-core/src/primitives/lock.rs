@@ -204,6 +204,8 @@ impl Lock {
     /// Waits up to `limit` for the lock. Returns `None` if it stays taken. With a limit of zero, makes one
     /// attempt. [`Duration::MAX`] means no limit.
     ///
+    /// Check the result, and keep the guard: `try_acquire_for(limit).await?; work();` works without the lock.
+    ///
     /// # Errors
     ///
     /// Any error of [`Self::try_acquire`], or `Deadlock` if the server detects one. `Unavailable` if no server has
