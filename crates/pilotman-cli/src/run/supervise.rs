@@ -2,6 +2,9 @@
 //! suspended, and kills the child's process tree when the lock is lost.
 //!
 //! Nothing here blocks on a terminal, a server, or a process that reads the output.
+//!
+//! Some programs answer `TSTP` by stopping themselves with `STOP`. So if the child keeps running after a forwarded
+//! `TSTP`, its next `STOP` counts as that `TSTP`, whoever sends it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -12,6 +12,11 @@
 //! So the rule is: while the wrapper's group has the foreground or has lent it, it goes to whoever uses the terminal
 //! next. That can be this job, another job of the same script, or another stage of the pipeline. Otherwise the
 //! wrapper's whole group is stopped, as if the job were a member.
+//!
+//! Limits: two readers that wait at the same time can split a line. In a PID namespace whose process group began
+//! outside it, the terminal can't be given back. A launcher such as `su` doesn't stop when its program reads the
+//! terminal; on Linux that read is noticed within 200 ms, unless the launcher ignores `TTIN` and the program belongs to
+//! another user.
 
 use std::fs::File;
 use std::io::{IsTerminal, stderr, stdin, stdout};
