@@ -98,7 +98,7 @@ fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
         let name = &program.name;
         print!("\n--- {name}: FAILED in {seconds} s\n{text}\n--- end of {name}\n\n");
     } else if summary.all > 0 {
-        println!("{}: {} of {} tests passed in {seconds} s", program.name, summary.passed, summary.all);
+        println!("{}: ok, {} ran in {seconds} s", program.name, summary.passed);
     }
     Ok(summary)
 }
