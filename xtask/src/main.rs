@@ -36,7 +36,7 @@ enum Task {
     Servers(servers::Options),
     /// Run the benchmarks and compare the results with budgets.toml.
     Bench(bench::Options),
-    /// Run the long fault-injection tests.
+    /// Run real processes against real servers under faults, and update the table in docs/testing.md.
     Faults(faults::Options),
     /// Run the seeded simulator.
     Simulate(simulate::Options),
