@@ -184,7 +184,7 @@ fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bo
 }
 
 /// The claims that the suite knows. A backend that claims anything else fails the suite until cases are added.
-pub(crate) const KNOWN_CLAIMS: [&str; 15] = [
+pub(crate) const KNOWN_CLAIMS: [&str; 16] = [
     "mutex",
     "rw_lock",
     "upgradeable",
@@ -200,6 +200,7 @@ pub(crate) const KNOWN_CLAIMS: [&str; 15] = [
     "force_release",
     "records",
     "physical_names",
+    "prune",
 ];
 
 /// Returns the variants that this backend's claims and options allow.

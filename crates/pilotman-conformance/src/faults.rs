@@ -28,11 +28,13 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Events, Grant, Holder, Holding, Inspection,
-    Outcome, Prepared, RecordStore, Released, Renewal, Watch,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Watch,
 };
 use pilotman_core::clock::{Clock, Sleep, SystemClock, Time};
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Result, Target, Waiting};
 use tokio::sync::{Notify, watch};
+
+mod direct;
 
 /// An operation of the backend interface that can have a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -565,6 +567,10 @@ impl Backend for Faulty {
         Box::pin(self.faults.call(Operation::List, Vec::new(), self.inner.list()))
     }
 
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        self.inner.prune(older_than, is_dry_run)
+    }
+
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(self.faults.call(Operation::ForceRelease, Vec::new(), self.inner.force_release(target)))
     }
@@ -581,19 +587,6 @@ impl Backend for Faulty {
             };
             // `close` can't return an error, so an injected failure just skips the inner backend's `close`.
             let _ = self.faults.call(Operation::Close, Vec::new(), close).await;
-        })
-    }
-}
-
-impl DirectBackend for Faulty {
-    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(async { Backend::try_acquire(self, attempt).await.map(Some) })
-    }
-
-    fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
-        Box::pin(async move {
-            let released = Backend::release(self, std::slice::from_ref(hold)).await.pop();
-            released.unwrap_or_else(|| Err(Error::unavailable("the backend returned no result for the release")))
         })
     }
 }

@@ -6,7 +6,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
@@ -168,6 +168,8 @@ const HEAVY_CASES: [&str; 5] = [
     "parallelism",
 ];
 static HEAVY_CASE_MUTEX: Mutex<()> = Mutex::new(());
+/// Keeps other cases out of a shared place while it is pruned.
+static SHARED_PLACE: RwLock<()> = RwLock::new(());
 
 fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Variant) -> Trial {
     let (under_test, place) = (under_test.clone(), place.clone());
@@ -175,6 +177,10 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
     Trial::ignorable_test(name.clone(), move || {
         let is_heavy = HEAVY_CASES.iter().any(|case| variant.name.ends_with(case));
         let _heavy_case_guard = is_heavy.then(|| HEAVY_CASE_MUTEX.lock().unwrap_or_else(PoisonError::into_inner));
+        let _place_guards = (place != Place::PerCase).then(|| match variant.needs.contains(&"prune") {
+            true => (None, Some(SHARED_PLACE.write())),
+            false => (Some(SHARED_PLACE.read()), None),
+        });
         // Run the case on its own thread, to detect a hang.
         let (sender, done) = std::sync::mpsc::channel();
         let case = std::thread::Builder::new().name(name).spawn(move || {

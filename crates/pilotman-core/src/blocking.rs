@@ -20,7 +20,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::backend::{Finding, Holder, Inspection};
+use crate::backend::{Finding, Holder, Inspection, Leftover};
 use crate::clock::Time;
 use crate::engine::select::{Either, either, within};
 use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
@@ -252,6 +252,16 @@ impl Locks {
     /// See [`crate::Locks::force_release_of`].
     pub fn force_release_of(&self, name: &str, primitive: Primitive, holders: &[Holder]) -> Result<Vec<Holder>> {
         block_on(self.0.force_release_of(name, primitive, holders))
+    }
+
+    /// See [`crate::Locks::prune`].
+    pub fn prune(&self, older_than: Duration) -> Result<Vec<Leftover>> {
+        block_on(self.0.prune(older_than))
+    }
+
+    /// See [`crate::Locks::prunable`].
+    pub fn prunable(&self, older_than: Duration) -> Result<Vec<Leftover>> {
+        block_on(self.0.prunable(older_than))
     }
 
     /// See [`crate::Locks::diagnose`].

@@ -101,6 +101,8 @@ pub struct Capabilities {
     pub force_release_ends_session: bool,
     /// The backend can store records, which elections and scheduled jobs need.
     pub records: bool,
+    /// [`Backend::prune`](crate::backend::Backend::prune) removes what unused locks leave behind.
+    pub prune: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
     /// Physical names that differ only in case might refer to the same lock, so acquiring locks in sorted order doesn't
@@ -140,6 +142,7 @@ impl Capabilities {
             ("force_release", self.force_release),
             ("records", self.records),
             ("physical_names", self.physical_names),
+            ("prune", self.prune),
         ]
     }
 

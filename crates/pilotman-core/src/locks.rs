@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::backend::{Backend, Finding, Holder, Inspection};
+use crate::backend::{Backend, Finding, Holder, Inspection, Leftover};
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Engine, Wait};
 use crate::memory::MemoryBackend;
@@ -353,6 +353,37 @@ impl Locks {
         let holders = holders.to_vec();
         let broken = self.engine.call_backend(async move { backend.force_release_of(&target, &holders).await }).await;
         broken.map_err(|error| self.add_context(error, name))
+    }
+
+    /// Removes the records and files of locks that were last used at least `older_than` ago, and returns them. Held and
+    /// awaited locks, fences, and token counters that could go back are never removed.
+    ///
+    /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's
+    /// [`at_least`](crate::Job::at_least) interval.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` without the [capability](Capabilities::prune), or another error of the backend. Some leftovers may
+    /// be gone after an error; repeating the call is safe.
+    ///
+    /// # Cost
+    ///
+    /// A listing, and a few round trips for each old leftover.
+    pub async fn prune(&self, older_than: Duration) -> Result<Vec<Leftover>> {
+        self.leftovers(older_than, false).await
+    }
+
+    /// Returns what [`Self::prune`] would remove, and removes nothing.
+    pub async fn prunable(&self, older_than: Duration) -> Result<Vec<Leftover>> {
+        self.leftovers(older_than, true).await
+    }
+
+    async fn leftovers(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
+        self.engine.check_open()?;
+        let backend = self.engine.backend.clone();
+        let mut found = self.engine.call_backend(async move { backend.prune(older_than, is_dry_run).await }).await?;
+        found.sort_by(|a, b| (&a.name, &a.physical).cmp(&(&b.name, &b.physical)));
+        Ok(found)
     }
 
     /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. If

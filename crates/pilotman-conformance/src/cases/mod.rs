@@ -14,6 +14,7 @@ mod loss;
 mod mutex;
 mod names;
 mod process;
+mod prune;
 mod queue;
 mod records;
 mod runtime;
@@ -41,6 +42,7 @@ pub(crate) fn all() -> Vec<Case> {
         lease::CASES,
         process::CASES,
         records::CASES,
+        prune::CASES,
         runtime::CASES,
         inspect::CASES,
         close::CASES,

@@ -177,7 +177,10 @@ fn runs_once_in_its_interval(ctx: &Ctx) {
     let (one, other) = (locks(ctx), locks(ctx));
     ctx.handle().block_on(async {
         let job = |locks: &Locks| locks.mutex(&name).job().at_least(HOUR);
+        assert_eq!(job(&other).last_run().await.unwrap(), None);
         assert!(matches!(job(&one).run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
+        let last = other.mutex(&name).job().last_run().await.unwrap();
+        assert_eq!(last.map(|last| last.succeeded), Some(Some(true)));
         for locks in [&one, &other] {
             let outcome = job(locks).run(async |_| JobResult::Ok(2)).await.unwrap();
             let JobOutcome::SkippedRecent(last) = outcome else { panic!("{outcome:?}") };

@@ -35,6 +35,7 @@ mod diagnosis;
 mod events;
 mod free_turns;
 mod host;
+mod leftover;
 mod records;
 mod text;
 mod timing;
@@ -44,6 +45,7 @@ pub use events::Events;
 pub(crate) use events::Sink;
 pub use free_turns::FreeTurns;
 pub use host::{host_name, parent_namespace_uid};
+pub use leftover::Leftover;
 pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use text::printable;
 pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, drift, next_pause, operation_limit};
@@ -417,6 +419,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
                 false => Ok(Vec::new()),
             }
         })
+    }
+
+    /// Removes what was last used at least `older_than` ago, and returns it; a dry run only returns it. Must spare held
+    /// and awaited locks, whatever changes during the call, and anything without which a token could go back.
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        let _ = (older_than, is_dry_run);
+        Box::pin(async { Err(Error::unsupported("this backend has nothing that it can prune")) })
     }
 
     /// Checks that the backend is configured safely, without changing anything. A check that can't run is reported as a

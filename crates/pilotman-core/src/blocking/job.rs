@@ -68,6 +68,11 @@ impl Job {
         block_on(run.end(guard, outcome))
     }
 
+    /// See [`crate::Job::last_run`].
+    pub fn last_run(&self) -> Result<Option<LastRun>> {
+        block_on(self.inner.last_run())
+    }
+
     /// See [`crate::Job::start`].
     pub fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         Ok(match block_on(self.inner.start(&guard.0))? {

@@ -8,8 +8,8 @@ use std::time::Duration;
 #[cfg(feature = "url")]
 pub use self::url::URL_FORMAT;
 use crate::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, LocalBackend, Outcome, Prepared,
-    RecordStore, Released, Renewal,
+    Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, Leftover, LocalBackend, Outcome,
+    Prepared, RecordStore, Released, Renewal,
 };
 use crate::clock::{Sleep, SystemClock};
 use crate::engine::select::{Either, either};
@@ -154,6 +154,7 @@ impl Backend for MemoryBackend {
             force_release: true,
             force_release_ends_session: false,
             records: true,
+            prune: true,
             physical_names: true,
             ..Capabilities::default()
         }
@@ -302,6 +303,10 @@ impl Backend for MemoryBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(async { Ok(self.space.list(self.environment().clock.now())) })
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(async move { Ok(self.prune_records(older_than, is_dry_run)) })
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

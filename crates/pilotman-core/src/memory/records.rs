@@ -1,12 +1,14 @@
 //! The in-memory store for records: the small values that elections and scheduled jobs keep next to a mutex.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use super::MemoryBackend;
-use crate::Result;
-use crate::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use super::space::Key;
+use crate::backend::{BoxFuture, Leftover, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use crate::clock::Time;
 use crate::sync::lock;
+use crate::{Primitive, Result, Target};
 
 /// The records of one namespace.
 pub(super) type Records = HashMap<RecordKey, StoredRecord>;
@@ -17,6 +19,25 @@ pub(super) struct StoredRecord {
     /// The time of the first write by the record's current author. Later writes by that author don't change it.
     since: Time,
     expires_at: Time,
+}
+
+impl MemoryBackend {
+    /// Removes the old records of free mutexes. Nothing else outlasts a hold.
+    pub(super) fn prune_records(&self, older_than: Duration, is_dry_run: bool) -> Vec<Leftover> {
+        let (now, mut leftovers) = (self.environment().clock.now(), Vec::new());
+        lock(&self.space.records).retain(|key, stored| {
+            let (name, age) = (key.name.as_str(), now.since(stored.since));
+            let mutex = Key::for_target(&Target { name: key.name.clone(), primitive: Primitive::Mutex });
+            let is_leftover = age >= older_than
+                && stored.expires_at > now
+                && self.space.with(&mutex, now, |entry| entry.state.is_idle());
+            if is_leftover {
+                leftovers.push(Leftover::new(Some(name.to_owned()), format!("{}:{name}", key.kind.as_str()), age));
+            }
+            is_dry_run || !is_leftover
+        });
+        leftovers
+    }
 }
 
 impl RecordStore for MemoryBackend {

@@ -20,10 +20,8 @@ const WRITE_RETRY_PERIOD: Duration = Duration::from_secs(1);
 const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause between attempts while too many nodes of a quorum are quarantined.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The least time for which the record of an unfinished run is kept.
-const RUNNING_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// The least time for which the record of an ended run is kept.
-const ENDED_LIFETIME: Duration = Duration::from_secs(60 * 60);
+/// The least time for which the record of a run is kept, so that an operator can look it up.
+const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 
@@ -238,6 +236,23 @@ impl Job {
     #[must_use]
     pub fn owner_pid(self, pid: u32) -> Self {
         Self { owner_pid: Some(pid), ..self }
+    }
+
+    /// Returns the last run that had an [`at_least`](Self::at_least) interval, on any machine. A run that is still in
+    /// progress counts. Returns `None` if there is no record, or if the last start was
+    /// [withdrawn](JobRun::withdraw). [`LastRun::ago`] is `Duration::MAX` if the run is dated in the future.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` on a backend without records, or another error of the backend.
+    ///
+    /// # Cost
+    ///
+    /// One round trip. ZooKeeper adds a durable write, to read its clock.
+    pub async fn last_run(&self) -> Result<Option<LastRun>> {
+        let record = Records::new(&self.mutex, RecordKind::Job)?.read().await?;
+        let record = record.filter(|record| !record.value.starts_with(State::Withdrawn.as_str()));
+        Ok(record.map(|record| LastRun::parse(&record.value, record.age)))
     }
 
     fn check(&self) -> Result<()> {
@@ -481,10 +496,7 @@ impl JobRun {
         let version = RecordVersion { token: self.token, revision: state as u32 };
         let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
-        // The record holds the start time. If it expired, recording the end, or repeating that write, would restart the
-        // interval.
-        let lifetime = if matches!(state, State::Running) { RUNNING_LIFETIME } else { ENDED_LIFETIME };
-        records.write(NewRecord { version, value, keep: Some(lifetime.max(*at_least)) }).await
+        records.write(NewRecord { version, value, keep: Some(RECORD_LIFETIME.max(*at_least)) }).await
     }
 }
 

@@ -104,3 +104,20 @@ async fn interval_may_be_longer_than_the_time_limit() {
     test.advance(INTERVAL);
     assert!(matches!(job.run(async |_| ()).await.unwrap(), JobOutcome::Ran(())));
 }
+
+#[tokio::test]
+async fn last_run_stays_readable_for_thirty_days() {
+    let test = TestLocks::new();
+    let mutex = test.locks().mutex("a");
+    assert!(matches!(mutex.job().at_least(INTERVAL).run(async |_| ()).await.unwrap(), JobOutcome::Ran(())));
+    let almost_thirty_days = (30 * 24 - 1) * INTERVAL;
+    test.advance(almost_thirty_days);
+    let last = mutex.job().last_run().await.unwrap().expect("the record has expired");
+    assert!(last.succeeded == Some(true) && last.ago >= almost_thirty_days, "{last:?}");
+
+    let guard = mutex.fenced().unwrap().acquire().await.unwrap();
+    let JobStart::Started(run) = mutex.job().at_least(INTERVAL).start(&guard).await.unwrap() else { panic!() };
+    assert_eq!(mutex.job().last_run().await.unwrap().map(|last| last.succeeded), Some(None));
+    run.withdraw().await.unwrap();
+    assert_eq!(mutex.job().last_run().await.unwrap(), None);
+}
