@@ -37,10 +37,32 @@ pub(crate) struct Options {
     /// Run only this backend's tests (can be repeated).
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
+    /// Run only the quick tier of Kubernetes and S3, and fail if their servers are missing. Installing needs micromamba.
+    #[arg(long, conflicts_with_all = ["full", "backend"])]
+    pub(crate) stores: bool,
+}
+
+impl Options {
+    /// Whether the run needs the servers of the full tier.
+    fn has_all_servers(&self) -> bool {
+        self.full || self.stores
+    }
+}
+
+/// The backends that `--stores` tests. It builds the packages of the default run, so that cargo can reuse that build.
+const STORES: [&str; 2] = ["kubernetes", "s3"];
+
+/// Returns the name filter for a program's tests under `--stores`, or `None` if it has no such tests.
+fn store_tests(program: &str) -> Option<&'static [&'static str]> {
+    match program.strip_prefix("pilotman-")? {
+        "cli::cli" => Some(&["stores::"]),
+        name => STORES.contains(&name.split("::").next()?).then_some(&[]),
+    }
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let backends = select_backends(&options.backend)?;
+    let backends =
+        select_backends(&if options.stores { STORES.map(str::to_owned).into() } else { options.backend.clone() })?;
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
     let (sender, built_programs) = mpsc::channel();
@@ -59,7 +81,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if options.full {
         summary.add(run_doctests(&packages));
     }
-    if !options.full {
+    if !options.has_all_servers() {
         let ran = summary.passed + summary.failed;
         println!("\nThis tier ran {ran} of {} tests; `cargo xtask test --full` runs them all.", summary.all);
     }
@@ -79,12 +101,14 @@ fn run_tests(
 ) -> Result<Summary> {
     let skipped = prepare(backends, options)?;
     interrupt.check()?;
-    let servers = Servers::start(&running::needed(backends, options.full, &skipped), programs::search_path()?)?;
+    let servers =
+        Servers::start(&running::needed(backends, options.has_all_servers(), &skipped), programs::search_path()?)?;
     let mut environment = servers.environment()?;
     // Tests that need a server in `skipped` are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
     // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
     let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
+    let arguments = &|program: &str| if options.stores { store_tests(program) } else { Some(arguments) };
     run::run(built_programs, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }
 
@@ -127,14 +151,18 @@ pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<
 
 /// Checks that the prerequisites are installed, and returns the servers whose tests are skipped.
 pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Vec<String>> {
-    let skips = skips::read(&workspace::root().join("skips.toml"))?;
+    let skips =
+        if options.stores { skips::Skips::default() } else { skips::read(&workspace::root().join("skips.toml"))? };
     let unknown: Vec<&str> = skips.servers().filter(|name| servers::find(name).is_none()).collect();
     if !unknown.is_empty() {
         bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));
     }
     let search_path = programs::search_path()?;
-    let find_missing =
-        || plan::missing(backends, options.full, &skips, |program| needs::find(program, &search_path).is_some());
+    let find_missing = || {
+        plan::missing(backends, options.has_all_servers(), &skips, |program| {
+            needs::find(program, &search_path).is_some()
+        })
+    };
     let mut missing = find_missing();
     if options.install && !missing.is_empty() {
         install::install(&missing.packages())?;
@@ -153,7 +181,7 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<V
     }
     let full_tier_servers = backends.iter().flat_map(|needs| needs.full_tier_servers).map(ToString::to_string);
     let mut skipped = missing.skipped;
-    skipped.extend(full_tier_servers.filter(|_| !options.full));
+    skipped.extend(full_tier_servers.filter(|_| !options.has_all_servers()));
     Ok(skipped)
 }
 
@@ -168,7 +196,15 @@ mod tests {
     }
 
     fn options(full: bool, backend: &[&str]) -> Options {
-        Options { install: false, full, backend: backend.iter().map(ToString::to_string).collect() }
+        Options { full, backend: backend.iter().map(ToString::to_string).collect(), ..Options::default() }
+    }
+
+    #[test]
+    fn stores_run_selects_their_programs() {
+        assert_eq!(store_tests("pilotman-s3::conformance"), Some(&[][..]));
+        assert_eq!(store_tests("pilotman-kubernetes"), Some(&[][..]));
+        assert_eq!(store_tests("pilotman-cli::cli"), Some(&["stores::"][..]));
+        assert_eq!(store_tests("pilotman-redis::conformance"), None);
     }
 
     #[test]

@@ -250,6 +250,23 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },
         full_tier_servers: &[],
     },
+    // The servers of these two need micromamba, so the quick tier omits them. `cargo xtask test --stores` tests them.
+    BackendNeeds {
+        backend: "kubernetes",
+        crates: &["pilotman-store", "pilotman-kubernetes", "pilotman", "pilotman-cli"],
+        programs: &[],
+        full_tier_programs: &[],
+        servers: &[],
+        full_tier_servers: if cfg!(target_os = "linux") { &["kubernetes"] } else { &[] },
+    },
+    BackendNeeds {
+        backend: "s3",
+        crates: &["pilotman-store", "pilotman-s3", "pilotman", "pilotman-cli"],
+        programs: &[],
+        full_tier_programs: &[],
+        servers: &[],
+        full_tier_servers: if cfg!(target_os = "linux") { &["minio"] } else { &[] },
+    },
 ];
 
 /// Returns the test prerequisites of one backend.

@@ -38,7 +38,8 @@ const SUMMARY_PREFIX: &str = "test result: ";
 pub(super) struct Settings<'a> {
     /// How many programs run at once.
     pub(super) concurrency: usize,
-    pub(super) arguments: &'a [&'a str],
+    /// Returns the arguments for the program with this name, or `None` to leave it out.
+    pub(super) arguments: &'a (dyn Fn(&str) -> Option<&'static [&'static str]> + Sync),
     pub(super) environment: &'a [(String, OsString)],
     pub(super) interrupt: &'a Interrupt,
 }
@@ -67,12 +68,13 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
 }
 
 fn run_one(program: &Program, settings: &Settings<'_>) -> Result<Summary> {
+    let Some(arguments) = (settings.arguments)(&program.name) else { return Ok(Summary::default()) };
     let context = || format!("cannot run {}", program.name);
     let log = program.path.with_extension("log");
     let output = File::create(&log).with_context(context)?;
     let start = Instant::now();
     let mut child = Command::new(&program.path)
-        .args(settings.arguments)
+        .args(arguments)
         .current_dir(&program.directory)
         .env("RUST_TEST_THREADS", THREADS_PER_PROGRAM.to_string())
         .envs(settings.environment.iter().cloned())
@@ -165,7 +167,8 @@ mod tests {
         sender.send(program("killed", "kill -9 $$")).unwrap();
         drop(sender);
         let interrupt = Interrupt::default();
-        let settings = Settings { concurrency: 2, arguments: &["7"], environment: &[], interrupt: &interrupt };
+        let settings =
+            Settings { concurrency: 2, arguments: &|_| Some(&["7"]), environment: &[], interrupt: &interrupt };
         let summary = run(programs, &settings).unwrap();
         assert_eq!((summary.passed, summary.failed, summary.all), (7, 1, 1));
         assert_eq!(summary.failed_programs, ["killed"]);

@@ -5,6 +5,12 @@
 #[cfg(unix)]
 pub mod azurite;
 #[cfg(unix)]
+mod curl;
+#[cfg(unix)]
+pub mod kubernetes;
+#[cfg(unix)]
+pub mod minio;
+#[cfg(unix)]
 pub mod mysql;
 #[cfg(unix)]
 mod port;
@@ -73,6 +79,10 @@ pub const SERVERS: &[ServerKind] = &[
     zookeeper::NEWEST,
     #[cfg(unix)]
     azurite::DEFAULT,
+    #[cfg(unix)]
+    kubernetes::DEFAULT,
+    #[cfg(unix)]
+    minio::DEFAULT,
 ];
 
 /// A kind of server: its programs, and how to start a temporary one.
