@@ -19,6 +19,8 @@ pub(super) enum Role<'a> {
     Core,
     Connect,
     Session,
+    /// The lock protocol for stores with conditional writes.
+    Store,
     /// A backend crate, with the backend's name.
     Backend(&'a str),
     /// A crate that works inside another library's connections: `pilotman-sqlx`.
@@ -42,6 +44,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "core" => Role::Core,
             "connect" => Role::Connect,
             "session" => Role::Session,
+            "store" => Role::Store,
             "sqlx" => Role::Adapter,
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
@@ -57,18 +60,19 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
 /// Returns whether a crate in the layer `from` is allowed to depend on a crate in `to`.
 /// `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
-    use Role::{Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Testkit, Tool};
+    use Role::{Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Store, Testkit, Tool};
     let always_allowed = match from {
         Core => false,
         // Stand-in servers build on the test kit.
         Testkit => to == Testkit,
-        Connect | Conformance => to == Core,
-        Session => matches!(to, Core | Connect),
+        Connect | Conformance | Store => to == Core,
+        Session => matches!(to, Core | Connect | Store),
         // These two have no database sessions.
         Backend("redis" | "zookeeper") => matches!(to, Core | Connect),
-        Backend(_) => matches!(to, Core | Connect | Session),
-        Facade => matches!(to, Core | Session | Backend(_)),
-        Adapter => matches!(to, Core | Session),
+        Backend("kubernetes" | "s3") => matches!(to, Core | Connect | Store),
+        Backend(_) => matches!(to, Core | Connect | Session | Store),
+        Facade => matches!(to, Core | Session | Store | Backend(_)),
+        Adapter => matches!(to, Core | Session | Store),
         Command => to == Facade,
         Tool => to != Tool,
     };
@@ -159,12 +163,15 @@ mod tests {
         assert_eq!(violations("pilotman-postgres", "pilotman-session", None), 0);
         assert_eq!(violations("pilotman-session", "pilotman-connect", None), 0);
         assert_eq!(violations("pilotman-redis", "pilotman-connect", None), 0);
+        assert_eq!(violations("pilotman-s3", "pilotman-store", None), 0);
         assert_eq!(violations("pilotman", "pilotman-file", None), 0);
         assert_eq!(violations("pilotman-cli", "pilotman", None), 0);
         assert_eq!(violations("pilotman-core", "tokio", None), 0);
 
         assert_eq!(violations("pilotman-core", "pilotman-session", None), 1);
         assert_eq!(violations("pilotman-connect", "pilotman-session", None), 1);
+        assert_eq!(violations("pilotman-store", "pilotman-session", None), 1);
+        assert_eq!(violations("pilotman-s3", "pilotman-session", None), 1);
         assert_eq!(violations("pilotman-redis", "pilotman-session", None), 1);
         assert_eq!(violations("pilotman-file", "pilotman", None), 1);
         assert_eq!(violations("pilotman-file", "pilotman-redis", None), 1, "backends must not depend on each other");
