@@ -273,6 +273,16 @@ impl Locks {
     pub fn close(&self) {
         block_on(self.0.close());
     }
+
+    /// See [`crate::Locks::close_and_report`].
+    pub fn close_and_report(&self, patience: Duration) -> Vec<String> {
+        block_on(self.0.close_and_report(patience))
+    }
+
+    /// See [`crate::Locks::round_trip`].
+    pub fn round_trip(&self) -> Duration {
+        self.0.round_trip()
+    }
 }
 
 /// Generates the acquire methods. `$guard` wraps the guard of the `async` API.

@@ -79,6 +79,14 @@ pub struct Capabilities {
     pub waiting: Waiting,
     /// Waiters keep their place in the backend's queue, but get no notification, so they poll for their turn.
     pub polls_queue: bool,
+    /// The shortest pause between two attempts of a waiter that polls. It overrides a shorter
+    /// [`retry`](crate::LockOptions::retry). `None`: polling starts at 10 ms.
+    pub min_poll_interval: Option<Duration>,
+    /// How long a process pauses when it lets the waiters of other processes go first. `None`: the longest poll
+    /// interval if waiters poll, and 1 ms otherwise.
+    pub yield_pause: Option<Duration>,
+    /// The most holds or attempts in one call of `renew`, `release` or `abandon`. `None`: 1000.
+    pub batch_size: Option<usize>,
     /// Renewals and releases need the program's runtime, because the backend uses the program's connections. A hold is
     /// lost if that runtime is blocked until the deadline. Close the locks before the runtime ends.
     pub needs_runtime: bool,
@@ -173,6 +181,9 @@ impl Capabilities {
             )),
             _ if options.hold_at_most.is_some_and(|limit| limit.is_zero()) => {
                 Err(Error::misconfigured("hold_at_most is zero, so the lock could never be held"))
+            }
+            _ if options.operation_timeout.is_some_and(|timeout| timeout.is_zero()) => {
+                Err(Error::misconfigured("the operation timeout must be greater than zero"))
             }
             _ if options.retry.is_some_and(|retry| retry.is_zero()) => {
                 Err(Error::misconfigured("the retry interval must be greater than zero"))

@@ -89,7 +89,8 @@ impl LocksBuilder {
 
     /// Creates the locks. The backend doesn't connect until it is first used.
     pub fn build(self) -> Locks {
-        let engine = Engine::new(self.backend, self.clock, self.random, self.runtime, self.labels);
+        let timeout = self.options.operation_timeout;
+        let engine = Engine::new(self.backend, self.clock, self.random, self.runtime, self.labels, timeout);
         Locks { engine, options: self.options, are_names_physical: false }
     }
 }
@@ -408,8 +409,8 @@ impl Locks {
     /// Existing guards stay valid, and their upgrades keep waiting. The connections close when the last guard is
     /// released. Observers and unhealthy candidates of elections fail with `Closed` after about a second.
     ///
-    /// A program doesn't need this call in order to end: a normal exit waits up to 2 s for the releases that have
-    /// started. Only locks that run on the program's own [runtime](LocksBuilder::runtime) or connections need it.
+    /// A program doesn't need this call in order to end: a normal exit waits for the releases that have started, until
+    /// one takes 2 s. Only locks that run on the program's own [runtime](LocksBuilder::runtime) or connections need it.
     ///
     /// # Errors
     ///
@@ -422,16 +423,32 @@ impl Locks {
     ///
     /// # Cost
     ///
-    /// At most 4 s if the backend hangs.
+    /// Continues while the backend answers. If it hangs, at most two operation timeouts: 4 s by default.
     pub async fn close(&self) {
         self.engine.close().await;
     }
 
-    /// Returns the number of releases that a server has not confirmed: those in flight, and those that have failed.
-    /// Abandoned attempts count too. The `pilotman` command reports them when it exits.
+    /// Like [`Self::close`], and returns the sorted names of the locks that may still be held, because the backend has
+    /// not confirmed a release or the end of a cancelled attempt. Locks whose guards still exist are not listed.
+    ///
+    /// # Cost
+    ///
+    /// Continues while the backend answers. Gives up after a silence of `patience`, or of four
+    /// [round trips](Self::round_trip) if that is longer.
+    pub async fn close_and_report(&self, patience: Duration) -> Vec<String> {
+        self.engine.close_and_report(patience).await
+    }
+
+    /// Returns how long the server has recently taken to answer a request. Zero before the first acquire, and on a
+    /// backend without a server.
+    pub fn round_trip(&self) -> Duration {
+        self.engine.pace.round_trip()
+    }
+
+    /// Version 0.1.1 of the command calls this.
     #[doc(hidden)]
     pub fn unconfirmed_releases(&self) -> usize {
-        self.engine.unconfirmed_releases.load(std::sync::atomic::Ordering::Acquire)
+        self.engine.unconfirmed.names(self.engine.clock.now()).len()
     }
 }
 

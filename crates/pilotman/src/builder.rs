@@ -54,10 +54,11 @@ impl Builder {
     pub fn use_url(mut self, url: &str) -> Self {
         let opened = registry::find(url).and_then(|format| format.open(url));
         let backend = opened.map(|(backend, options)| {
-            let LockOptions { lease, retry, hold_at_most, token, without_token, .. } = options;
+            let LockOptions { lease, retry, hold_at_most, token, without_token, operation_timeout, .. } = options;
             self.options.lease = self.options.lease.or(lease);
             self.options.retry = self.options.retry.or(retry);
             self.options.hold_at_most = self.options.hold_at_most.or(hold_at_most);
+            self.options.operation_timeout = self.options.operation_timeout.or(operation_timeout);
             self.options.token |= token;
             self.options.without_token |= without_token;
             backend
@@ -169,6 +170,13 @@ impl Builder {
         self
     }
 
+    /// Sets how long a server may take to answer one request. It never extends a lease. Default: 2 s, or a sixth of the
+    /// lease if that is shorter.
+    pub fn operation_timeout(mut self, timeout: Duration) -> Self {
+        self.options.operation_timeout = Some(timeout);
+        self
+    }
+
     /// Sets the clock for timeouts and deadlines, such as a [`ManualClock`](crate::clock::ManualClock) in a test.
     /// Servers still expire leases by their own clocks. Default: the system's.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
@@ -228,6 +236,9 @@ impl Builder {
             }
             Some(backend) => backend?,
         };
+        if self.options.operation_timeout.is_some_and(|timeout| timeout.is_zero()) {
+            return Err(Error::misconfigured("the operation timeout must be greater than zero"));
+        }
         let (kind, bounds) = (backend.kind(), backend.capabilities().lease);
         match (self.options.lease, bounds) {
             (Some(_), None) => {

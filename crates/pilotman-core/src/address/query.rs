@@ -19,6 +19,8 @@ crate::url_options! {
     HOLD_AT_MOST = "hold-at-most", default "no limit";
     /// `true` gives every hold a fencing token. `false` gives one only to fenced locks, which is faster on Redis.
     TOKENS = "tokens", default "on if they need no extra request";
+    /// How long a server may take to answer one request.
+    OPERATION_TIMEOUT = "operation-timeout", default "a sixth of the lease, 2 s at most";
 }
 
 /// The options of one URL. A backend consumes those it supports, and [`finish`](Self::finish) rejects any others.
@@ -162,6 +164,9 @@ impl Query {
         let mut options = LockOptions::default();
         (options.lease, options.retry, options.hold_at_most) =
             (self.take_duration(LEASE)?, self.take_duration(RETRY)?, self.take_duration(HOLD_AT_MOST)?);
+        let parse_timeout = |text: &str| parse_duration(text).ok().filter(|timeout| !timeout.is_zero());
+        options.operation_timeout =
+            self.take_as(OPERATION_TIMEOUT, "a duration above zero, like 10s", parse_timeout)?;
         if let Some(tokens) = self.take_bool(TOKENS)? {
             (options.token, options.without_token) = (tokens, !tokens);
         }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::AttemptId;
 use crate::LossReason;
@@ -17,6 +18,8 @@ pub struct Events {
     /// The program's labels. They are stored here because a new field in [`Environment`](super::Environment) would
     /// break users' struct literals.
     labels: Arc<str>,
+    /// The program's setting, stored here for the same reason.
+    pub(super) operation_timeout: Option<Duration>,
 }
 
 pub(crate) trait Sink: Send + Sync {
@@ -30,7 +33,11 @@ pub(crate) trait Sink: Send + Sync {
 
 impl Events {
     pub(crate) fn new(sink: Weak<dyn Sink>, labels: &str) -> Self {
-        Self { sink, labels: labels.into() }
+        Self { sink, labels: labels.into(), operation_timeout: None }
+    }
+
+    pub(crate) fn with_operation_timeout(self, operation_timeout: Option<Duration>) -> Self {
+        Self { operation_timeout, ..self }
     }
 
     pub(crate) fn labels(&self) -> &str {

@@ -16,6 +16,7 @@
 //! - Futures run in the runtime of the engine's I/O thread and must not block it. There are two exceptions. A backend
 //!   that only makes system calls ([`Backend::local`]) is called on the caller's thread, possibly without a runtime.
 //!   With [`Backend::direct`], some requests run in the caller's own task.
+//! - A call that sends several requests reports their answers to its [`Budget`].
 //! - [`Backend::prepare`] does no I/O and refuses bad names and options.
 //!
 //! The trait lists the locking methods first, then administration, then optional features.
@@ -39,6 +40,7 @@ mod leftover;
 mod records;
 mod text;
 mod timing;
+pub use crate::engine::Budget;
 pub use crate::engine::select::within;
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;
@@ -48,7 +50,8 @@ pub use host::{host_name, parent_namespace_uid};
 pub use leftover::Leftover;
 pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use text::printable;
-pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, drift, next_pause, operation_limit};
+pub(crate) use timing::operation_timeout;
+pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, before_timeout, drift, next_pause, operation_limit};
 
 // Clearer names for the same items.
 #[doc(no_inline)]

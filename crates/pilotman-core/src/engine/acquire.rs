@@ -9,15 +9,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::adapter::{Route, catch_panic, no_answer};
+use super::adapter::{Route, catch_panic};
 use super::attempt::AttemptGuard;
+use super::budget::{Call, CallKind, no_answer};
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::request::Answer;
 use super::select::within;
 use super::time_limit::{Evidence, GRACE, TimeLimit};
 use super::{LockQueue, Ownership, acquire_task, closed_during_wait};
-use crate::backend::{DirectBackend, LocalBackend, Outcome, operation_limit};
+use crate::backend::{DirectBackend, LocalBackend, Outcome};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Result, Verdict};
@@ -71,7 +72,7 @@ impl LockQueue {
         let mut answer = self.acquire_without_metrics(wait).await;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
             let retry = async {
-                within(&self.engine.clock, operation_limit(self.spec.lease), self.attempts_settled()).await;
+                within(&self.engine.clock, self.spec.operation_timeout(), self.attempts_settled()).await;
                 self.acquire_without_metrics(wait).await
             };
             answer = Box::pin(retry).await;
@@ -181,8 +182,8 @@ impl LockQueue {
         let sent_at = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
         let attempt = engine.new_attempt(self, false);
         let outcome = catch_panic(|| match wait {
-            Wait::No => local.try_acquire(&attempt),
-            Wait::For(_) | Wait::Forever => local.begin_wait(&attempt),
+            Wait::No if !self.spec.options.will_wait => local.try_acquire(&attempt),
+            _ => local.begin_wait(&attempt),
         });
         match outcome {
             Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent_at).map(FirstAttempt::Acquired),
@@ -215,18 +216,20 @@ impl LockQueue {
             attempt_guard.begin_request();
             let (attempt, sent_at, reserved_ticket) =
                 (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
-            let limit = match wait {
+            let ends = match wait {
                 // If this loop repeats, the new attempt gets only the rest of the wait.
-                Wait::For(wait) => operation_limit(self.spec.lease).min(started.after(wait).since(sent_at) + GRACE),
-                Wait::No | Wait::Forever => operation_limit(self.spec.lease),
+                Wait::For(wait) => started.after(wait).max(sent_at).after(GRACE),
+                Wait::No | Wait::Forever => Time::NEVER,
             };
+            let call = Call::ending_by(&engine.pace, CallKind::Limited, self.spec.operation_timeout(), ends);
             let reply = match wait {
                 Wait::No => direct.try_acquire(&attempt),
                 Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
             };
-            let answer = engine.request(attempt.id, sent_at.after(limit), attempt_guard, reply).await;
+            let answer = engine.request(attempt.id, &call, attempt_guard, reply).await;
             return match answer {
                 Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
+                    call.measure();
                     match self.grant(attempt_guard.granted()?, grant, sent_at) {
                         // The lease has already run out. The backend replied in time, so this process must have
                         // stalled. Try again instead of reporting an outage.
@@ -246,7 +249,7 @@ impl LockQueue {
                     Err(self.add_context(closed_during_wait()))
                 }
                 Answer::TimedOut if wait == Wait::No => {
-                    Ok(FirstAttempt::Failed(self.add_context(no_answer(limit)), None))
+                    Ok(FirstAttempt::Failed(self.add_context(no_answer(call.timeout)), None))
                 }
                 // Join the queue: the acquire task may find a working connection.
                 Answer::TimedOut => Ok(FirstAttempt::Unanswered(reserved_ticket)),

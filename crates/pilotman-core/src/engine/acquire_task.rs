@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::AttemptGuard;
+use super::budget::{Call, CallKind};
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::select::{Either, either};
 use super::wait_group::Pending;
 use super::{LockQueue, Ownership};
-use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause, operation_limit};
+use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
 
-/// The initial pause between attempts when polling.
+/// The default of [`Capabilities::min_poll_interval`](crate::Capabilities::min_poll_interval).
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A wait counts as established once it has run this long and has found the lock taken.
 const ESTABLISHED_AFTER: Duration = Duration::from_millis(100);
@@ -116,7 +117,7 @@ impl AcquireTask {
         let is_established =
             began.since(waits_since) >= ESTABLISHED_AFTER && self.lock_queue.was_contended_since(waits_since);
         let mut retry_until = if is_established { began.after(SHORT_OUTAGE) } else { Time::ZERO };
-        let mut pause = MIN_POLL_INTERVAL;
+        let mut pause = self.min_poll_interval();
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
@@ -185,7 +186,7 @@ impl AcquireTask {
     async fn fail(&self, attempt: AttemptGuard, error: &Error, round_began: Time) {
         let engine = &self.lock_queue.engine;
         // Assume that the failing request was sent one request timeout ago, but not before the round began.
-        let failing_since = engine.clock.now().before(operation_limit(self.lock_queue.spec.lease)).max(round_began);
+        let failing_since = engine.clock.now().before(self.lock_queue.spec.operation_timeout()).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
         match error.has_no_effect() {
             // The attempt got no hold, but might still have a queue entry or a helper lock at the backend.
@@ -213,12 +214,19 @@ impl AcquireTask {
     async fn enqueue(&self, attempt: &Attempt) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
-        let _reports = engine.report_contention_to(lock_queue, attempt.id);
+        let call = Call::new(&engine.pace, CallKind::Unlimited, attempt.spec.operation_timeout());
+        let _reports = engine.report_contention_to(lock_queue, attempt.id, &call);
         let sent = engine.clock.now();
-        let mut granted = pin!(engine.backend.enqueue(attempt));
+        let mut granted = pin!(call.scope(engine.backend.enqueue(attempt)));
         loop {
             match either(granted.as_mut(), pin!(lock_queue.changed.notified())).await {
-                Either::First(granted) => return granted.map(|grant| Round::Granted(grant, sent)),
+                Either::First(granted) => {
+                    let grant = granted?;
+                    if !lock_queue.was_contended_since(sent) {
+                        call.measure();
+                    }
+                    return Ok(Round::Granted(grant, sent));
+                }
                 Either::Second(()) if self.needs_grant() => {}
                 Either::Second(()) => return Ok(Round::Unwanted),
             }
@@ -233,7 +241,7 @@ impl AcquireTask {
         // once before paying for a watch.
         let mut watch = if engine.adapter.waiters_have_tried { self.watch(attempt.get()).await? } else { None };
         let can_watch = engine.capabilities.waiting == Waiting::Watch;
-        let mut pause = MIN_POLL_INTERVAL;
+        let mut pause = self.min_poll_interval();
         loop {
             let retry_after = match attempt.try_once(None).await? {
                 None => return Ok(Round::Unwanted),
@@ -284,8 +292,13 @@ impl AcquireTask {
         engine.with_timeout(&attempt.spec, engine.backend.watch(attempt)).await.map(Some)
     }
 
+    fn min_poll_interval(&self) -> Duration {
+        self.lock_queue.engine.capabilities.min_poll_interval.unwrap_or(MIN_POLL_INTERVAL)
+    }
+
     fn next_pause(&self, last: Duration) -> Duration {
-        next_pause(self.lock_queue.engine.random.next(), last, MIN_POLL_INTERVAL, self.lock_queue.max_poll_interval())
+        let random = self.lock_queue.engine.random.next();
+        next_pause(random, last, self.min_poll_interval(), self.lock_queue.max_poll_interval())
     }
 }
 

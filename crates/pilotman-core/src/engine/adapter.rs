@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use super::Engine;
-use super::select::within;
-use crate::backend::{
-    Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec, operation_limit,
-};
+use super::budget::{Call, CallKind};
+use crate::backend::{Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec};
 use crate::{Error, ErrorKind, Result};
 
 /// Where a caller's attempts and releases run.
@@ -61,7 +59,15 @@ impl Engine {
     pub(super) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
-            None => self.with_timeout(&attempt.spec, self.backend.try_acquire(attempt)).await,
+            None => {
+                let call = Call::new(&self.pace, CallKind::Limited, attempt.spec.operation_timeout());
+                let outcome = call.answer(self.backend.try_acquire(attempt)).await;
+                // A backend may know of contention without asking its server.
+                if let Ok(Outcome::Granted(_)) = outcome {
+                    call.measure();
+                }
+                outcome
+            }
         }
     }
 
@@ -91,6 +97,10 @@ impl Engine {
         &self,
         call: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
+        let budget = Call::new(&self.pace, CallKind::Unlimited, self.operation_timeout());
+        // Box the call, because each wrapper would double the size of the future.
+        let call = Box::pin(call);
+        let call = async move { budget.scope(call).await };
         let answer = if self.adapter.calls_inline { call.await } else { self.on_io(call).await };
         answer.map_err(|error| error.with_backend(self.kind))
     }
@@ -101,8 +111,7 @@ impl Engine {
         spec: &Spec,
         request: impl Future<Output = Result<T>> + Send,
     ) -> Result<T> {
-        let limit = operation_limit(spec.lease);
-        within(&self.clock, limit, request).await.unwrap_or_else(|| Err(no_answer(limit)))
+        Call::new(&self.pace, CallKind::Limited, spec.operation_timeout()).answer(request).await
     }
 }
 
@@ -110,8 +119,4 @@ impl Engine {
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the backend panicked")))
-}
-
-pub(super) fn no_answer(limit: std::time::Duration) -> Error {
-    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
 }

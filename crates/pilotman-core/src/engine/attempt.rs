@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockQueue;
+use super::budget::{Call, CallKind};
 use super::contention::UnansweredRequest;
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::releaser::Stray;
-use super::select::{Either, either, within};
+use super::select::{Either, either};
 use super::wait_group::Pending;
-use crate::backend::{Attempt, Outcome, operation_limit};
+use crate::backend::{Attempt, Outcome};
 use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
@@ -148,11 +149,12 @@ impl AttemptGuard {
             return;
         }
         let engine = &self.lock_queue.engine;
-        let time_left = operation_limit(self.lock_queue.spec.lease).saturating_sub(engine.clock.now().since(self.sent));
+        let time_left = self.lock_queue.spec.operation_timeout().saturating_sub(engine.clock.now().since(self.sent));
         if time_left > Duration::ZERO {
             let _exit_delay = engine.delay_exit_for_cleanup();
             let attempts = std::slice::from_ref(self.get());
-            let abandoned = within(&engine.clock, time_left, engine.backend.abandon(attempts)).await;
+            let abandoned =
+                Call::new(&engine.pace, CallKind::Cleanup, time_left).run(engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
                 self.attempt = None;
             }

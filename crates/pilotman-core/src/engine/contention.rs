@@ -2,10 +2,10 @@
 //! as taken during the wait, or if this process held it. Otherwise the backend counts as unavailable.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::{Engine, LockQueue, acquire_task};
+use super::{Call, Engine, LockQueue, acquire_task};
 use crate::backend::AttemptId;
 use crate::clock::Time;
 use crate::sync::lock;
@@ -162,15 +162,17 @@ impl Engine {
         &self,
         lock_queue: &Arc<LockQueue>,
         id: AttemptId,
+        call: &Arc<Call>,
     ) -> ContentionSubscription<'_> {
-        lock(&self.enqueued).insert(id, Arc::downgrade(lock_queue));
+        lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
         ContentionSubscription(self, id)
     }
 
     /// Handles the backend's report that an enqueued attempt found the lock taken.
     pub(super) fn contention_reported(&self, id: AttemptId) {
-        let reported = lock(&self.enqueued).get(&id).and_then(Weak::upgrade);
-        if let Some(lock_queue) = reported {
+        let reported = lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())));
+        if let Some((lock_queue, call)) = reported {
+            call.measure();
             lock_queue.note_contended();
             lock_queue.log_first_waiter();
         }

@@ -10,14 +10,15 @@ use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::Engine;
 use super::io::{self, IoThread};
-use super::{CLOSE_TIMEOUT, Engine};
+use crate::backend::OPERATION_LIMIT;
 use crate::sync::lock;
 
-/// How long the exit waits, for all engines together.
-const EXIT_TIMEOUT: Duration = CLOSE_TIMEOUT;
+/// How long the exit waits for the oldest release of all engines.
+const EXIT_TIMEOUT: Duration = OPERATION_LIMIT;
 /// The time that the I/O thread gets to report a timeout.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest chain of delays in which each starts the next: a hand-off that finds its waiter gone, the release, and
@@ -91,20 +92,29 @@ impl Engine {
 
 impl ExitDelays {
     /// Waits for the current delays, and for those that they lead to. A busy program never has none at all, because its
-    /// threads keep running during the exit.
-    async fn wait(&self) {
+    /// threads keep running during the exit. Calls `on_progress` when the oldest delay has ended, and returns `false`
+    /// if that takes too long.
+    async fn wait(&self, on_progress: impl Fn()) -> bool {
+        let mut progress_at = Instant::now();
         for _ in 0..MAX_STEPS {
             let end = lock(&self.state).next_id;
-            while self.has_any_before(end) {
+            while let Some(oldest) = self.oldest().filter(|id| *id < end) {
                 if timeout(STALL_INTERVAL, self.ended.notified()).await.is_err() {
                     self.take_over_stalled_requests();
                 }
+                if self.oldest() != Some(oldest) {
+                    progress_at = Instant::now();
+                    on_progress();
+                } else if progress_at.elapsed() >= EXIT_TIMEOUT - REPORT_TIMEOUT {
+                    return false;
+                }
             }
         }
+        true
     }
 
-    fn has_any_before(&self, id: u64) -> bool {
-        lock(&self.state).engines.range(..id).next().is_some()
+    fn oldest(&self) -> Option<u64> {
+        lock(&self.state).engines.keys().next().copied()
     }
 
     /// Moves releases to the background if their callers no longer poll them: the exit may be blocking their runtime.
@@ -133,20 +143,24 @@ pub(super) fn install_handler() {
 /// function only blocks, and leaves everything that could log or call a backend to the I/O thread.
 extern "C" fn wait_at_exit() {
     let Some(thread) = io::other_live_thread() else { return };
-    let done = Arc::new((Mutex::new(false), Condvar::new()));
+    // Whether the wait is over, and whether it has made progress.
+    let done = Arc::new((Mutex::new((false, false)), Condvar::new()));
     let (task_thread, task_done) = (thread.clone(), done.clone());
     // A dropped acquire has only woken its task so far. That task must run first, because it starts the release.
     thread.spawn_behind_woken_tasks(async move {
         let delays = &task_thread.exit_delays;
-        if timeout(EXIT_TIMEOUT - REPORT_TIMEOUT, delays.wait()).await.is_err() {
+        if !delays.wait(|| lock(&task_done.0).1 = true).await {
             let pending = lock(&delays.state).engines.len();
             tracing::warn!(
                 pending,
                 "exiting before all locks were released; the rest will end with their leases or sessions"
             );
         }
-        *lock(&task_done.0) = true;
+        lock(&task_done.0).0 = true;
         task_done.1.notify_one();
     });
-    drop(done.1.wait_timeout_while(lock(&done.0), EXIT_TIMEOUT, |is_done| !*is_done));
+    while let Ok((mut state, _)) = done.1.wait_timeout_while(lock(&done.0), EXIT_TIMEOUT, |(is_done, _)| !*is_done)
+        && !state.0
+        && std::mem::take(&mut state.1)
+    {}
 }

@@ -111,11 +111,12 @@ impl LockQueue {
 
     /// Delays the next acquire so that waiters in other processes get a turn.
     pub(super) fn let_others_go_first(&self, clock: &dyn Clock) {
-        let pause = match self.engine.capabilities.waiting {
+        let default = match self.engine.capabilities.waiting {
             // Every waiter in another process polls at least once in this time.
             Waiting::Poll => self.max_poll_interval(),
             Waiting::Queue | Waiting::Watch => YIELD_PAUSE,
         };
+        let pause = self.engine.capabilities.yield_pause.unwrap_or(default);
         self.yield_until.store(clock.now().after(pause).as_nanos(), Ordering::Relaxed);
     }
 
@@ -148,7 +149,8 @@ impl LockQueue {
 
     /// Returns the upper bound of the poll interval.
     pub(super) fn max_poll_interval(&self) -> Duration {
-        self.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL)
+        let shortest = self.engine.capabilities.min_poll_interval.unwrap_or_default();
+        self.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL).max(shortest)
     }
 
     /// Returns the time until which this process yields to waiters in other processes, if it is yielding.

@@ -37,7 +37,8 @@
 //!    [releaser] takes over if the caller has dropped the guard or the request has failed.
 //! 3. [`LockQueue::after_release`] lets the next waiter of this process ask the backend.
 //!
-//! A normal [exit] of the process waits for the releases that have started.
+//! A normal [exit] of the process waits for the releases that have started, and so does [close]. Each call to the
+//! backend has a [budget], and many releases go out in [batches].
 //!
 //! # A loss
 //!
@@ -47,7 +48,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ use foldhash::HashMap;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Spec};
+use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Spec, operation_timeout};
 use crate::clock::{Clock, Time};
 use crate::random::Random;
 use crate::sync::lock;
@@ -65,6 +66,9 @@ mod acquire;
 mod acquire_task;
 mod adapter;
 mod attempt;
+mod batches;
+mod budget;
+mod close;
 mod contention;
 mod deadlines;
 mod exit;
@@ -83,17 +87,18 @@ mod request;
 pub(crate) mod select;
 mod spec_key;
 mod time_limit;
+mod unconfirmed;
 mod wait_group;
 
 pub(crate) use acquire::Wait;
+pub use budget::Budget;
+pub(crate) use budget::{Call, CallKind, no_answer};
 pub(crate) use exit::ExitDelay;
 pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
+pub(crate) use releaser::Gathering;
 pub(crate) use time_limit::GRACE;
-
-/// The timeout for each phase of `close`: draining background releases, then closing the backend.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
@@ -110,15 +115,17 @@ pub(crate) struct Engine {
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue, and the lock queues that receive their contention reports.
-    enqueued: Mutex<HashMap<AttemptId, Weak<LockQueue>>>,
+    enqueued: Mutex<HashMap<AttemptId, (Weak<LockQueue>, Arc<Call>)>>,
     /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
     request_deadlines: Arc<deadlines::Deadlines>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
-    /// The number of background releases and abandoned attempts that are in flight or have failed.
-    pub(crate) unconfirmed_releases: AtomicUsize,
+    pub(crate) unconfirmed: unconfirmed::Unconfirmed,
+    /// The builder's setting, for locks that have none of their own.
+    operation_timeout: Option<Duration>,
+    pub(crate) pace: Arc<budget::Pace>,
     closed: AtomicBool,
     /// Whether `close` has stopped waiting for the pending work.
     has_given_up: AtomicBool,
@@ -137,6 +144,7 @@ impl Engine {
         random: Arc<dyn Random>,
         runtime: Option<Handle>,
         labels: Labels,
+        operation_timeout: Option<Duration>,
     ) -> Arc<Self> {
         crate::fork::start_counting();
         crate::metrics::describe();
@@ -150,13 +158,15 @@ impl Engine {
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::new(this.clone()),
             registry: registry::Registry::new(clock.clone()),
+            pace: budget::Pace::new(clock.clone()),
+            operation_timeout,
             clock,
             random,
             runtime,
             labels,
             subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
-            unconfirmed_releases: AtomicUsize::new(0),
+            unconfirmed: unconfirmed::Unconfirmed::default(),
             closed: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             backend_closed: OnceCell::new(),
@@ -168,13 +178,19 @@ impl Engine {
         engine.backend.start(Environment {
             clock: engine.clock.clone(),
             random: engine.random.clone(),
-            events: Events::new(sink, engine.labels.as_str()),
+            events: Events::new(sink, engine.labels.as_str()).with_operation_timeout(operation_timeout),
         });
         engine
     }
 
+    /// Returns the time limit for a request that belongs to no hold.
+    pub(crate) fn operation_timeout(&self) -> Duration {
+        operation_timeout(self.operation_timeout, None)
+    }
+
     /// Returns the lock queue for this target and these options, creating it if necessary.
-    pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
+    pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, mut options: LockOptions) -> Result<Arc<LockQueue>> {
+        options.operation_timeout = options.operation_timeout.or(self.operation_timeout);
         let key = (target, options);
         if let Some(lock_queue) = self.registry.get(self, &key) {
             return Ok(lock_queue);
@@ -271,67 +287,6 @@ impl Engine {
 
     fn subscribed_hold(&self, id: AttemptId) -> Option<Arc<Hold>> {
         lock(&self.subscribed_holds).get(&id)?.upgrade()
-    }
-
-    /// Implements [`Locks::close`](crate::Locks::close).
-    pub(crate) async fn close(self: &Arc<Self>) {
-        if self.is_forked() {
-            return;
-        }
-        if !self.closed.swap(true, Ordering::AcqRel) {
-            for lock_queue in self.registry.in_use_sorted() {
-                lock_queue.fail_all_waiters(&closed_during_wait());
-            }
-            self.request_deadlines.expire_all();
-        }
-        let engine = self.clone();
-        match self.call_backend(async move { Ok(engine.drain().await) }).await {
-            Ok(0) => {}
-            Ok(pending) => tracing::warn!(
-                lock.backend = self.kind,
-                pending,
-                "closed before all locks were released; the rest will end with their leases or sessions"
-            ),
-            Err(error) => {
-                tracing::warn!(%error, lock.backend = self.kind, "closed without waiting for pending releases");
-            }
-        }
-    }
-
-    /// Waits for pending work, then closes the backend. If holds remain, the backend is closed when the last of them
-    /// ends. Returns the number of operations that didn't finish in time.
-    async fn drain(&self) -> usize {
-        let idle = select::within(&self.clock, CLOSE_TIMEOUT, self.releaser.idle()).await;
-        let unfinished = if idle.is_some() { 0 } else { self.releaser.pending() };
-        if idle.is_none() {
-            self.give_up();
-        }
-        if !self.has_holds() {
-            let close = || async {
-                select::within(&self.clock, CLOSE_TIMEOUT, self.backend.close()).await;
-                self.give_up();
-            };
-            self.backend_closed.get_or_init(close).await;
-        }
-        unfinished
-    }
-
-    /// Returns whether any lock has a hold, a reservation, or a release that is being retried.
-    fn has_holds(&self) -> bool {
-        self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().hold_count() > 0)
-            || self.releaser.retried.pending() > 0
-    }
-
-    /// Closes the backend if `close` has been called and no hold remains. Attempts that are being abandoned finish
-    /// first, because they need the connection.
-    fn close_backend_if_unused(self: &Arc<Self>) {
-        if self.is_closed() && !self.backend_closed.initialized() && !self.has_holds() {
-            let engine = self.clone();
-            // With the runtime gone there are no connections left to close.
-            let _ = self.spawn(async move {
-                engine.drain().await;
-            });
-        }
     }
 }
 

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::adapter::{Route, no_answer};
+use super::adapter::Route;
+use super::budget::{Call, CallKind, no_answer};
 use super::queue::Queue;
 use super::releaser::ReleaseJob;
 use super::request::Answer;
 use super::wait_group::Pending;
 use super::{ExitDelay, Hold, LockQueue};
-use crate::backend::{Holding, Released, operation_limit};
+use crate::backend::{Holding, Released, Spec};
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
@@ -33,8 +33,14 @@ impl LockQueue {
         reply: Result<Released>,
         is_queue_updated: bool,
     ) -> Result<Release> {
-        if reply.is_ok() && !self.engine.adapter.releases_inline {
-            self.engine.unconfirmed_releases.fetch_sub(1, Ordering::AcqRel);
+        let (engine, attempt) = (&self.engine, &hold.holding().attempt);
+        match reply {
+            Ok(_) if engine.adapter.releases_inline => {}
+            Ok(_) => engine.unconfirmed.confirm(attempt),
+            Err(_) => engine.unconfirmed.fail(attempt, engine.clock.now()),
+        }
+        if !engine.adapter.releases_inline {
+            engine.releaser.running.fetch_sub(1, Ordering::AcqRel);
         }
         let result = match reply {
             Ok(Released::Free { others_wait }) => {
@@ -120,7 +126,8 @@ pub(crate) struct DeferredRelease {
 
 impl DeferredRelease {
     fn new(hold: Arc<Hold>) -> Self {
-        hold.engine().unconfirmed_releases.fetch_add(1, Ordering::AcqRel);
+        hold.engine().unconfirmed.begin(&hold.holding().attempt);
+        hold.engine().releaser.running.fetch_add(1, Ordering::AcqRel);
         let _pending = hold.engine().releaser.begin();
         Self { exit_delay: hold.engine().delay_exit(), hold: Some(hold), reply: None, _pending }
     }
@@ -133,20 +140,23 @@ impl DeferredRelease {
         let mut is_repeated = false;
         match engine.route() {
             Route::Local(_) | Route::IoThread => drop(self),
+            Route::Direct(_) if engine.releaser.is_gathering() => drop(self),
             Route::Direct(direct) => {
-                let limit = operation_limit(hold.lock_queue().spec.lease);
-                let until = engine.clock.now().after(limit);
-                match engine.request(hold.id(), until, self, direct.release(hold.begin_release_request())).await {
+                let call = Call::new(&engine.pace, CallKind::Cleanup, hold.lock_queue().spec.operation_timeout());
+                match engine.request(hold.id(), &call, self, direct.release(hold.begin_release_request())).await {
                     // Return the error now, and retry in the background.
                     Answer::Received(_, Err(error)) if error.is_retryable() => {
                         return Err(hold.lock_queue().add_context(error));
                     }
                     Answer::Received(mut deferred, released) => {
                         deferred.hold = None;
+                        if let Ok(Released::Free { .. }) = released {
+                            call.measure();
+                        }
                         return hold.lock_queue().after_release(&hold, released, false);
                     }
                     Answer::TimedOut if !engine.is_closed() => {
-                        return Err(hold.lock_queue().add_context(no_answer(limit)));
+                        return Err(hold.lock_queue().add_context(no_answer(call.timeout)));
                     }
                     // Dropping `self` has queued a background release, which repeats the request.
                     Answer::TimedOut | Answer::PolledLate => is_repeated = true,
@@ -175,7 +185,7 @@ impl Drop for DeferredRelease {
             releaser.release(Box::new(BackgroundRelease {
                 hold: hold.clone(),
                 reply: self.reply.take(),
-                retried: None,
+                is_retried: false,
                 is_complete: false,
                 _pending: releaser.begin(),
                 _exit_delay: self.exit_delay.take(),
@@ -189,7 +199,7 @@ struct BackgroundRelease {
     hold: Arc<Hold>,
     reply: Option<oneshot::Sender<Result<Release>>>,
     /// Set at the first failure, when the lock queue stops counting the hold.
-    retried: Option<Pending>,
+    is_retried: bool,
     is_complete: bool,
     _pending: Pending,
     _exit_delay: Option<ExitDelay>,
@@ -205,8 +215,8 @@ impl BackgroundRelease {
 }
 
 impl ReleaseJob for BackgroundRelease {
-    fn lease(&self) -> Option<Duration> {
-        self.hold.lock_queue().spec.lease
+    fn spec(&self) -> &Spec {
+        &self.hold.lock_queue().spec
     }
 
     fn begin_request(&self) -> Arc<Holding> {
@@ -214,8 +224,7 @@ impl ReleaseJob for BackgroundRelease {
     }
 
     fn will_retry(&mut self, error: Error) {
-        if self.retried.is_none() {
-            self.retried = Some(self.hold.engine().releaser.retried.begin());
+        if !std::mem::replace(&mut self.is_retried, true) {
             // Let the waiters ask the backend themselves, so that they notice an outage like any other waiter.
             self.hold.lock_queue().update(Queue::returned);
         }
@@ -224,8 +233,7 @@ impl ReleaseJob for BackgroundRelease {
 
     fn complete(&mut self, reply: Result<Released>) {
         self.is_complete = true;
-        let is_queue_updated = self.retried.take().is_some();
-        self.answer_caller(self.hold.lock_queue().after_release(&self.hold, reply, is_queue_updated));
+        self.answer_caller(self.hold.lock_queue().after_release(&self.hold, reply, self.is_retried));
     }
 }
 

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tracing::Instrument;
 
-use super::adapter::no_answer;
+use super::batches::Batches;
+use super::budget::CallKind;
 use super::contention::UnansweredRequest;
-use super::select::within;
 use super::wait_group::{Pending, WaitGroup};
 use super::{Engine, ExitDelay};
-use crate::backend::{Attempt, Holding, Released, operation_limit};
+use crate::backend::{Attempt, Holding, Released, Spec};
 use crate::clock::{Sleep, Time};
 use crate::metrics::LockMetrics;
 use crate::sync::lock;
@@ -33,8 +33,10 @@ pub(super) struct Releaser {
     engine: Weak<Engine>,
     queued: Mutex<Jobs>,
     in_flight: Arc<WaitGroup>,
-    /// Counts the releases that are being retried. Their lock queues no longer count them as holds.
-    pub(super) retried: Arc<WaitGroup>,
+    /// The number of releases that have no final reply yet. During a retry, the lock queue no longer counts the hold.
+    pub(super) running: AtomicUsize,
+    /// The number of [`Gathering`]s.
+    gatherings: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -43,6 +45,7 @@ struct Jobs {
     /// Lost holds whose leftovers must be removed from the backend. Their lock queues no longer count them.
     clean_ups: Vec<CleanUp>,
     abandons: Vec<Stray>,
+    is_flush_scheduled: bool,
 }
 
 type CleanUp = (Arc<Holding>, (Pending, Option<ExitDelay>));
@@ -68,7 +71,7 @@ pub(super) struct Stray {
 
 /// What the releaser needs from the owner of a release. Dropping the job before `complete` must count as a failure.
 pub(super) trait ReleaseJob: Send {
-    fn lease(&self) -> Option<Duration>;
+    fn spec(&self) -> &Spec;
 
     /// Returns the hold to pass to the backend. Called once per request.
     fn begin_request(&self) -> Arc<Holding>;
@@ -82,7 +85,13 @@ pub(super) trait ReleaseJob: Send {
 
 impl Releaser {
     pub(super) fn new(engine: Weak<Engine>) -> Self {
-        Self { engine, queued: Mutex::default(), in_flight: Arc::default(), retried: Arc::default() }
+        Self {
+            engine,
+            queued: Mutex::default(),
+            in_flight: Arc::default(),
+            running: AtomicUsize::new(0),
+            gatherings: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn release(&self, job: Box<dyn ReleaseJob>) {
@@ -96,7 +105,7 @@ impl Releaser {
 
     pub(super) fn abandon(&self, stray: Stray) {
         if let Some(engine) = self.engine.upgrade() {
-            engine.unconfirmed_releases.fetch_add(1, Ordering::AcqRel);
+            engine.unconfirmed.begin(&stray.attempt);
         }
         self.push(|jobs| jobs.abandons.push(stray));
     }
@@ -116,19 +125,50 @@ impl Releaser {
         self.in_flight.idle().await;
     }
 
+    pub(super) fn is_gathering(&self) -> bool {
+        self.gatherings.load(Ordering::SeqCst) > 0
+    }
+
     fn push(&self, add: impl FnOnce(&mut Jobs)) {
         let Some(engine) = self.engine.upgrade() else { return };
-        let is_first_job = {
-            let mut queued = lock(&self.queued);
-            add(&mut queued);
-            queued.len() == 1
-        };
-        if !is_first_job {
-            return;
+        add(&mut lock(&self.queued));
+        if !self.is_gathering() {
+            engine.schedule_flush();
         }
-        let flush = Flush { engine: engine.clone(), ran: false };
-        if let Err(error) = engine.spawn(flush.run()) {
-            tracing::warn!(%error, lock.backend = engine.kind, "can't release locks in the background");
+    }
+}
+
+impl Engine {
+    /// Holds back releases until the returned value is dropped, so that they go out as full batches. Sent one by one,
+    /// the last of them could time out behind the others.
+    pub(crate) fn gather_releases(self: &Arc<Self>) -> Gathering {
+        self.releaser.gatherings.fetch_add(1, Ordering::SeqCst);
+        Gathering(self.clone())
+    }
+
+    fn schedule_flush(self: &Arc<Self>) {
+        {
+            let mut queued = lock(&self.releaser.queued);
+            if queued.len() == 0 || std::mem::replace(&mut queued.is_flush_scheduled, true) {
+                return;
+            }
+        }
+        let flush = Flush { engine: self.clone(), ran: false };
+        if let Err(error) = self.spawn(flush.run()) {
+            tracing::warn!(%error, lock.backend = self.kind, "can't release locks in the background");
+        }
+    }
+}
+
+/// See [`Engine::gather_releases`].
+pub(crate) struct Gathering(Arc<Engine>);
+
+impl Drop for Gathering {
+    fn drop(&mut self) {
+        self.0.releaser.gatherings.fetch_sub(1, Ordering::SeqCst);
+        // In a forked child, the queued jobs belong to the parent.
+        if !self.0.is_forked() {
+            self.0.schedule_flush();
         }
     }
 }
@@ -144,25 +184,25 @@ impl Flush {
     async fn run(mut self) {
         self.ran = true;
         let engine = self.engine.clone();
-        let Jobs { releases, clean_ups, abandons } = std::mem::take(&mut *lock(&engine.releaser.queued));
+        let Jobs { releases, clean_ups, abandons, .. } = std::mem::take(&mut *lock(&engine.releaser.queued));
         drop(self);
         let engine = &engine;
         // Fast path: a single release needs no task of its own.
         if releases.len() == 1 && clean_ups.is_empty() && abandons.is_empty() {
-            let lease = releases[0].lease();
+            let limits = Limits::of(releases[0].spec());
             let span =
                 tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = 1, operation = "release");
-            return release_all(engine.clone(), lease, releases).instrument(span).await;
+            return release_all(engine.clone(), limits, releases).instrument(span).await;
         }
-        // Group by kind and lease, so that each group runs independently and with its own timeout.
-        for (lease, jobs) in group_by_lease(releases, |job| job.lease()) {
-            spawn(engine, "release", jobs.len(), release_all(engine.clone(), lease, jobs));
+        // Group by kind and time limits, so that each group runs independently and with its own timeout.
+        for (limits, jobs) in group_by_limits(releases, |job| job.spec()) {
+            spawn(engine, "release", jobs.len(), release_all(engine.clone(), limits, jobs));
         }
-        for (lease, jobs) in group_by_lease(clean_ups, |(hold, _)| hold.attempt.spec.lease) {
-            spawn(engine, "clean_up", jobs.len(), clean_up_all(engine.clone(), lease, jobs));
+        for (limits, jobs) in group_by_limits(clean_ups, |(hold, _)| &hold.attempt.spec) {
+            spawn(engine, "clean_up", jobs.len(), clean_up_all(engine.clone(), limits, jobs));
         }
-        for (lease, jobs) in group_by_lease(abandons, |stray| stray.attempt.spec.lease) {
-            spawn(engine, "abandon", jobs.len(), abandon_all(engine.clone(), lease, jobs));
+        for (limits, jobs) in group_by_limits(abandons, |stray| &stray.attempt.spec) {
+            spawn(engine, "abandon", jobs.len(), abandon_all(engine.clone(), limits, jobs));
         }
     }
 }
@@ -176,10 +216,25 @@ impl Drop for Flush {
     }
 }
 
-fn group_by_lease<T>(jobs: Vec<T>, lease: impl Fn(&T) -> Option<Duration>) -> BTreeMap<Option<Duration>, Vec<T>> {
+/// The time limits of a job.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Limits {
+    /// How long to retry without any success.
+    retry_period: Duration,
+    timeout: Duration,
+}
+
+impl Limits {
+    fn of(spec: &Spec) -> Self {
+        let retry_period = spec.lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD);
+        Self { retry_period, timeout: spec.operation_timeout() }
+    }
+}
+
+fn group_by_limits<T>(jobs: Vec<T>, spec: impl Fn(&T) -> &Spec) -> BTreeMap<Limits, Vec<T>> {
     let mut groups: BTreeMap<_, Vec<T>> = BTreeMap::new();
     for job in jobs {
-        groups.entry(lease(&job)).or_default().push(job);
+        groups.entry(Limits::of(spec(&job))).or_default().push(job);
     }
     groups
 }
@@ -191,32 +246,37 @@ fn spawn(engine: &Arc<Engine>, operation: &'static str, count: usize, task: impl
     }
 }
 
-async fn release_all(engine: Arc<Engine>, lease: Option<Duration>, mut jobs: Vec<Box<dyn ReleaseJob>>) {
-    let mut budget = RetryBudget::new(&engine, lease);
+fn is_freed(released: &Released) -> bool {
+    matches!(released, Released::Free { .. })
+}
+
+async fn release_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Box<dyn ReleaseJob>>) {
+    let mut retries = Retries::new(&engine, limits);
     loop {
-        let holdings: Vec<_> = jobs.iter().map(|job| job.begin_request()).collect();
-        let answers = within(&engine.clock, budget.request_timeout, engine.backend.release(&holdings)).await;
-        let mut answers = answers.unwrap_or_default().into_iter();
-        let mut to_retry = Vec::new();
-        for mut job in jobs {
-            match answers.next().unwrap_or_else(|| Err(no_answer(budget.request_timeout))) {
-                Err(error) if error.is_retryable() && !budget.is_exhausted(&engine) => {
-                    job.will_retry(error);
-                    to_retry.push(job);
+        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut jobs));
+        while let Some(batch) = batches.next_batch() {
+            let holdings: Vec<_> = batch.iter().map(|job| job.begin_request()).collect();
+            let answers = batches.send(batch.len(), is_freed, || engine.backend.release(&holdings)).await;
+            retries.note(&answers);
+            for (mut job, answer) in batch.into_iter().zip(answers) {
+                match answer {
+                    Err(error) if retries.allow(&error) => {
+                        job.will_retry(error);
+                        jobs.push(job);
+                    }
+                    answer => job.complete(answer),
                 }
-                answer => job.complete(answer),
             }
         }
-        if to_retry.is_empty() {
+        if jobs.is_empty() {
             return;
         }
-        jobs = to_retry;
-        budget.pause(&engine).await;
+        retries.pause().await;
     }
 }
 
 /// Removes the remains of lost holds. Doesn't retry, because any leftovers expire with their lease.
-async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<CleanUp>) {
+async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
     let needs_request = |hold: &Arc<Holding>| {
         let reply = engine.release_if_local(hold);
@@ -225,66 +285,72 @@ async fn clean_up_all(engine: Arc<Engine>, lease: Option<Duration>, jobs: Vec<Cl
         }
         reply.is_none()
     };
-    let holds: Vec<_> = holds.into_iter().filter(needs_request).collect();
-    if !holds.is_empty() {
-        within(&engine.clock, operation_limit(lease), engine.backend.release(&holds)).await;
+    let holds = holds.into_iter().filter(needs_request).collect();
+    let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, holds);
+    while let Some(batch) = batches.next_batch() {
+        batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
     }
 }
 
-async fn abandon_all(engine: Arc<Engine>, lease: Option<Duration>, mut strays: Vec<Stray>) {
-    let mut budget = RetryBudget::new(&engine, lease);
+async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Stray>) {
+    let mut retries = Retries::new(&engine, limits);
     loop {
-        let attempts: Vec<_> = strays.iter().map(|stray| stray.attempt.clone()).collect();
-        let answers = within(&engine.clock, budget.request_timeout, engine.backend.abandon(&attempts)).await;
-        let mut answers = answers.unwrap_or_default().into_iter();
-        let mut to_retry = Vec::new();
-        for stray in strays {
-            match answers.next().unwrap_or_else(|| Err(no_answer(budget.request_timeout))) {
-                Ok(()) => {
-                    engine.unconfirmed_releases.fetch_sub(1, Ordering::AcqRel);
-                }
-                Err(error) if error.is_retryable() && !budget.is_exhausted(&engine) => to_retry.push(stray),
-                Err(error) => {
-                    stray.metrics.background_error("abandon");
-                    tracing::warn!(
-                        %error,
-                        lock.name = stray.attempt.spec.target.name.as_str(),
-                        lock.backend = engine.kind,
-                        "an abandoned attempt could not be released; leaving it to the backend to free the lock"
-                    );
+        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut strays));
+        while let Some(batch) = batches.next_batch() {
+            let attempts: Vec<_> = batch.iter().map(|stray| stray.attempt.clone()).collect();
+            let answers = batches.send(batch.len(), |()| false, || engine.backend.abandon(&attempts)).await;
+            retries.note(&answers);
+            for (stray, answer) in batch.into_iter().zip(answers) {
+                match answer {
+                    Ok(()) => engine.unconfirmed.confirm(&stray.attempt),
+                    Err(error) if retries.allow(&error) => strays.push(stray),
+                    Err(error) => {
+                        engine.unconfirmed.fail(&stray.attempt, engine.clock.now());
+                        stray.metrics.background_error("abandon");
+                        tracing::warn!(
+                            %error,
+                            lock.name = stray.attempt.spec.target.name.as_str(),
+                            lock.backend = engine.kind,
+                            "an abandoned attempt could not be released; leaving it to the backend to free the lock"
+                        );
+                    }
                 }
             }
         }
-        if to_retry.is_empty() {
+        if strays.is_empty() {
             return;
         }
-        strays = to_retry;
-        budget.pause(&engine).await;
+        retries.pause().await;
     }
 }
 
-/// The request timeout, overall deadline and backoff of a retry loop.
-struct RetryBudget {
-    request_timeout: Duration,
+/// The deadline and backoff of a retry loop.
+struct Retries<'a> {
+    engine: &'a Engine,
+    period: Duration,
     until: Time,
     pause: Duration,
 }
 
-impl RetryBudget {
-    fn new(engine: &Engine, lease: Option<Duration>) -> Self {
-        Self {
-            request_timeout: operation_limit(lease),
-            until: engine.clock.now().after(lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD)),
-            pause: INITIAL_PAUSE,
+impl<'a> Retries<'a> {
+    fn new(engine: &'a Engine, limits: Limits) -> Self {
+        let period = limits.retry_period;
+        Self { engine, period, until: engine.clock.now().after(period), pause: INITIAL_PAUSE }
+    }
+
+    /// Starts over if any job has succeeded.
+    fn note<T>(&mut self, answers: &[Result<T>]) {
+        if answers.iter().any(Result::is_ok) {
+            (self.until, self.pause) = (self.engine.clock.now().after(self.period), INITIAL_PAUSE);
         }
     }
 
-    fn is_exhausted(&self, engine: &Engine) -> bool {
-        engine.clock.now() >= self.until
+    fn allow(&self, error: &Error) -> bool {
+        error.is_retryable() && self.engine.clock.now() < self.until
     }
 
-    async fn pause(&mut self, engine: &Engine) {
-        Sleep::new(engine.clock.clone(), self.pause).await;
+    async fn pause(&mut self) {
+        Sleep::new(self.engine.clock.clone(), self.pause).await;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
     }
 }

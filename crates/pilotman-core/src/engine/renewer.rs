@@ -9,15 +9,17 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::Instrument;
 
-use super::select::{either, within};
+use super::batches::{Batches, DEFAULT_BATCH_SIZE};
+use super::budget::CallKind;
+use super::select::either;
 use super::{Engine, Hold};
-use crate::backend::{AttemptId, Renewal, operation_limit};
+use crate::Result;
+use crate::backend::{AttemptId, Renewal};
 use crate::clock::{Sleep, Time};
 use crate::sync::lock;
-use crate::{Error, Result};
 
 /// The most holds to renew per [`BATCH_INTERVAL`], to avoid flooding a server that has just restarted.
-const MAX_BATCH_SIZE: usize = 1000;
+const MAX_BATCH_SIZE: usize = DEFAULT_BATCH_SIZE;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause after a failed renewal.
@@ -169,16 +171,16 @@ impl Drop for Engine {
 
 /// Renews holds that have the same lease duration, and applies the replies.
 async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
-    let holdings: Vec<_> = holds.iter().map(|hold| hold.holding().clone()).collect();
-    let limit = operation_limit(Some(lease));
-    let sent = engine.clock.now();
-    let answers = within(&engine.clock, limit, engine.backend.renew(&holdings)).await.unwrap_or_default();
-    let mut answers = answers.into_iter();
-    for hold in holds {
-        let answer = answers.next().unwrap_or_else(|| {
-            Err(Error::unavailable(format!("the backend gave no answer to a renewal within {limit:?}")))
-        });
-        apply_renewal(&engine, lease, &hold, sent, answer);
+    let timeout = holds.iter().map(|hold| hold.lock_queue().spec.renewal_timeout()).max().unwrap_or_default();
+    let is_renewed = |renewal: &Renewal| matches!(renewal, Renewal::Renewed { .. });
+    let mut batches = Batches::new(&engine, CallKind::Limited, timeout, holds);
+    while let Some(batch) = batches.next_batch() {
+        let holdings: Vec<_> = batch.iter().map(|hold| hold.holding().clone()).collect();
+        let sent = engine.clock.now();
+        let answers = batches.send(batch.len(), is_renewed, || engine.backend.renew(&holdings)).await;
+        for (hold, answer) in batch.iter().zip(answers) {
+            apply_renewal(&engine, lease, hold, sent, answer);
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use super::Engine;
 use super::adapter::catch_panic;
+use super::budget::Call;
 use super::deadlines::Timed;
 use crate::Result;
 use crate::backend::{AttemptId, BoxFuture};
@@ -29,7 +30,7 @@ pub(super) enum Answer<C, T> {
 
 /// The state shared by an in-flight request, its waker and its timer.
 struct Request<C> {
-    until: Time,
+    call: Arc<Call>,
     cleanup: Mutex<CleanupSlot<C>>,
     /// The waker of the caller's task.
     task: Mutex<Option<Waker>>,
@@ -48,23 +49,23 @@ struct CleanupSlot<C> {
 }
 
 impl Engine {
-    /// Runs a request with the deadline `until`. Drops `cleanup` unless the reply is received.
+    /// Runs a request within the budget of `call`. Drops `cleanup` unless the reply is received.
     pub(super) async fn request<C: Send + 'static, T: 'static>(
         &self,
         id: AttemptId,
-        until: Time,
+        call: &Arc<Call>,
         cleanup: C,
         work: BoxFuture<'_, Result<T>>,
     ) -> Answer<C, Result<T>> {
         let request = Arc::new(Request {
-            until,
+            call: call.clone(),
             cleanup: Mutex::new(CleanupSlot { guard: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
             is_woken: AtomicBool::new(false),
             is_polled_late: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
-        self.request_deadlines.watch(id, timed, until);
+        self.request_deadlines.watch(id, timed, call.expiry());
         let mut running = CancelOnDrop { engine: self, id, request: &request, work };
         let waker = Waker::from(request.clone());
         poll_fn(|cx| {
@@ -72,7 +73,7 @@ impl Engine {
             let Some(cleanup) = lock(&request.cleanup).guard.take() else {
                 return Poll::Ready(request.expiry_answer());
             };
-            match catch_panic(|| Ok(running.work.as_mut().poll(&mut Context::from_waker(&waker)))) {
+            match catch_panic(|| Ok(call.enter(|| running.work.as_mut().poll(&mut Context::from_waker(&waker))))) {
                 Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
                 Ok(Poll::Pending) => match request.store_guard(cleanup) {
                     None => Poll::Pending,
@@ -146,7 +147,7 @@ impl<C: Send + 'static> Wake for Request<C> {
 
 impl<C: Send> Timed for Request<C> {
     fn deadline(&self) -> Time {
-        self.until
+        self.call.expiry()
     }
 
     fn expire(self: Arc<Self>) {
@@ -191,6 +192,7 @@ mod tests {
     use super::*;
     use crate::ErrorKind;
     use crate::clock::{Clock, ManualClock};
+    use crate::engine::CallKind;
     use crate::memory::MemoryBackend;
     use crate::random::SystemRandom;
 
@@ -206,6 +208,7 @@ mod tests {
                 Arc::new(SystemRandom::new()),
                 None,
                 crate::Labels::new(),
+                None,
             ),
         )
     }
@@ -219,14 +222,15 @@ mod tests {
 
     #[test]
     fn dropped_request_cleans_up_even_if_the_backend_keeps_its_waker() {
-        let (clock, engine) = engine();
+        let (_, engine) = engine();
         let (cleanup, weak_cleanup) = cleanup();
         let mut kept_waker = None;
         let work = poll_fn(|cx| {
             kept_waker = Some(cx.waker().clone());
             Poll::<Result<()>>::Pending
         });
-        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
+        let call = Call::new(&engine.pace, CallKind::Limited, LIMIT);
+        let mut request = Box::pin(engine.request(AttemptId(1), &call, cleanup, Box::pin(work)));
         assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         assert!(weak_cleanup.upgrade().is_some());
         drop(request);
@@ -243,7 +247,8 @@ mod tests {
             assert!(weak_cleanup.upgrade().is_some(), "the cleanup must not overtake the request");
             Poll::<Result<()>>::Pending
         });
-        let mut request = Box::pin(engine.request(AttemptId(1), clock.now().after(LIMIT), cleanup, Box::pin(work)));
+        let call = Call::new(&engine.pace, CallKind::Limited, LIMIT);
+        let mut request = Box::pin(engine.request(AttemptId(1), &call, cleanup, Box::pin(work)));
         let answer = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(matches!(answer, Poll::Ready(Answer::TimedOut)));
         assert!(weak_cleanup.upgrade().is_none());
@@ -258,7 +263,8 @@ mod tests {
             }
             pending::<Result<()>>().await
         });
-        let answer = pollster::block_on(engine.request(AttemptId(1), clock.now().after(LIMIT), (), work));
+        let call = Call::new(&engine.pace, CallKind::Limited, LIMIT);
+        let answer = pollster::block_on(engine.request(AttemptId(1), &call, (), work));
         let Answer::Received((), Err(error)) = answer else { panic!("expected an error reply") };
         assert_eq!(error.kind(), ErrorKind::Internal);
     }

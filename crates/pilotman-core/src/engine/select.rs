@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::clock::{Clock, Sleep};
+use crate::clock::{Clock, Sleep, Time};
 
 /// The output of whichever future finished first.
 pub(crate) enum Either<A, B> {
@@ -34,5 +34,21 @@ pub async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F)
     match either(work, limit).await {
         Either::First(done) => Some(done),
         Either::Second(()) => None,
+    }
+}
+
+/// Like [`within`], for a deadline that can be postponed while `work` runs.
+pub(super) async fn until<F: Future>(
+    clock: &Arc<dyn Clock>,
+    deadline: impl Fn() -> Time,
+    work: F,
+) -> Option<F::Output> {
+    let mut work = pin!(work);
+    loop {
+        match either(work.as_mut(), pin!(Sleep::until(clock.clone(), deadline()))).await {
+            Either::First(done) => return Some(done),
+            Either::Second(()) if clock.now() >= deadline() => return None,
+            Either::Second(()) => {}
+        }
     }
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::{LockQueue, Wait};
 use crate::Result;
-use crate::backend::OPERATION_LIMIT;
 use crate::clock::{Sleep, Time};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
@@ -91,7 +90,8 @@ impl TimeLimit {
                     self.evidence = Evidence::Asked;
                     // A probe could take the lock while other processes have their turn. Leave the attempt to the
                     // acquire task, unless the timeout would come before that task has an answer.
-                    if lock_queue.yields_until(&**clock).is_none_or(|until| until.after(OPERATION_LIMIT) >= self.ends) {
+                    let timeout = lock_queue.engine.operation_timeout();
+                    if lock_queue.yields_until(&**clock).is_none_or(|until| until.after(timeout) >= self.ends) {
                         lock_queue.probe_in_background();
                     }
                     self.probe_interval *= 2;

@@ -12,7 +12,6 @@ use std::time::Duration;
 use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Mutex;
-use crate::backend::operation_limit;
 use crate::clock::{Sleep, Time};
 use crate::engine::select::within;
 use crate::engine::{Engine, Wait};
@@ -195,7 +194,7 @@ impl AcquireAll {
     /// Releases the locks acquired so far. Waits for the releases, so that a program that then exits leaves nothing
     /// behind. The wait has a timeout, in case the server hangs.
     async fn roll_back(&mut self) {
-        let limit = operation_limit(None);
+        let limit = self.engine.operation_timeout();
         let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
         let held = std::mem::replace(&mut self.held, MultiGuard::new());
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {

@@ -6,7 +6,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::guard::{Guard, HoldState, Release};
+use crate::engine::Gathering;
 use crate::{ErrorKind, LossReason, Result};
+
+/// With more guards than this, the releases go out in batches.
+const MAX_SINGLE_RELEASES: usize = 16;
 
 /// Several mutexes, held together. Dropping the guard releases all of them, in reverse order.
 ///
@@ -129,19 +133,29 @@ impl MultiGuard {
     /// Runs `end` on all guards concurrently, so that neither round trips nor timeouts add up. Returns the results in
     /// reverse order.
     async fn end_all<F: Future>(mut self, end: impl Fn(Guard) -> F) -> Vec<F::Output> {
+        let mut gathering = self.gather_releases();
         let mut all: Vec<_> = self.guards.drain(..).rev().map(|guard| (Box::pin(end(guard)), None)).collect();
+        let is_gathered = gathering.is_some();
+        let mut finished = 0;
         std::future::poll_fn(|cx| {
-            let mut progress = Poll::Ready(());
-            for (future, result) in all.iter_mut().filter(|(_, result)| result.is_none()) {
+            let gathering = gathering.take();
+            for (future, result) in all[finished..].iter_mut().filter(|(_, result)| result.is_none()) {
                 match future.as_mut().poll(cx) {
                     Poll::Ready(output) => *result = Some(output),
-                    Poll::Pending => progress = Poll::Pending,
+                    // Gathered releases run in the background. Polling all of them would take quadratic time.
+                    Poll::Pending if is_gathered && gathering.is_none() => break,
+                    Poll::Pending => {}
                 }
             }
-            progress
+            finished += all[finished..].iter().take_while(|(_, result)| result.is_some()).count();
+            if finished == all.len() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         all.into_iter().filter_map(|(_, result)| result).collect()
+    }
+
+    fn gather_releases(&self) -> Option<Gathering> {
+        self.guards.get(MAX_SINGLE_RELEASES).map(|guard| guard.0.hold().engine().gather_releases())
     }
 }
 
@@ -156,6 +170,7 @@ fn loss_or_error<T>(results: Vec<Result<T>>, is_loss: impl Fn(&Result<T>) -> boo
 
 impl Drop for MultiGuard {
     fn drop(&mut self) {
+        let _gathering = self.gather_releases();
         while self.guards.pop().is_some() {}
     }
 }

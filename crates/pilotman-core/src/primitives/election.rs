@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::observer::{Leader, Observer};
 use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Held, Mutex};
-use crate::backend::{NewRecord, OPERATION_LIMIT, RecordKind, RecordVersion};
+use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::clock::{Clock, Sleep};
 use crate::engine::select::{Either, either, within};
 use crate::{Error, ErrorKind, Result};
@@ -140,7 +140,7 @@ impl Election {
 
     /// Campaigns for up to `limit`. Returns `None` on timeout. A `limit` of zero makes one attempt.
     ///
-    /// The limit covers the wait for the mutex. Proclaiming `value` afterwards has its own timeout of 2 s.
+    /// The limit covers the wait for the mutex. Proclaiming `value` afterwards has the operation timeout.
     pub async fn try_campaign_for(
         &self,
         value: impl Into<String> + Send,
@@ -171,7 +171,7 @@ impl Election {
                 Either::Second(()) => {}
             }
         };
-        let deadline = deadline.max(self.clock().now().after(OPERATION_LIMIT));
+        let deadline = deadline.max(self.clock().now().after(records.timeout));
         match self.begin(&guard, records, value).await {
             Ok(term) => Ok(Some(Leadership::new(guard, term, self))),
             Err(error) => {

@@ -113,6 +113,12 @@ impl Lock {
         self.with_options(|options| options.without_token = true)
     }
 
+    /// Returns the time limit for reading or writing a record of this lock. It doesn't depend on the lease.
+    pub(super) fn record_timeout(&self) -> Duration {
+        let setting = self.options.operation_timeout.unwrap_or_else(|| self.engine.operation_timeout());
+        crate::backend::operation_timeout(Some(setting), None)
+    }
+
     pub(super) fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }

@@ -2,12 +2,13 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Lock;
-use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion, operation_limit};
+use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 use crate::clock::{Sleep, Time};
-use crate::engine::Engine;
 use crate::engine::select::within;
+use crate::engine::{Call, CallKind, Engine};
 use crate::{Error, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.
@@ -15,12 +16,13 @@ use crate::{Error, Primitive, Result};
 pub(super) struct Records {
     pub(super) engine: Arc<Engine>,
     pub(super) key: Arc<RecordKey>,
+    pub(super) timeout: Duration,
 }
 
 impl Records {
     pub(super) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
         let (engine, name) = (mutex.engine().clone(), mutex.target()?.name.clone());
-        let records = Self { engine, key: Arc::new(RecordKey { name, kind }) };
+        let records = Self { engine, key: Arc::new(RecordKey { name, kind }), timeout: mutex.record_timeout() };
         record_store(&records.engine).map_err(|error| records.add_context(error))?;
         Ok(records)
     }
@@ -56,7 +58,7 @@ impl Records {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        call_with_timeout(&self.engine, request).await.map_err(|error| self.add_context(error))
+        call_with_timeout(&self.engine, self.timeout, request).await.map_err(|error| self.add_context(error))
     }
 
     pub(super) fn add_context(&self, error: Error) -> Error {
@@ -81,7 +83,7 @@ fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
 pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
     let (engine, target) = (mutex.engine().clone(), mutex.target()?.clone());
     let inspect = async move { engine.backend.inspect(&target).await };
-    let mut holders = call_with_timeout(mutex.engine(), inspect).await?.holders;
+    let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), inspect).await?.holders;
     holders.retain(|holder| holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str()));
     Ok(holders)
 }
@@ -89,17 +91,16 @@ pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
 /// Connects if necessary, then runs `request` with the operation timeout.
 async fn call_with_timeout<T: Send + 'static>(
     engine: &Arc<Engine>,
+    timeout: Duration,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let (backend, clock) = (engine.backend.clone(), engine.clock.clone());
+    let (backend, pace) = (engine.backend.clone(), engine.pace.clone());
     let timed_request = async move {
         if let Some(ready) = backend.ready() {
             ready.await?;
         }
-        let limit = operation_limit(None);
-        within(&clock, limit, request)
-            .await
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
+        let call = Call::new(&pace, CallKind::Limited, timeout);
+        call.answer(request).await.inspect(|_| call.measure())
     };
     engine.call_backend(timed_request).await
 }

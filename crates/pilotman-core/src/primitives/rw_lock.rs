@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use super::guard::{Guard, HoldState, Release};
 use super::lock::Lock;
-use crate::backend::operation_limit;
 use crate::clock::Sleep;
-use crate::engine::select::{Either, either, within};
-use crate::engine::{Engine, GRACE, Hold, Wait};
+use crate::engine::select::{Either, either};
+use crate::engine::{Call, CallKind, Engine, GRACE, Hold, Wait};
 use crate::{Error, ErrorKind, LockOptions, Name, Primitive, Result};
 
 /// A reader-writer lock: many readers or one writer. A waiting writer keeps new readers out.
@@ -318,15 +317,11 @@ impl UpgradeableGuard {
 /// Tries once to upgrade a hold, within both the operation timeout and `limit`.
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
-    let (clock, backend, holding) = (engine.clock.clone(), engine.backend.clone(), hold.holding().clone());
-    let operation_timeout = operation_limit(hold.lock_queue().spec.lease);
-    let limit = limit.map_or(operation_timeout, |limit| limit.min(operation_timeout));
-    let attempt = async move {
-        within(&clock, limit, backend.try_upgrade(&holding))
-            .await
-            .unwrap_or_else(|| Err(Error::unavailable(format!("the backend gave no answer within {limit:?}"))))
-    };
-    engine.on_io(attempt).await
+    let (backend, holding) = (engine.backend.clone(), hold.holding().clone());
+    let limit = limit.unwrap_or(Duration::MAX);
+    let timeout = hold.lock_queue().spec.operation_timeout().min(limit);
+    let call = Call::ending_by(&engine.pace, CallKind::Limited, timeout, engine.clock.now().after(limit));
+    engine.on_io(async move { call.answer(backend.try_upgrade(&holding)).await }).await
 }
 
 fn hold_error(hold: &Hold, error: Error) -> Error {

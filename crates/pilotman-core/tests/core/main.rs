@@ -1,5 +1,6 @@
 //! Integration tests of the engine, on the memory backend and on scripted backends.
 
+mod budget;
 #[path = "../common/mod.rs"]
 mod common;
 mod election;

@@ -4,6 +4,20 @@ use std::time::Duration;
 
 use pilotman::{ErrorKind, LockProvider, Locks};
 
+#[test]
+fn every_backend_takes_an_operation_timeout() {
+    let (ten, twenty) = (Duration::from_secs(10), Duration::from_secs(20));
+    for backend in pilotman::backends().iter().filter(|backend| backend.capabilities.is_some()) {
+        let separator = if backend.example_url.contains('?') { '&' } else { '?' };
+        let url = format!("{}{separator}operation-timeout=10s", backend.example_url);
+        assert_eq!(backend.url_format.unwrap().open(&url).unwrap().1.operation_timeout, Some(ten), "{url}");
+    }
+    let builder = || Locks::builder().use_url("memory://?operation-timeout=10s");
+    assert_eq!(builder().build().unwrap().default_options().operation_timeout, Some(ten));
+    assert_eq!(builder().operation_timeout(twenty).build().unwrap().default_options().operation_timeout, Some(twenty));
+    assert_eq!(builder().operation_timeout(Duration::ZERO).build().unwrap_err().kind(), ErrorKind::Misconfigured);
+}
+
 #[tokio::test]
 async fn url_selects_the_backend() {
     let locks = Locks::connect("memory://").await.unwrap();
@@ -69,13 +83,14 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         ("memory://?lease=1s&lease=2s", "the option 'lease' is given twice"),
         (
             "memory://?s3cret=1",
-            "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval, retry",
+            "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval,",
         ),
         (
             "memory://?leese=1s",
-            "the option 'leese' is unknown; the options are hold-at-most, lease, max-poll-interval, retry",
+            "the option 'leese' is unknown; the options are hold-at-most, lease, max-poll-interval,",
         ),
         ("memory://user:s3cret@x", "a memory:// URL can have only a name"),
+        ("memory://?operation-timeout=0", "the option 'operation-timeout' must be a duration above zero"),
         ("memory://?lease=1us", "a lease of 1µs is outside"),
         #[cfg(feature = "file")]
         ("file://s3cret/path", "write three slashes"),

@@ -1,0 +1,57 @@
+//! Sends renewals, releases and abandons in batches of the size that the backend asks for.
+
+use std::time::Duration;
+
+use super::Engine;
+use super::budget::{Call, CallKind, no_answer};
+use crate::backend::BoxFuture;
+use crate::{Error, Result};
+
+/// The default of [`Capabilities::batch_size`](crate::Capabilities::batch_size).
+pub(super) const DEFAULT_BATCH_SIZE: usize = 1000;
+
+/// Jobs that go to the backend one batch after the other. Each batch has its own timeout.
+pub(super) struct Batches<'a, J> {
+    engine: &'a Engine,
+    kind: CallKind,
+    timeout: Duration,
+    jobs: std::vec::IntoIter<J>,
+    /// The error of a batch that found the backend down. Later batches fail with it, so that timeouts don't add up.
+    outage: Option<Error>,
+}
+
+impl<'a, J> Batches<'a, J> {
+    pub(super) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, jobs: Vec<J>) -> Self {
+        Self { engine, kind, timeout, jobs: jobs.into_iter(), outage: None }
+    }
+
+    pub(super) fn next_batch(&mut self) -> Option<Vec<J>> {
+        let size = self.engine.capabilities.batch_size.unwrap_or(DEFAULT_BATCH_SIZE).max(1);
+        Some(self.jobs.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
+    }
+
+    /// Sends a batch of `count` jobs, and returns a result for each. `is_from_server` says whether an answer took a
+    /// round trip.
+    pub(super) async fn send<'b, T>(
+        &mut self,
+        count: usize,
+        is_from_server: fn(&T) -> bool,
+        request: impl FnOnce() -> BoxFuture<'b, Vec<Result<T>>>,
+    ) -> Vec<Result<T>> {
+        let call = Call::new(&self.engine.pace, self.kind, self.timeout);
+        let mut answers = match self.outage {
+            Some(_) => Vec::new(),
+            None => call.run(call.enter(request)).await.unwrap_or_default(),
+        };
+        answers.resize_with(count, || Err(self.outage.clone().unwrap_or_else(|| no_answer(self.timeout))));
+        if answers.iter().all(|answer| answer.as_ref().is_err_and(Error::is_outage)) {
+            self.outage = answers.first().and_then(|answer| answer.as_ref().err().cloned());
+        } else {
+            call.restart();
+        }
+        if answers.iter().flatten().any(is_from_server) {
+            call.measure();
+        }
+        answers
+    }
+}

@@ -1,0 +1,255 @@
+//! The time limit of a call to the backend. It applies to one request, and starts again with each answer.
+
+use std::cell::Cell;
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::select::{until, within};
+use crate::clock::{Clock, Time};
+use crate::{Error, Result};
+
+/// A call ends after this many timeouts even if answers keep arriving, so that a backend can't retry forever.
+const MAX_TIMEOUTS: u32 = 16;
+/// A cleanup counts as stuck only after this many round trips without an answer.
+const SILENT_ROUND_TRIPS: u32 = 4;
+
+thread_local! {
+    static CURRENT: Cell<Option<Arc<Call>>> = const { Cell::new(None) };
+}
+
+/// The time limit of the engine's call that is being polled.
+///
+/// The engine drops a call that gets no answer within the [operation timeout](crate::LockOptions::operation_timeout).
+/// A backend whose calls send one request needs nothing more. If a call sends a chain or a batch of requests, use the
+/// budget to give each of them a whole timeout. No call lasts longer than 16 timeouts.
+///
+/// ```
+/// # use pilotman_core::{Result, backend::Budget};
+/// # async fn read() -> Result<u64> { Ok(1) }
+/// # async fn write(_: u64) -> Result<()> { Ok(()) }
+/// async fn increment() -> Result<()> {
+///     let budget = Budget::current();
+///     let value = budget.request(read()).await?;
+///     budget.request(write(value + 1)).await
+/// }
+/// # pollster::block_on(increment()).unwrap();
+/// ```
+#[derive(Clone)]
+pub struct Budget(Option<Arc<Call>>);
+
+impl Budget {
+    /// Returns the budget of the call that is being polled. Clones can move to other tasks. Outside a call, the budget
+    /// has no limit.
+    pub fn current() -> Self {
+        let call = replace_current(None);
+        replace_current(call.clone());
+        Self(call)
+    }
+
+    /// Makes this the current budget of `work`, which is to run in another task.
+    pub async fn scope<F: Future>(self, work: F) -> F::Output {
+        match &self.0 {
+            Some(call) => call.scope(work).await,
+            None => work.await,
+        }
+    }
+
+    /// Reports an answer of the server. The timeout starts again.
+    pub fn restart(&self) {
+        if let Some(call) = &self.0 {
+            call.restart();
+        }
+    }
+
+    /// Like [`Self::restart`], for a request that went out at `sent`. Also measures the
+    /// [round trip](crate::Locks::round_trip).
+    pub fn answered(&self, sent: Time) {
+        if let Some(call) = &self.0 {
+            call.shortest.fetch_min(call.restart().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+        }
+    }
+
+    /// Runs one request, and reports its answer.
+    ///
+    /// # Errors
+    ///
+    /// The request's error, or `Unavailable` if the call gets no answer within the timeout. The engine then waits for
+    /// the call to return, so the answers to the other requests of a batch count. In a call without a time limit, such
+    /// as a wait or an inspection, the timeout counts from the start of the request.
+    pub async fn request<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let Some(call) = &self.0 else { return request.await };
+        call.has_requests.store(true, Ordering::Relaxed);
+        let sent = call.pace.clock.now();
+        let deadline = || if call.kind == CallKind::Unlimited { sent.after(call.timeout) } else { call.deadline() };
+        let answer = if sent < deadline() { until(&call.pace.clock, deadline, request).await } else { None };
+        let answer = answer.unwrap_or_else(|| Err(no_answer(call.timeout)));
+        if !answer.as_ref().is_err_and(Error::is_outage) {
+            self.answered(sent);
+        }
+        answer
+    }
+}
+
+impl fmt::Debug for Budget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Budget").field("timeout", &self.0.as_ref().map(|call| call.timeout)).finish()
+    }
+}
+
+/// Returns the error for a request that timed out.
+pub(crate) fn no_answer(limit: Duration) -> Error {
+    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
+        .with_advice("check that it is running and reachable; if it is only slow, raise operation-timeout")
+}
+
+/// Guards can be released while a thread's local values are being destroyed. Those calls have no current budget.
+fn replace_current(call: Option<Arc<Call>>) -> Option<Arc<Call>> {
+    CURRENT.try_with(|current| current.replace(call)).ok().flatten()
+}
+
+/// What the calls of one engine have shown about the backend's speed.
+pub(crate) struct Pace {
+    clock: Arc<dyn Clock>,
+    /// In nanoseconds. Zero until the first measurement.
+    round_trip: AtomicU64,
+    /// The [`Time`] of the last answer to a cleanup.
+    last_cleanup: AtomicU64,
+}
+
+impl Pace {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { clock, round_trip: AtomicU64::new(0), last_cleanup: AtomicU64::new(0) })
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        Duration::from_nanos(self.round_trip.load(Ordering::Relaxed))
+    }
+
+    /// Runs `work` for as long as cleanups get answers. Returns `None` after a silence of `patience`, or of a few round
+    /// trips if that is longer.
+    pub(super) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
+        let began = self.clock.now();
+        let last_answer = || began.max(Time::from_nanos(self.last_cleanup.load(Ordering::Relaxed)));
+        until(&self.clock, || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS)), work).await
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CallKind {
+    Limited,
+    /// A limited call that `close` waits for.
+    Cleanup,
+    /// Only its single requests have a time limit.
+    Unlimited,
+}
+
+/// The engine's side of a [`Budget`].
+pub(crate) struct Call {
+    pace: Arc<Pace>,
+    kind: CallKind,
+    pub(super) timeout: Duration,
+    began: Time,
+    /// No answer extends the call beyond this time.
+    ends: Time,
+    /// The [`Time`] from which the timeout counts.
+    restarted: AtomicU64,
+    /// The shortest round trip that the backend has reported, in nanoseconds.
+    shortest: AtomicU64,
+    /// Whether the backend uses [`Budget::request`], and so ends the call by itself.
+    has_requests: AtomicBool,
+    is_measured: AtomicBool,
+}
+
+impl Call {
+    pub(crate) fn new(pace: &Arc<Pace>, kind: CallKind, timeout: Duration) -> Arc<Self> {
+        Self::ending_by(pace, kind, timeout, Time::NEVER)
+    }
+
+    pub(crate) fn ending_by(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, ends: Time) -> Arc<Self> {
+        let began = pace.clock.now();
+        Arc::new(Self {
+            pace: pace.clone(),
+            kind,
+            timeout,
+            began,
+            ends: ends.min(began.after(timeout.saturating_mul(MAX_TIMEOUTS))),
+            restarted: AtomicU64::new(began.as_nanos()),
+            shortest: AtomicU64::new(u64::MAX),
+            has_requests: AtomicBool::new(false),
+            is_measured: AtomicBool::new(false),
+        })
+    }
+
+    /// Starts the timeout again, and returns the current time.
+    pub(super) fn restart(&self) -> Time {
+        let now = self.pace.clock.now();
+        self.restarted.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        if self.kind == CallKind::Cleanup {
+            self.pace.last_cleanup.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        }
+        now
+    }
+
+    fn deadline(&self) -> Time {
+        Time::from_nanos(self.restarted.load(Ordering::Relaxed)).after(self.timeout).min(self.ends)
+    }
+
+    /// Returns the time that a backend gets to return its answers, after its own requests have timed out.
+    fn grace(&self) -> Duration {
+        if self.has_requests.load(Ordering::Relaxed) { self.timeout / 16 } else { Duration::ZERO }
+    }
+
+    /// Returns when to drop a call that doesn't use [`Self::run`].
+    pub(super) fn expiry(&self) -> Time {
+        self.deadline().after(self.grace()).min(self.ends)
+    }
+
+    /// Updates the engine's round trip. Call it when the server has answered; only the first time counts.
+    pub(crate) fn measure(&self) {
+        if self.is_measured.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let elapsed = self.pace.clock.now().since(self.began).min(self.timeout);
+        let sample = Time::ZERO.after(elapsed).as_nanos().min(self.shortest.load(Ordering::Relaxed));
+        // A sample may include several requests or a stall, so the estimate falls at once but rises slowly.
+        let known = self.pace.round_trip.load(Ordering::Relaxed);
+        let estimate = if known == 0 || sample <= known { sample } else { known + (sample - known) / 4 };
+        self.pace.round_trip.store(estimate, Ordering::Relaxed);
+    }
+
+    /// Runs `work` with this call as the current budget.
+    pub(super) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        struct Restore(Option<Arc<Call>>);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                replace_current(self.0.take());
+            }
+        }
+        let _restore = Restore(replace_current(Some(self.clone())));
+        work()
+    }
+
+    /// Polls `work` with this call as the current budget.
+    pub(super) async fn scope<F: Future>(self: &Arc<Self>, work: F) -> F::Output {
+        let mut work = pin!(work);
+        poll_fn(|cx| self.enter(|| work.as_mut().poll(cx))).await
+    }
+
+    /// Runs `work` until the budget is used up.
+    pub(super) async fn run<F: Future>(self: &Arc<Self>, work: F) -> Option<F::Output> {
+        let mut work = pin!(self.scope(work));
+        match until(&self.pace.clock, || self.deadline(), work.as_mut()).await {
+            None if !self.grace().is_zero() => within(&self.pace.clock, self.grace(), work).await,
+            done => done,
+        }
+    }
+
+    /// Like [`Self::run`], but a timeout is an error.
+    pub(crate) async fn answer<T>(self: &Arc<Self>, work: impl Future<Output = Result<T>>) -> Result<T> {
+        self.run(work).await.unwrap_or_else(|| Err(no_answer(self.timeout)))
+    }
+}

@@ -1,0 +1,88 @@
+//! Closes an engine: ends the waits, finishes the releases, and then closes the backend.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::budget::{Call, CallKind};
+use super::{Engine, closed_during_wait};
+
+impl Engine {
+    /// Implements [`Locks::close`](crate::Locks::close).
+    pub(crate) async fn close(self: &Arc<Self>) {
+        self.close_with(self.operation_timeout()).await;
+    }
+
+    /// Implements [`Locks::close_and_report`](crate::Locks::close_and_report).
+    pub(crate) async fn close_and_report(self: &Arc<Self>, patience: Duration) -> Vec<String> {
+        if self.is_forked() {
+            return Vec::new();
+        }
+        let closed = self.close_with(patience.max(self.operation_timeout()));
+        if self.pace.while_cleaning_up(patience, closed).await.is_none() {
+            self.give_up();
+        }
+        self.unconfirmed.names(self.clock.now())
+    }
+
+    async fn close_with(self: &Arc<Self>, patience: Duration) {
+        if self.is_forked() {
+            return;
+        }
+        if !self.closed.swap(true, Ordering::AcqRel) {
+            for lock_queue in self.registry.in_use_sorted() {
+                lock_queue.fail_all_waiters(&closed_during_wait());
+            }
+            self.request_deadlines.expire_all();
+        }
+        let engine = self.clone();
+        match self.call_backend(async move { Ok(engine.drain(patience).await) }).await {
+            Ok(0) => {}
+            Ok(pending) => tracing::warn!(
+                lock.backend = self.kind,
+                pending,
+                "closed before all locks were released; the rest will end with their leases or sessions"
+            ),
+            Err(error) => {
+                tracing::warn!(%error, lock.backend = self.kind, "closed without waiting for pending releases");
+            }
+        }
+    }
+
+    /// Waits for pending work, then closes the backend. If holds remain, the backend is closed when the last of them
+    /// ends. Each phase ends after a silence of `patience`. Returns the number of operations that didn't finish.
+    async fn drain(&self, patience: Duration) -> usize {
+        let idle = self.pace.while_cleaning_up(patience, self.releaser.idle()).await;
+        let unfinished = if idle.is_some() { 0 } else { self.releaser.pending() };
+        if idle.is_none() {
+            self.give_up();
+        }
+        if !self.has_holds() {
+            let close = || async {
+                Call::new(&self.pace, CallKind::Cleanup, patience).run(self.backend.close()).await;
+                self.give_up();
+            };
+            self.backend_closed.get_or_init(close).await;
+        }
+        unfinished
+    }
+
+    /// Returns whether any lock has a hold, a reservation, or a release that is not finished.
+    fn has_holds(&self) -> bool {
+        // Check the releases first: searching the registry after each of many releases would take quadratic time.
+        self.releaser.running.load(Ordering::Acquire) > 0
+            || self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().hold_count() > 0)
+    }
+
+    /// Closes the backend if `close` has been called and no hold remains. Attempts that are being abandoned finish
+    /// first, because they need the connection.
+    pub(super) fn close_backend_if_unused(self: &Arc<Self>) {
+        if self.is_closed() && !self.backend_closed.initialized() && !self.has_holds() {
+            let engine = self.clone();
+            // With the runtime gone there are no connections left to close.
+            let _ = self.spawn(async move {
+                engine.drain(engine.operation_timeout()).await;
+            });
+        }
+    }
+}
