@@ -31,7 +31,9 @@ pub(super) enum Role<'a> {
     Command,
     Conformance,
     Testkit,
-    /// Models, benchmarks, examples and `xtask`: nothing depends on them.
+    /// `pilotman-simulator`, whose checkers the fault runs use.
+    Simulator,
+    /// Models, benchmarks, fault runs, examples and `xtask`: nothing depends on them.
     Tool,
 }
 
@@ -51,7 +53,8 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "testkit" => Role::Testkit,
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
-            "bench" | "models" | "simulator" => Role::Tool,
+            "simulator" => Role::Simulator,
+            "bench" | "faults" | "models" => Role::Tool,
             backend => Role::Backend(backend),
         },
     })
@@ -60,7 +63,9 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
 /// Returns whether a crate in the layer `from` is allowed to depend on a crate in `to`.
 /// `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
-    use Role::{Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Store, Testkit, Tool};
+    use Role::{
+        Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Simulator, Store, Testkit, Tool,
+    };
     let always_allowed = match from {
         Core => false,
         // Stand-in servers build on the test kit.
@@ -74,7 +79,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Facade => matches!(to, Core | Session | Store | Backend(_)),
         Adapter => matches!(to, Core | Session | Store),
         Command => to == Facade,
-        Tool => to != Tool,
+        Simulator | Tool => to != Tool,
     };
     let allowed_in_tests = match to {
         Conformance | Testkit => true,
