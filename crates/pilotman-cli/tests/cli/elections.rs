@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::process::Child;
 use std::thread::sleep;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
@@ -147,10 +147,8 @@ fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// Applies each fault to the leader once. Then applies random faults until the test has run for the number of seconds
-/// in the environment variable `PILOTMAN_FAULTS_SECONDS`.
+/// Applies each fault to the leader once.
 fn run(backend: &Backend, mut seed: u64) {
-    let seconds = std::env::var("PILOTMAN_FAULTS_SECONDS").map_or(0, |seconds| seconds.parse().unwrap());
     let (scratch, name) = (Scratch::new(), format!("election-{}-{seed}", std::process::id()));
     let mut random = |bound: usize| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -162,39 +160,35 @@ fn run(backend: &Backend, mut seed: u64) {
     };
     let mut candidates: Vec<_> = (0..3).map(candidate).collect();
     let mut observer = Client::start(&scratch, backend, &["elect", "--observe", "--json", &name], "observed");
-    let (start, stalls, has_lease) = (Instant::now(), Stalls::watch(), !backend.failover.is_zero());
+    let (stalls, has_lease) = (Stalls::watch(), !backend.failover.is_zero());
     let reaction_limit = || REACTION_TIME + 4 * stalls.longest();
     let (mut thaws, mut newest_token, mut slowest) = (Vec::new(), 0, Duration::ZERO);
 
-    for round in (0..).take_while(|round| *round < FAULTS.len() || start.elapsed().as_secs() < seconds) {
+    for (round, fault) in FAULTS.into_iter().enumerate() {
         let earliest_fault_time = now() + Duration::from_millis(200 + random(1_000) as u64);
         let leader =
             Step::wait_for(&scratch, "a term", |step| step.time > earliest_fault_time && step.token >= newest_token);
         candidates.iter_mut().for_each(|candidate| candidate.assert_running(&scratch));
-        let fault = FAULTS.get(round).copied().unwrap_or_else(|| FAULTS[random(FAULTS.len())]);
-        let ends_term = round < FAULTS.len() || random(2) == 0;
-        let victim = if ends_term { leader.candidate } else { random(candidates.len()) };
+        let victim = leader.candidate;
         if round % 2 == 1 {
             observer.inject([Fault::Freeze, Fault::Partition, Fault::Reset][random(3)]);
         }
         candidates[victim].inject(fault);
-        if ends_term {
-            if !has_lease && matches!(fault, Fault::Freeze | Fault::Partition) {
-                // The connection stays open. End the session, as the server does when it notices a lost machine.
-                let output = scratch.run(&["--backend", &backend.url, "release", "--force", "--yes", &name]);
-                assert!([0, 75].contains(&code(&output)), "{output:?}");
-            }
-            let (since, what) = (now(), format!("round {round}: the next term after {fault:?}"));
-            let next = Step::wait_for(&scratch, &what, |step| step.token > leader.token);
-            let took = next.time.saturating_sub(since);
-            assert!(took <= backend.failover + RESTART_DELAY + reaction_limit(), "{what} took {took:?}");
-            (newest_token, slowest) = (next.token, slowest.max(took));
-            if !has_lease && fault == Fault::Partition {
-                // The old leader must stop without hearing from the server.
-                sleep(LOSS_DETECTION_TIME + 2 * reaction_limit());
-            }
+        if !has_lease && matches!(fault, Fault::Freeze | Fault::Partition) {
+            // The connection stays open. End the session, as the server does when it notices a lost machine.
+            let output = scratch.run(&["--backend", &backend.url, "release", "--force", "--yes", &name]);
+            assert!([0, 75].contains(&code(&output)), "{output:?}");
         }
-        sleep(Duration::from_millis(random(if ends_term { 500 } else { 4_000 }) as u64));
+        let (since, what) = (now(), format!("round {round}: the next term after {fault:?}"));
+        let next = Step::wait_for(&scratch, &what, |step| step.token > leader.token);
+        let took = next.time.saturating_sub(since);
+        assert!(took <= backend.failover + RESTART_DELAY + reaction_limit(), "{what} took {took:?}");
+        (newest_token, slowest) = (next.token, slowest.max(took));
+        if !has_lease && fault == Fault::Partition {
+            // The old leader must stop without hearing from the server.
+            sleep(LOSS_DETECTION_TIME + 2 * reaction_limit());
+        }
+        sleep(Duration::from_millis(random(500) as u64));
         match fault {
             Fault::Crash | Fault::KillWrapper => candidates[victim] = candidate(victim),
             Fault::Freeze => thaws.push((victim, now())),

@@ -1,7 +1,5 @@
 //! Kills processes while they hold, wait, acquire and release. Checks that no two holders overlap, no waiter hangs, and
 //! no permit is lost.
-//!
-//! By default, the tests are short. `cargo xtask faults os` runs them with more kills.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,17 +13,13 @@ use pilotman_os::{OsBackend, OsOptions};
 
 /// A limit for steps that take a millisecond on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Wine starts processes slowly.
+const KILLS: u32 = if cfg!(windows) { 25 } else { 120 };
 const WORKERS: usize = 4;
 // The environment variables that a worker process receives.
 const WORKER_NUMBER: &str = "PILOTMAN_OS_TEST_ROLE";
 const DIRECTORY: &str = "PILOTMAN_OS_TEST_DIRECTORY";
 const RUN: &str = "PILOTMAN_OS_TEST_LIFE";
-
-fn kill_count() -> u32 {
-    // Wine starts processes slowly.
-    let default_count = if cfg!(windows) { 25 } else { 120 };
-    std::env::var("PILOTMAN_FAULTS_KILLS").map_or(default_count, |count| count.parse().expect("a number of kills"))
-}
 
 fn locks(directory: &Path) -> Locks {
     #[cfg(target_os = "linux")]
@@ -228,7 +222,7 @@ fn kill_at_random(test: &str, directory: &Path) {
     let mut workers: Vec<_> = (0..WORKERS).map(|number| Worker::start(test, directory, number)).collect();
     let turns = || (0..WORKERS).map(|worker| board.get(TURNS + worker)).sum::<u64>();
     let mut longest = Duration::ZERO;
-    for round in 0..kill_count() {
+    for round in 0..KILLS {
         std::thread::sleep(Duration::from_micros(1000 + random.below(4000)));
         let victim = random.below(WORKERS as u64) as usize;
         workers[victim].kill(&board);
@@ -244,7 +238,7 @@ fn kill_at_random(test: &str, directory: &Path) {
     for worker in &mut workers {
         worker.kill(&board);
     }
-    println!("{test}: {} kills, {} turns, two turns after a kill within {longest:?}", kill_count(), turns());
+    println!("{test}: {KILLS} kills, {} turns, two turns after a kill within {longest:?}", turns());
 }
 
 #[test]
