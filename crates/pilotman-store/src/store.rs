@@ -31,6 +31,22 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`changed`](Self::changed).
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(20), Duration::from_secs(1)));
 
+    /// How long a process that keeps a lock busy leaves it free now and then, so that another can get a write in. It
+    /// should cover four round trips.
+    const TURN: Duration = Duration::from_millis(50);
+
+    /// The lease of a lock whose options set none.
+    const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+    /// Whether the store implements [`delete`](Self::delete).
+    const DELETES: bool = false;
+
+    /// Whether [`key`](Self::key) accepts a key as a [physical name](Name::physical).
+    const PHYSICAL_NAMES: bool = false;
+
+    /// Whether requests [need the program's runtime](pilotman_core::Capabilities::needs_runtime).
+    const NEEDS_RUNTIME: bool = false;
+
     /// One sentence on anything that has not been verified against a real server.
     const UNVERIFIED: Option<&'static str> = None;
 
@@ -72,8 +88,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         async { Err(Error::unsupported("this store has no conditional delete")) }
     }
 
-    /// Whether the store implements [`delete`](Self::delete).
-    const DELETES: bool = false;
+    /// Returns how many requests may run at once. Others wait their turn before their time limit starts.
+    fn max_requests(&self) -> usize {
+        64
+    }
+
+    /// Returns a text that is equal for two stores exactly if they hold the same keys, such as the endpoint and the
+    /// bucket. It must contain no secret. Nested calls of the command use it to recognize their locks.
+    fn identity(&self) -> Option<String> {
+        None
+    }
 
     /// Receives the clock and the program's labels, once, before any other call.
     fn start(&self, environment: &Environment) {

@@ -1,0 +1,205 @@
+//! The backend that the engine uses.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pilotman_core::backend::{
+    Attempt, AttemptId, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover,
+    Outcome, Prepared, RecordStore, Released, Renewal,
+};
+use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
+
+use crate::lock::Lock;
+use crate::requests::Requests;
+use crate::{Family, Store, locked};
+
+const SHORTEST_LEASE: Duration = Duration::from_secs(1);
+const LONGEST_LEASE: Duration = Duration::from_secs(24 * 3600);
+/// How many locks that are no longer in use keep their last state, which saves their next acquire a read.
+const REMEMBERED_LOCKS: usize = 4096;
+/// A longer name is not stored, so listings show only its key.
+const MAX_STORED_NAME: usize = 4096;
+
+/// Mutexes, reader-writer locks, semaphores, elections and jobs on a [`Store`].
+pub struct StoreBackend<S: Store> {
+    pub(crate) requests: Arc<Requests<S>>,
+    locks: Mutex<KnownLocks<S>>,
+}
+
+struct KnownLocks<S: Store> {
+    by_key: BTreeMap<String, Arc<Lock<S>>>,
+    /// The number at which those that are not in use are forgotten.
+    limit: usize,
+}
+
+impl<S: Store> StoreBackend<S> {
+    /// Creates the backend. It makes no request before its first use.
+    pub fn new(store: S) -> Self {
+        let locks = Mutex::new(KnownLocks { by_key: BTreeMap::new(), limit: REMEMBERED_LOCKS });
+        Self { requests: Arc::new(Requests::new(store)), locks }
+    }
+
+    /// Returns the store.
+    pub fn store(&self) -> &S {
+        &self.requests.store
+    }
+
+    pub(crate) fn lock_of(&self, target: &Target) -> Result<Arc<Lock<S>>> {
+        self.lock(&target.name, family(target))
+    }
+
+    pub(crate) fn lock(&self, name: &Name, family: Family) -> Result<Arc<Lock<S>>> {
+        let key = self.requests.store.key(name, family)?;
+        let mut locks = locked(&self.locks);
+        if locks.by_key.len() >= locks.limit {
+            locks.by_key.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.limit = locks.by_key.len() * 2 + REMEMBERED_LOCKS;
+        }
+        let lock = locks.by_key.entry(key).or_insert_with_key(|key| {
+            let is_stored = !name.is_physical() && name.as_str().len() <= MAX_STORED_NAME;
+            Arc::new(Lock::new(self.requests.clone(), key.clone(), is_stored.then(|| name.as_str().to_owned())))
+        });
+        Ok(lock.clone())
+    }
+}
+
+fn family(target: &Target) -> Family {
+    match target.primitive {
+        Primitive::Mutex => Family::Mutex,
+        Primitive::Permit(_) => Family::Semaphore,
+        _ => Family::RwLock,
+    }
+}
+
+/// Runs `change` once for each lock, with the ids of its attempts. Returns one result for each attempt.
+fn for_each_lock<'a, S: Store, T: Send + 'a>(
+    attempts: impl Iterator<Item = &'a Attempt>,
+    change: impl Fn(&'a Lock<S>, Vec<AttemptId>) -> BoxFuture<'a, Result<Vec<T>>>,
+) -> BoxFuture<'a, Vec<Result<T>>> {
+    let mut groups: BTreeMap<&str, Vec<(usize, &Attempt)>> = BTreeMap::new();
+    for (index, attempt) in attempts.enumerate() {
+        groups.entry(&attempt.spec.prepared::<Lock<S>>().key).or_default().push((index, attempt));
+    }
+    let run = |group: Vec<(usize, &'a Attempt)>| {
+        let spec = &group[0].1.spec;
+        let changed = change(spec.prepared(), group.iter().map(|(_, one)| one.id).collect());
+        async move {
+            let results: Vec<_> = match changed.await {
+                Ok(results) => results.into_iter().map(Ok).collect(),
+                Err(error) => group.iter().map(|_| Err(error.clone())).collect(),
+            };
+            group.into_iter().map(|(index, _)| index).zip(results).collect::<Vec<_>>()
+        }
+    };
+    let all = join_all(groups.into_values().map(run).collect::<Vec<_>>());
+    Box::pin(async move { all.await.into_iter().flatten().collect::<BTreeMap<_, _>>().into_values().collect() })
+}
+
+impl<S: Store> fmt::Debug for StoreBackend<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StoreBackend").field(self.store()).finish()
+    }
+}
+
+impl<S: Store> Backend for StoreBackend<S> {
+    fn kind(&self) -> &'static str {
+        S::KIND
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut can = Capabilities::default();
+        (can.mutex, can.rw_lock, can.semaphore, can.writer_preference) = (true, true, true, true);
+        (can.loss, can.cross_process, can.records) = (true, true, true);
+        (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, S::DELETES);
+        can.fencing = Fencing::Always;
+        can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
+        can.waiting = Waiting::Queue;
+        can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
+        let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
+        can.frees_dead_holder_within = S::DEFAULT_LEASE / 8 + S::CLOCK_RESOLUTION * 2 + longest_pause;
+        (can.physical_names, can.needs_runtime, can.unverified) = (S::PHYSICAL_NAMES, S::NEEDS_RUNTIME, S::UNVERIFIED);
+        can
+    }
+
+    fn start(&self, environment: Environment) {
+        self.requests.start(environment);
+    }
+
+    fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
+        Ok(self.lock_of(target)?)
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        self.requests.store.key(&target.name, family(target))
+    }
+
+    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.requests.is_ready() { None } else { Some(Box::pin(self.requests.ready())) }
+    }
+
+    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(attempt.spec.prepared::<Lock<S>>().try_acquire(attempt))
+    }
+
+    fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
+        Box::pin(attempt.spec.prepared::<Lock<S>>().wait(attempt))
+    }
+
+    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        for_each_lock::<S, _>(attempts.iter(), |lock, ids| Box::pin(async move { lock.abandon(&ids).await }))
+    }
+
+    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
+        let attempts = holds.iter().map(|hold| &hold.attempt);
+        for_each_lock::<S, _>(attempts, |lock, ids| Box::pin(async move { lock.renew(&ids).await }))
+    }
+
+    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
+        let attempts = holds.iter().map(|hold| &hold.attempt);
+        for_each_lock::<S, _>(attempts, |lock, ids| Box::pin(async move { lock.release(&ids).await }))
+    }
+
+    fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
+        let Attempt { id, spec, .. } = &hold.attempt;
+        Box::pin(spec.prepared::<Lock<S>>().mint(*id))
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.requests.store.close())
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.reach())
+    }
+
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(self.inspect_lock(target))
+    }
+
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
+        Box::pin(self.list_locks())
+    }
+
+    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holds(target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holds(target, Some(holders)))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.prune_locks(older_than, is_dry_run))
+    }
+
+    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
+        Box::pin(self.findings())
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+}

@@ -1,0 +1,73 @@
+//! Renews and ends holds. All holds that a batch has on one lock share a write.
+
+use pilotman_core::backend::{AttemptId, Released, Renewal};
+use pilotman_core::{Error, LossReason, Result};
+
+use crate::lock::{Decision, Lock};
+use crate::{Store, locked};
+
+fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
+    if has_changed { Decision::Write(result) } else { Decision::Keep(result) }
+}
+
+impl<S: Store> Lock<S> {
+    /// Notes that the engine won't abandon these attempts.
+    fn settle(&self, ids: &[AttemptId]) {
+        let mut writers = locked(&self.writers);
+        for id in ids {
+            writers.remove(id);
+        }
+    }
+
+    pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
+        self.settle(ids);
+        let renewed = self.update(None, |draft| {
+            let mut renew = |id: &AttemptId| draft.record.hold(&id.to_string()).map(|hold| hold.renew(draft.nonce));
+            let renewed: Vec<_> = ids.iter().map(|id| renew(id).is_some()).collect();
+            write_if(renewed.contains(&true), renewed)
+        });
+        let renewal = |is_renewed| match is_renewed {
+            true => Renewal::Renewed { valid_from: None },
+            false => Renewal::Gone(LossReason::Gone),
+        };
+        Ok(renewed.await?.into_iter().map(renewal).collect())
+    }
+
+    pub(crate) async fn mint(&self, id: AttemptId) -> Result<u64> {
+        let token = self.update(None, |draft| {
+            let token = draft.record.next_token(draft.store_time);
+            let minted =
+                draft.record.hold(&id.to_string()).map(|hold| (hold.token, hold.since) = (token, draft.store_time));
+            write_if(minted.is_some(), minted.map(|()| token))
+        });
+        token.await?.ok_or_else(|| Error::lost(LossReason::Gone))
+    }
+
+    /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
+    pub(crate) async fn release(&self, ids: &[AttemptId]) -> Result<Vec<Released>> {
+        self.settle(ids);
+        let ids: Vec<_> = ids.iter().map(AttemptId::to_string).collect();
+        let were_held = self.update(None, |draft| {
+            let were_held: Vec<_> = ids.iter().map(|id| draft.record.hold(id).is_some()).collect();
+            write_if(ids.iter().filter(|id| draft.record.remove(id)).count() > 0, were_held)
+        });
+        // Claims and pauses of the protocol give others their turn.
+        let released =
+            |was_held| if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) };
+        Ok(were_held.await?.into_iter().map(released).collect())
+    }
+
+    /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails.
+    pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
+        if ids.iter().any(|id| locked(&self.writers).contains(id)) {
+            let abandoned = self.update(None, |draft| {
+                let removed = ids.iter().filter(|id| draft.record.remove(&id.to_string())).count();
+                tracing::trace!(key = self.key, removed, "abandoning attempts");
+                Decision::Write(())
+            });
+            abandoned.await?;
+            self.settle(ids);
+        }
+        Ok(vec![(); ids.len()])
+    }
+}

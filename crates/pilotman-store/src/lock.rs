@@ -1,0 +1,235 @@
+//! Changes the record of one lock: read it, decide, and write it if it is unchanged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use pilotman_core::backend::AttemptId;
+use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::{Error, Result};
+
+use crate::record::{MAX_BYTES, Record, Stamp};
+use crate::requests::{Requests, stamp};
+use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
+
+/// How many races in a row one change may lose.
+const MAX_RACES: u32 = 64;
+
+/// What this process knows about one lock.
+pub(crate) struct Lock<S: Store> {
+    pub(crate) requests: Arc<Requests<S>>,
+    pub(crate) key: String,
+    pub(crate) name: Option<String>,
+    /// The last state seen. It stays locked during a change, which puts this process's writes in order.
+    view: tokio::sync::Mutex<Option<View<S::Version>>>,
+    /// The attempts that have sent a write, and that the engine may still abandon.
+    pub(crate) writers: Mutex<BTreeSet<AttemptId>>,
+    /// The start and the end of this process's current run of writes without a pause.
+    busy: Mutex<(Time, Time)>,
+}
+
+/// One version of a record.
+pub(crate) struct View<V> {
+    pub(crate) record: Record,
+    /// `None` if the key doesn't exist.
+    pub(crate) version: Option<V>,
+    /// A time that the store's clock has reached.
+    pub(crate) store_time: Stamp,
+}
+
+/// A copy of the record for a change to work on.
+pub(crate) struct Draft<'a, V> {
+    pub(crate) record: Record,
+    pub(crate) version: Option<&'a V>,
+    /// The nonce that the write will have.
+    pub(crate) nonce: &'a str,
+    pub(crate) now: Time,
+    pub(crate) store_time: Stamp,
+}
+
+/// What a change has decided, with its result.
+pub(crate) enum Decision<T> {
+    Write(T),
+    /// There is nothing to write.
+    Keep(T),
+}
+
+impl<V> View<V> {
+    /// Parses what `key` holds. An entry expires when it has gone unrenewed for its lease, so one that `earlier` has too
+    /// keeps its time.
+    pub(crate) fn new<S: Store<Version = V>>(
+        requests: &Requests<S>,
+        key: &str,
+        object: Option<Object<V>>,
+        store_time: Stamp,
+        earlier: Option<&mut Self>,
+    ) -> Result<Self> {
+        let Some(object) = object else { return Ok(Self { record: Record::default(), version: None, store_time }) };
+        let mut record = Record::parse(key, &object.body, object.foreign.as_ref())?;
+        record.stamp(object.written.map(stamp), store_time);
+        let earlier = earlier.into_iter().flat_map(|view| view.record.entries());
+        let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry.expires)).collect();
+        for entry in record.entries() {
+            entry.expires = known.get(&(&*entry.id, &*entry.renewal)).copied().unwrap_or(Time::NEVER);
+        }
+        Ok(Self::watching(requests, record, object.version, store_time))
+    }
+
+    /// Starts the time of each entry that is seen for the first time.
+    fn watching<S: Store>(requests: &Requests<S>, mut record: Record, version: V, store_time: Stamp) -> Self {
+        let now = requests.now();
+        for entry in record.entries().filter(|entry| entry.expires == Time::NEVER) {
+            entry.expires = now.after(entry.lasts(store_time, S::CLOCK_RESOLUTION));
+        }
+        Self { record, version: Some(version), store_time }
+    }
+}
+
+impl<S: Store> Lock<S> {
+    pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
+        let (view, writers, busy) =
+            (tokio::sync::Mutex::new(None), Mutex::default(), Mutex::new((Time::ZERO, Time::ZERO)));
+        Self { requests, key, name, view, writers, busy }
+    }
+
+    /// Reads the record without waiting for this process's writes.
+    pub(crate) async fn read(&self) -> Result<View<S::Version>> {
+        let snapshot = self.requests.get(&self.key).await?;
+        self.view_of(snapshot, None)
+    }
+
+    fn view_of(
+        &self,
+        snapshot: Snapshot<S::Version>,
+        earlier: Option<&mut View<S::Version>>,
+    ) -> Result<View<S::Version>> {
+        let store_time = stamp(snapshot.now).max(self.requests.store_time().unwrap_or_default());
+        View::new(&self.requests, &self.key, snapshot.object, store_time, earlier)
+    }
+
+    /// Applies `change` to the record, and returns its result.
+    ///
+    /// The first write relies on the last state seen, or on `pushed`, which a watch has just delivered. The condition
+    /// makes that safe. Any other decision needs a current state.
+    ///
+    /// After a conflict or an error, a write may still have been applied, and others may have written since. So `change`
+    /// can be called with a record that already has its effect.
+    pub(crate) async fn update<T: Send>(
+        &self,
+        pushed: Option<Object<S::Version>>,
+        mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
+    ) -> Result<T> {
+        let requests = &*self.requests;
+        let mut last = requests.in_turn(self.view.lock()).await?;
+        let mut is_current = false;
+        match (requests.store_time(), pushed) {
+            (Some(store_time), Some(object)) => {
+                *last = Some(View::new(requests, &self.key, Some(object), store_time, last.as_mut())?);
+                is_current = true;
+            }
+            (Some(store_time), None) if last.is_some() => last.iter_mut().for_each(|view| view.store_time = store_time),
+            _ => {
+                self.refresh(&mut last).await?;
+                is_current = true;
+            }
+        }
+        // The results of the writes that may have been applied, by nonce.
+        let mut unsettled: Vec<(String, T)> = Vec::new();
+        let (mut failure, mut races) = (None::<Error>, 0);
+        let outcome = loop {
+            let Some(view) = last.as_ref() else { unreachable!("the record has been read") };
+            if let Some(index) = unsettled.iter().position(|(nonce, _)| *nonce == view.record.nonce) {
+                return Ok(unsettled.swap_remove(index).1);
+            }
+            let (nonce, sent) = (requests.nonce(), requests.now());
+            let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
+            let mut draft = Draft { record, version, nonce: &nonce, now: sent, store_time };
+            match change(&mut draft) {
+                Decision::Keep(result) if is_current => return Ok(result),
+                Decision::Keep(_) => {}
+                Decision::Write(result) => {
+                    match self.write(view, draft.record, &nonce).await {
+                        Ok(Some(written)) => {
+                            *last = Some(written);
+                            return Ok(result);
+                        }
+                        Ok(None) if races == MAX_RACES => break too_busy(),
+                        Ok(None) if is_current => {
+                            races += 1;
+                            self.back_off(sent, races).await;
+                        }
+                        Ok(None) => {}
+                        Err(error) if error.is_retryable() && failure.is_none() => failure = Some(error),
+                        Err(error) => break error,
+                    }
+                    unsettled.push((nonce, result));
+                }
+            }
+            match self.refresh(&mut last).await {
+                Ok(()) => is_current = true,
+                Err(error) => break error,
+            }
+        };
+        Err(if unsettled.is_empty() { outcome } else { outcome.may_have_taken_effect() })
+    }
+
+    async fn refresh(&self, last: &mut Option<View<S::Version>>) -> Result<()> {
+        let snapshot = self.requests.get(&self.key).await?;
+        *last = Some(self.view_of(snapshot, last.as_mut())?);
+        Ok(())
+    }
+
+    /// Replaces `view` with `record`. Returns `None` after a conflict.
+    async fn write(
+        &self,
+        view: &View<S::Version>,
+        mut record: Record,
+        nonce: &str,
+    ) -> Result<Option<View<S::Version>>> {
+        record.name = record.name.or_else(|| self.name.clone());
+        record.next.take_if(|claim| claim.expires <= self.requests.now());
+        let body = record.seal(nonce)?;
+        if body.len() > MAX_BYTES && record.holds.len() > view.record.holds.len() {
+            let error =
+                Error::unsupported(format!("the lock has {} holders, and no room for more", view.record.holds.len()));
+            return Err(error.with_advice("share holds within each process, or spread them over several names"));
+        }
+        let owner_id = record.mutex_holder().and_then(|hold| hold.owner_id()).unwrap_or_default();
+        let (holder, keeps_foreign) = (record.shown(&owner_id), record.has_foreign_hold());
+        let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
+        let sent = self.requests.now();
+        let PutOutcome::Written { version, time } = self.requests.put(&self.key, put).await? else {
+            return Ok(None);
+        };
+        let mut busy = locked(&self.busy);
+        *busy = (if sent.since(busy.1) < S::TURN { busy.0 } else { sent }, self.requests.now());
+        let store_time = self.requests.store_time().unwrap_or(view.store_time);
+        record.stamp(time.map(stamp), store_time);
+        Ok(Some(View::watching(&self.requests, record, version, store_time)))
+    }
+
+    /// Pauses for a random number of round trips, so that rivals stop colliding.
+    async fn back_off(&self, sent: Time, races: u32) {
+        let environment = self.requests.environment();
+        let longest = (self.requests.now().since(sent) * races.min(8)).min(S::TURN);
+        Sleep::new(environment.clock.clone(), longest * (environment.random.next() % 64) as u32 / 64).await;
+    }
+
+    /// Leaves the lock alone for a moment if this process has kept it busy. While it writes back to back, every other
+    /// process loses the race, and can't even claim a turn.
+    pub(crate) async fn let_others_write(&self) {
+        let until = {
+            let (began, ended) = &mut *locked(&self.busy);
+            if ended.since(*began) < S::TURN * 16 {
+                return;
+            }
+            *began = *ended;
+            ended.after(S::TURN)
+        };
+        Sleep::until(self.requests.environment().clock.clone(), until).await;
+    }
+}
+
+fn too_busy() -> Error {
+    Error::unavailable(format!("other processes wrote first, {MAX_RACES} times in a row"))
+        .with_advice("spread the work over more names, or use a backend with a queue")
+}

@@ -1,0 +1,55 @@
+//! The records of elections and jobs. They are part of the mutex's record.
+
+use std::time::Duration;
+
+use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::{Error, Result};
+
+use crate::lock::Decision;
+use crate::record::{self, Published};
+use crate::{Family, Store, StoreBackend};
+
+fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Published>> {
+    match kind {
+        RecordKind::Election => Ok(&mut record.election),
+        RecordKind::Job => Ok(&mut record.job),
+        _ => Err(Error::unsupported(format!("this backend has no {} records", kind.as_str()))),
+    }
+}
+
+impl Published {
+    fn version(&self) -> RecordVersion {
+        RecordVersion { token: self.token, revision: self.revision }
+    }
+}
+
+impl<S: Store> RecordStore for StoreBackend<S> {
+    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
+        Box::pin(async move {
+            let mut view = self.lock(&key.name, Family::Mutex)?.read().await?;
+            Ok(slot(&mut view.record, key.kind)?.take().map(|published| {
+                // The store rounds down. Err on the young side, so that a job never runs twice in its interval.
+                let since = Duration::from_micros(published.since.unwrap_or(view.store_time)) + S::CLOCK_RESOLUTION;
+                let age = Record::age_at(since, Duration::from_micros(view.store_time));
+                Record { version: published.version(), value: published.value, age }
+            }))
+        })
+    }
+
+    fn write<'a>(&'a self, key: &'a RecordKey, new: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let RecordVersion { token, revision } = new.version;
+            let lock = self.lock(&key.name, Family::Mutex)?;
+            let written = lock.update(None, |draft| match slot(&mut draft.record, key.kind) {
+                Err(error) => Decision::Keep(Err(error)),
+                Ok(Some(stored)) if stored.version() > new.version => Decision::Keep(Ok(false)),
+                Ok(slot) => {
+                    let since = slot.take().filter(|stored| stored.token == token).and_then(|stored| stored.since);
+                    *slot = Some(Published { token, revision, value: new.value.clone(), since });
+                    Decision::Write(Ok(true))
+                }
+            });
+            written.await?
+        })
+    }
+}

@@ -1,0 +1,307 @@
+//! The state of one lock as it is stored, in format 1, and the rules that say who may take the lock.
+
+use std::time::Duration;
+
+use pilotman_core::backend::{AttemptId, Holder, drift};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Primitive, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::{ForeignHold, ShownHold};
+
+const FORMAT: u32 = 1;
+/// A record of this size takes no more holders. The rest of the 256 kB is for a claim, an election and a job.
+pub(crate) const MAX_BYTES: usize = 200_000;
+/// How long a free lock is kept for the waiter that has claimed the next turn. That waiter may be dead.
+const CLAIM_GRACE_MS: u64 = 2000;
+
+/// A time on the store's clock, in microseconds since 1970.
+pub(crate) type Stamp = u64;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    #[serde(rename = "pilotman")]
+    format: u32,
+    /// The lock's name, for listings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<String>,
+    /// Differs in every write, because a store may derive the version from the text.
+    pub(crate) nonce: String,
+    /// The last fencing token.
+    pub(crate) token: u64,
+    pub(crate) holds: Vec<Entry>,
+    /// The *claim* of the waiter whose turn is next. It keeps others out like a hold.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) next: Option<Entry>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) election: Option<Published>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) job: Option<Published>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Mode {
+    Mutex,
+    Read,
+    Write,
+    Permit,
+}
+
+/// A hold or a claim.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    /// The attempt's id.
+    pub(crate) id: String,
+    pub(crate) mode: Mode,
+    pub(crate) owner: String,
+    pub(crate) lease_ms: u64,
+    /// The nonce of the write that started the current lease.
+    pub(crate) renewal: String,
+    /// When the store applied that write. The writer can't know it, so the next write fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) renewed: Option<Stamp>,
+    pub(crate) since: Stamp,
+    pub(crate) token: u64,
+    /// When this process may remove the entry, on its own clock.
+    #[serde(skip, default = "never")]
+    pub(crate) expires: Time,
+    /// Whether the entry stands for a [`ForeignHold`], which is not part of the text.
+    #[serde(skip)]
+    pub(crate) is_foreign: bool,
+}
+
+fn never() -> Time {
+    Time::NEVER
+}
+
+/// The record of an election or a job.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Published {
+    pub(crate) token: u64,
+    pub(crate) revision: u32,
+    pub(crate) value: String,
+    /// When the store applied the first write with this token. The next write fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<Stamp>,
+}
+
+impl Mode {
+    pub(crate) fn of(primitive: Primitive) -> Self {
+        match primitive {
+            Primitive::Mutex => Self::Mutex,
+            Primitive::Read => Self::Read,
+            Primitive::Permit(_) => Self::Permit,
+            _ => Self::Write,
+        }
+    }
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Mutex => "mutex",
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Permit => "permit",
+        }
+    }
+}
+
+impl Entry {
+    fn foreign(hold: &ForeignHold) -> Self {
+        Self {
+            id: hold.owner.clone(),
+            mode: Mode::Mutex,
+            owner: hold.owner.clone(),
+            lease_ms: millis(hold.lease),
+            renewal: hold.renewal.clone(),
+            renewed: None,
+            since: 0,
+            token: 0,
+            expires: Time::NEVER,
+            is_foreign: true,
+        }
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        Duration::from_millis(self.lease_ms)
+    }
+
+    /// Starts a new lease with the write that has this nonce.
+    pub(crate) fn renew(&mut self, nonce: &str) {
+        (self.renewal, self.renewed, self.expires) = (nonce.to_owned(), None, Time::NEVER);
+    }
+
+    /// Returns how long the entry lasts for a process that sees this renewal for the first time, when the store's clock
+    /// shows `now`. That is a whole lease, less what the store's own times prove to have passed.
+    pub(crate) fn lasts(&self, now: Stamp, resolution: Duration) -> Duration {
+        // The store may be several servers, whose clocks differ a little.
+        let margin = resolution + self.lease() / 10;
+        (self.lease() + drift(self.lease())).saturating_sub(self.age(now).unwrap_or_default().saturating_sub(margin))
+    }
+
+    fn age(&self, now: Stamp) -> Option<Duration> {
+        self.renewed.map(|renewed| Duration::from_micros(now.saturating_sub(renewed)))
+    }
+
+    pub(crate) fn owner_id(&self) -> Option<String> {
+        u128::from_str_radix(&self.id, 16).ok().filter(|_| !self.is_foreign).map(|id| AttemptId(id).public())
+    }
+
+    pub(crate) fn holder(&self, now: Stamp) -> Holder {
+        let mut holder = Holder::default();
+        holder.owner = pilotman_core::backend::printable(&self.owner, 1000);
+        holder.primitive = Some(self.mode.as_str());
+        holder.remaining = self.age(now).map(|age| self.lease().saturating_sub(age));
+        if !self.is_foreign {
+            holder.since = std::time::UNIX_EPOCH.checked_add(Duration::from_micros(self.since));
+            holder.token = Some(self.token);
+        }
+        holder
+    }
+}
+
+impl Record {
+    /// Parses the text of `key`.
+    pub(crate) fn parse(key: &str, body: &str, foreign: Option<&ForeignHold>) -> Result<Self> {
+        #[derive(Deserialize)]
+        struct Header {
+            pilotman: u32,
+        }
+        let not_a_lock = |error| {
+            Error::misconfigured(format!("'{key}' holds something that is not a lock"))
+                .with_advice("use another name or prefix, or remove it")
+                .with_source(error)
+        };
+        let mut record = Self::default();
+        if !body.is_empty() {
+            let Header { pilotman: format } = serde_json::from_str(body).map_err(not_a_lock)?;
+            if format != FORMAT {
+                let error = Error::misconfigured(format!("'{key}' is a lock in format {format}, which is unknown"));
+                return Err(error.with_advice("update pilotman"));
+            }
+            record = serde_json::from_str(body).map_err(not_a_lock)?;
+        }
+        record.holds.extend(foreign.map(Entry::foreign));
+        Ok(record)
+    }
+
+    /// Returns the text for the write with this nonce.
+    pub(crate) fn seal(&mut self, nonce: &str) -> Result<String> {
+        (self.format, self.nonce) = (FORMAT, nonce.to_owned());
+        if let Some(claim) = &mut self.next
+            && self.holds.is_empty()
+            && claim.lease_ms > CLAIM_GRACE_MS
+        {
+            claim.lease_ms = CLAIM_GRACE_MS;
+            claim.renew(nonce);
+        }
+        let mut stored = self.clone();
+        stored.holds.retain(|hold| !hold.is_foreign);
+        serde_json::to_string(&stored)
+            .map_err(|error| Error::new(pilotman_core::ErrorKind::Internal, "can't encode a lock").with_source(error))
+    }
+
+    /// Fills in the times that the writer of this version couldn't know. It was written at `written`, and read at `now`.
+    pub(crate) fn stamp(&mut self, written: Option<Stamp>, now: Stamp) {
+        for entry in self.entries() {
+            entry.renewed = entry.renewed.or(written);
+        }
+        for published in self.election.iter_mut().chain(&mut self.job) {
+            published.since.get_or_insert(written.unwrap_or(now));
+        }
+    }
+
+    pub(crate) fn entries(&mut self) -> impl Iterator<Item = &mut Entry> {
+        self.holds.iter_mut().chain(&mut self.next)
+    }
+
+    pub(crate) fn remove_expired(&mut self, now: Time) {
+        self.holds.retain(|hold| now < hold.expires);
+        self.next.take_if(|claim| claim.expires <= now);
+    }
+
+    pub(crate) fn has_foreign_hold(&self) -> bool {
+        self.holds.iter().any(|hold| hold.is_foreign)
+    }
+
+    /// Returns the hold of this attempt. A foreign program that takes over leaves the entry, but ends the hold.
+    pub(crate) fn hold(&mut self, id: &str) -> Option<&mut Entry> {
+        let is_taken = self.has_foreign_hold();
+        self.holds.iter_mut().find(|hold| hold.id == id && !is_taken)
+    }
+
+    /// Removes the hold and the claim of this attempt. Returns whether it had one.
+    pub(crate) fn remove(&mut self, id: &str) -> bool {
+        let count = self.holds.len();
+        self.holds.retain(|hold| hold.id != id);
+        self.next.take_if(|claim| claim.id == id).is_some() || self.holds.len() < count
+    }
+
+    /// Returns whether the holds and the claims of others leave room for this attempt.
+    pub(crate) fn admits(&self, id: &str, primitive: Primitive) -> bool {
+        let mode = Mode::of(primitive);
+        let others = || self.holds.iter().chain(&self.next).filter(|entry| entry.id != id);
+        others().all(|entry| entry.mode == mode)
+            && primitive.limit().is_none_or(|limit| others().count() < limit as usize)
+    }
+
+    /// Issues a token. It follows the store's clock, so that it also rises over a deleted or restored record.
+    pub(crate) fn next_token(&mut self, now: Stamp) -> u64 {
+        self.token = self.token.saturating_add(1).max(now);
+        self.token
+    }
+
+    /// Returns the holder of a mutex.
+    pub(crate) fn mutex_holder(&self) -> Option<&Entry> {
+        self.holds.iter().find(|hold| hold.mode == Mode::Mutex && !hold.is_foreign)
+    }
+
+    pub(crate) fn shown<'a>(&'a self, owner_id: &'a str) -> Option<ShownHold<'a>> {
+        let hold = self.mutex_holder()?;
+        Some(ShownHold { owner: &hold.owner, id: owner_id, lease: hold.lease(), renews: hold.renewal == self.nonce })
+    }
+}
+
+/// Rounds up, because others must wait at least as long as the holder counts on.
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A record with every field. Later releases must keep reading it.
+    const FORMAT_1: &str = concat!(
+        r#"{"pilotman":1,"name":"nightly","nonce":"c3","token":17,"holds":[{"id":"a1","mode":"mutex","#,
+        r#""owner":"pid 1 on web-1","lease_ms":30000,"renewal":"c1","renewed":15,"since":10,"token":17}],"#,
+        r#""next":{"id":"a2","mode":"mutex","owner":"pid 2 on web-2","lease_ms":30000,"renewal":"c3","since":16,"#,
+        r#""token":0},"election":{"token":17,"revision":1,"value":"web-1","since":11},"#,
+        r#""job":{"token":9,"revision":2,"value":"ok"}}"#,
+    );
+
+    #[test]
+    fn format_1_is_read_and_written_unchanged() {
+        assert_eq!(Record::parse("key", FORMAT_1, None).unwrap().seal("c3").unwrap(), FORMAT_1);
+    }
+
+    #[test]
+    fn other_texts_are_refused() {
+        for text in ["42", "{}", r#"{"token":1}"#, "invoice,total", r#"{"pilotman":1,"holds":7}"#] {
+            let error = Record::parse("key", text, None).unwrap_err();
+            assert!(error.to_string().contains("'key' holds something that is not a lock"), "{text}: {error}");
+        }
+        let error = Record::parse("key", r#"{"pilotman":2,"holds":7}"#, None).unwrap_err();
+        assert!(error.to_string().contains("format 2"), "{error}");
+    }
+
+    #[test]
+    fn only_the_stores_own_times_shorten_the_wait_for_a_holder() {
+        let mut hold = Record::parse("key", FORMAT_1, None).unwrap().holds.remove(0);
+        let lasts = |hold: &Entry, age: u64| hold.lasts(15 + age * 1_000_000, Duration::from_secs(1)).as_millis();
+        assert_eq!([0, 4, 14, 35].map(|age| lasts(&hold, age)), [30_302, 30_302, 20_302, 0]);
+        hold.renewed = None;
+        assert_eq!(lasts(&hold, 3600), 30_302);
+    }
+}

@@ -1,0 +1,152 @@
+//! Sends requests to the store: sets it up, limits their number and their time, and follows the store's clock.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use pilotman_core::backend::{Budget, Environment, within};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Result};
+use tokio::sync::Semaphore;
+
+use crate::record::Stamp;
+use crate::{Put, PutOutcome, Snapshot, Store, locked};
+
+/// How long one reading of the store's clock is carried forward on this process's clock.
+const READING_LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct Requests<S> {
+    pub(crate) store: S,
+    environment: OnceLock<Environment>,
+    is_ready: AtomicBool,
+    /// Locked during a setup. Contains the last one that failed.
+    setup: tokio::sync::Mutex<Option<(Time, Error)>>,
+    slots: Semaphore,
+    last_answer: Mutex<Time>,
+    /// A time that the store's clock had reached at a time of this process.
+    reading: Mutex<Option<(Stamp, Time)>>,
+}
+
+pub(crate) fn stamp(time: SystemTime) -> Stamp {
+    micros(time.duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl<S: Store> Requests<S> {
+    pub(crate) fn new(store: S) -> Self {
+        Self {
+            slots: Semaphore::new(store.max_requests().clamp(1, Semaphore::MAX_PERMITS)),
+            store,
+            environment: OnceLock::new(),
+            is_ready: AtomicBool::new(false),
+            setup: tokio::sync::Mutex::default(),
+            last_answer: Mutex::new(Time::ZERO),
+            reading: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn start(&self, environment: Environment) {
+        self.store.start(self.environment.get_or_init(|| environment));
+    }
+
+    pub(crate) fn environment(&self) -> &Environment {
+        self.environment.get().expect("the engine starts a backend before it uses it")
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.environment().clock.now()
+    }
+
+    pub(crate) fn nonce(&self) -> String {
+        format!("{:016x}", self.environment().random.next())
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Acquire)
+    }
+
+    pub(crate) async fn ready(&self) -> Result<()> {
+        if self.is_ready() {
+            return Ok(());
+        }
+        let arrived = self.now();
+        let mut failure = self.setup.lock().await;
+        match &*failure {
+            _ if self.is_ready() => {}
+            // Callers share a failure, so that the last one doesn't wait for the timeouts of all others.
+            Some((failed, error)) if *failed > arrived => return Err(error.clone()),
+            _ => {
+                let outcome = self.store.ready().await.map_err(|error| error.no_effect(true));
+                outcome.inspect_err(|error| *failure = Some((self.now(), error.clone())))?;
+                self.is_ready.store(true, Ordering::Release);
+            }
+        }
+        Budget::current().restart();
+        Ok(())
+    }
+
+    /// Waits behind other requests of this process. While the store answers those, the wait is no outage.
+    pub(crate) async fn in_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
+        let (mut turn, mut since, limit) = (pin!(turn), self.now(), self.environment().operation_timeout());
+        loop {
+            let outcome = within(&self.environment().clock, limit / 4, turn.as_mut()).await;
+            let last_answer = *locked(&self.last_answer);
+            if last_answer > since {
+                since = last_answer;
+                Budget::current().restart();
+            }
+            match outcome {
+                Some(turn) => return Ok(turn),
+                // Each request ends within its limit, but a long queue of them would take many times as long.
+                None if self.now().since(since) > limit => {
+                    return Err(
+                        Error::unavailable(format!("the store gave no answer within {limit:?}")).no_effect(true)
+                    );
+                }
+                None => {}
+            }
+        }
+    }
+
+    pub(crate) async fn send<T: Send>(&self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.ready().await?;
+        let _slot = self.in_turn(self.slots.acquire()).await?;
+        let answer = Budget::current().request(request).await?;
+        *locked(&self.last_answer) = self.now();
+        Ok(answer)
+    }
+
+    pub(crate) async fn get(&self, key: &str) -> Result<Snapshot<S::Version>> {
+        let snapshot = self.send(self.store.get(key)).await.map_err(|error| error.no_effect(true))?;
+        self.note_time(snapshot.now);
+        Ok(snapshot)
+    }
+
+    pub(crate) async fn put(&self, key: &str, put: Put<'_, S::Version>) -> Result<PutOutcome<S::Version>> {
+        let outcome = self.send(self.store.put(key, put)).await?;
+        if let PutOutcome::Written { time: Some(time), .. } = outcome {
+            self.note_time(time);
+        }
+        Ok(outcome)
+    }
+
+    /// Returns a time that the store's clock has reached, if it was read recently.
+    pub(crate) fn store_time(&self) -> Option<Stamp> {
+        let (reading, read_at) = (*locked(&self.reading))?;
+        let elapsed = self.now().since(read_at);
+        // This process's clock may be fast by the drift.
+        (elapsed < READING_LIFETIME).then(|| reading.saturating_add(micros(elapsed - elapsed / 100)))
+    }
+
+    fn note_time(&self, time: SystemTime) {
+        // The store rounds down, so an earlier reading can be the better one.
+        let (time, resolution) = (stamp(time), micros(S::CLOCK_RESOLUTION));
+        let better = self.store_time().filter(|known| *known > time && known - time < resolution);
+        *locked(&self.reading) = Some((better.unwrap_or(time), self.now()));
+    }
+}

@@ -1,0 +1,169 @@
+//! What the conformance suite and the simulator don't check: request counts, fairness, and a store's oddities.
+
+mod memory;
+
+use std::time::Duration;
+
+use memory::Memory;
+use pilotman_core::backend::Severity;
+use pilotman_core::{ErrorKind, Primitive, Release};
+use pilotman_store::ForeignHold;
+
+const HOUR: Duration = Duration::from_secs(3600);
+/// Only ends a test that would hang.
+const LIMIT: Duration = Duration::from_secs(60);
+
+fn requests(store: &Memory) -> Vec<&'static str> {
+    std::mem::take(&mut store.server().requests)
+}
+
+/// Leaves the hold of a dead process on the mutex `x`.
+fn leave_a_hold(store: &Memory, lease_ms: u64) {
+    let hold = format!(
+        r#"{{"id":"a","mode":"mutex","owner":"dead","lease_ms":{lease_ms},"renewal":"1","since":1,"token":1}}"#
+    );
+    store.server().write("mutex/x", &format!(r#"{{"pilotman":1,"nonce":"1","token":1,"holds":[{hold}]}}"#), None);
+}
+
+fn foreign_hold(renewal: &str) -> Option<ForeignHold> {
+    Some(ForeignHold { owner: "scheduler".into(), lease: Duration::from_secs(15), renewal: renewal.into() })
+}
+
+#[test]
+fn the_page_shows_the_store_that_passes_the_conformance_suite() {
+    assert!(include_str!("../../store.md").contains(include_str!("../conformance/directory.rs")));
+}
+
+#[tokio::test]
+async fn a_new_name_takes_three_requests_and_a_known_one_two() {
+    let store = Memory::default();
+    let locks = store.locks();
+    for expected in [&["get", "put", "put"][..], &["put", "put"]] {
+        locks.mutex("x").acquire().await.unwrap().release().await.unwrap();
+        assert_eq!(requests(&store), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_write_whose_reply_is_lost_is_found_by_a_read() {
+    let store = Memory::default();
+    let locks = store.locks();
+    store.server().loses_next_reply = true;
+    let guard = locks.mutex("x").try_acquire().await.unwrap().expect("the attempt's own entry is no contention");
+    store.server().loses_next_reply = true;
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+    assert_eq!(requests(&store), ["get", "put", "get", "put", "get"]);
+}
+
+#[tokio::test]
+async fn a_single_attempt_takes_over_by_the_stores_clock() {
+    let store = Memory::default();
+    leave_a_hold(&store, 30_000);
+    for (seconds, is_free) in [(31, false), (35, true)] {
+        store.server().time = Duration::from_secs(seconds);
+        assert_eq!(store.locks().mutex("x").try_acquire().await.unwrap().is_some(), is_free, "after {seconds} s");
+    }
+}
+
+#[tokio::test]
+async fn without_the_stores_stamps_only_a_wait_takes_over() {
+    let store = Memory::default();
+    store.server().has_no_stamps = true;
+    leave_a_hold(&store, 300);
+    store.server().time = HOUR;
+    assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_none());
+    let start = std::time::Instant::now();
+    let guard = store.locks().mutex("x").try_acquire_for(LIMIT).await.unwrap();
+    assert!(guard.is_some() && start.elapsed() >= Duration::from_millis(300));
+}
+
+#[tokio::test]
+async fn a_key_that_is_not_a_lock_is_left_alone() {
+    let store = Memory::default();
+    store.server().write("mutex/x", "invoice,total", None);
+    store.server().time = HOUR;
+    let locks = store.locks();
+    assert_eq!(locks.mutex("x").acquire().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(locks.force_release("x", Primitive::Mutex).await.unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(locks.list().await.unwrap(), []);
+    assert!(locks.prune(Duration::ZERO).await.unwrap().is_empty());
+    locks.close().await;
+    assert_eq!(store.server().objects["mutex/x"].body, "invoice,total");
+}
+
+#[tokio::test]
+async fn a_foreign_hold_keeps_others_out_until_it_expires() {
+    let store = Memory::default();
+    store.server().write("mutex/x", "", foreign_hold("1"));
+    assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_none());
+    assert_eq!(store.locks().inspect("x", Primitive::Mutex).await.unwrap().holders[0].owner, "scheduler");
+    store.server().time = HOUR;
+    let guard = store.locks().mutex("x").try_acquire().await.unwrap().expect("the foreign hold has expired");
+    assert_eq!(store.server().objects["mutex/x"].foreign, None);
+    // The other program takes the lock back, and leaves the text as it is.
+    let body = store.server().objects["mutex/x"].body.clone();
+    store.server().write("mutex/x", &body, foreign_hold("2"));
+    assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
+    assert_eq!(store.server().objects["mutex/x"].foreign, foreign_hold("2"));
+}
+
+#[tokio::test]
+async fn prune_removes_a_free_lock_once_the_clock_has_passed_its_token() {
+    let store = Memory::default();
+    let locks = store.locks();
+    let guard = locks.mutex("free").acquire().await.unwrap();
+    let token = guard.token();
+    guard.release().await.unwrap();
+    let _held = locks.mutex("held").acquire().await.unwrap();
+    assert!(locks.prune(Duration::ZERO).await.unwrap().is_empty());
+    store.server().time = Duration::from_secs(10);
+    assert!(locks.prune(HOUR).await.unwrap().is_empty());
+    assert_eq!(locks.prune(Duration::ZERO).await.unwrap().len(), 1);
+    assert_eq!(store.server().objects.keys().collect::<Vec<_>>(), ["mutex/held"]);
+    assert!(locks.mutex("free").acquire().await.unwrap().token() > token);
+}
+
+#[tokio::test]
+async fn doctor_finds_a_store_that_ignores_conditions() {
+    for (ignores_conditions, expected) in [(false, Severity::Fine), (true, Severity::Problem)] {
+        let store = Memory::default();
+        store.server().ignores_conditions = ignores_conditions;
+        let findings = store.locks().diagnose().await.unwrap();
+        assert_eq!(findings.iter().find(|finding| finding.about == "conditions").unwrap().severity, expected);
+        assert!(store.server().objects.is_empty());
+    }
+}
+
+/// The record changes several times during each round trip of the waiter, so it loses every race.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tight_loop_lets_a_more_distant_process_in() {
+    let store = Memory::default();
+    let near = store.locks();
+    let looping = tokio::spawn(async move {
+        loop {
+            near.mutex("x").acquire().await.unwrap().release().await.unwrap();
+        }
+    });
+    while store.server().requests.len() < 10 {
+        tokio::task::yield_now().await;
+    }
+    let guard = store.locks_at(Duration::from_millis(5)).mutex("x").try_acquire_for(LIMIT).await;
+    looping.abort();
+    assert!(guard.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_full_record_refuses_more_readers_and_keeps_the_others() {
+    let store = Memory::default();
+    let hold = |id| {
+        format!(
+            r#"{{"id":"{id}","mode":"read","owner":"{:1000}","lease_ms":30000,"renewal":"1","since":1,"token":1}}"#,
+            ""
+        )
+    };
+    let holds: Vec<_> = (0..200).map(hold).collect();
+    store.server().write("rw/x", &format!(r#"{{"pilotman":1,"nonce":"1","holds":[{}]}}"#, holds.join(",")), None);
+    let error = store.locks().rw_lock("x").read().await.unwrap_err();
+    assert!(error.to_string().contains("has 200 holders, and no room for more"), "{error}");
+    assert_eq!(requests(&store), ["get"]);
+}

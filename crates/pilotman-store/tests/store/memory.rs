@@ -1,0 +1,112 @@
+//! A store in memory, whose clock and faults a test controls.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use pilotman_core::{Error, Locks, Name, Result};
+use pilotman_store::{Family, ForeignHold, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+
+#[derive(Debug, Default)]
+pub(crate) struct Server {
+    pub(crate) objects: BTreeMap<String, Object<u64>>,
+    /// The clock moves only when a test moves it.
+    pub(crate) time: Duration,
+    /// The requests so far, such as `get` and `put`.
+    pub(crate) requests: Vec<&'static str>,
+    pub(crate) loses_next_reply: bool,
+    pub(crate) ignores_conditions: bool,
+    pub(crate) has_no_stamps: bool,
+    last_version: u64,
+}
+
+impl Server {
+    fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.time
+    }
+
+    /// Writes a key as another program would.
+    pub(crate) fn write(&mut self, key: &str, body: &str, foreign: Option<ForeignHold>) -> u64 {
+        self.last_version += 1;
+        let mut object = Object::new(body.to_owned(), self.last_version, (!self.has_no_stamps).then(|| self.now()));
+        object.foreign = foreign;
+        self.objects.insert(key.to_owned(), object);
+        self.last_version
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Memory {
+    server: Arc<Mutex<Server>>,
+    /// How long a request and a reply each take.
+    latency: Duration,
+}
+
+impl Memory {
+    pub(crate) fn server(&self) -> MutexGuard<'_, Server> {
+        self.server.lock().unwrap()
+    }
+
+    /// Returns the locks of a new process.
+    pub(crate) fn locks(&self) -> Locks {
+        self.locks_at(Duration::ZERO)
+    }
+
+    pub(crate) fn locks_at(&self, latency: Duration) -> Locks {
+        Locks::builder(StoreBackend::new(Self { latency, ..self.clone() })).build()
+    }
+
+    async fn request<T>(&self, what: &'static str, run: impl FnOnce(&mut Server) -> T) -> T {
+        tokio::time::sleep(self.latency).await;
+        self.server().requests.push(what);
+        let reply = run(&mut self.server());
+        tokio::time::sleep(self.latency).await;
+        reply
+    }
+}
+
+impl Store for Memory {
+    type Version = u64;
+    const KIND: &'static str = "test";
+    const DELETES: bool = true;
+
+    fn key(&self, name: &Name, family: Family) -> Result<String> {
+        Ok(format!("{}/{}", family.as_str(), name.as_str()))
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
+        Ok(self.request("get", |server| Snapshot { object: server.objects.get(key).cloned(), now: server.now() }).await)
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+        let write = |server: &mut Server| {
+            let stored = server.objects.get(key);
+            if stored.map(|object| &object.version) != put.expected && !server.ignores_conditions {
+                return Ok(PutOutcome::Conflict);
+            }
+            let foreign = stored.and_then(|object| object.foreign.clone()).filter(|_| put.keeps_foreign);
+            let version = server.write(key, put.body, foreign);
+            match std::mem::take(&mut server.loses_next_reply) {
+                true => Err(Error::unavailable("the connection was reset")),
+                false => Ok(PutOutcome::Written { version, time: server.objects[key].written }),
+            }
+        };
+        self.request("put", write).await
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+        let list = |server: &mut Server| {
+            let snapshot = |object: &Object<u64>| Snapshot { object: Some(object.clone()), now: server.now() };
+            server.objects.iter().map(|(key, object)| (key.clone(), snapshot(object))).collect()
+        };
+        Ok(self.request("list", list).await)
+    }
+
+    async fn delete(&self, key: &str, expected: &u64) -> Result<bool> {
+        let delete = |server: &mut Server| {
+            server.objects.get(key).is_some_and(|object| object.version == *expected)
+                && server.objects.remove(key).is_some()
+        };
+        Ok(self.request("delete", delete).await)
+    }
+}
