@@ -131,7 +131,7 @@ fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
 
 /// The holder learns of a force release.
 fn force_release_tells_the_holder(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
     let hold = client.mutex(&name).take();
     assert_eq!(hold.lost_within(Duration::from_millis(20)), None);
     assert_eq!(other.force_release(&Kind::Mutex, &name).unwrap().len(), 1);

@@ -118,7 +118,7 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
 
 /// A loss cancels the future that `run` executes under the lock.
 fn ends_the_work(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let (client, name) = (ctx.short_lease_client(), ctx.mutex_name());
     let lock = client.mutex(&name);
     let (sender, started) = std::sync::mpsc::channel();
     let mutex = client.locks.mutex(&name);
