@@ -1,7 +1,8 @@
 //! Tells other holders from the pool's own unfinished grants.
 //!
-//! A session holds a lock while it creates the fencing token. If that hangs, the server tells the pool's other sessions
-//! that the lock is taken, although nobody has a hold. That is an outage, and must not be reported as contention.
+//! A session holds a lock from the grant until the reply arrives, and while it creates the fencing token. If either
+//! hangs, the server tells the pool's other sessions that the lock is taken, although nobody has a hold. That is an
+//! outage, and must not be reported as contention.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,30 +19,39 @@ use crate::session_handle::{HANG_THRESHOLD, Key};
 /// How long a session that was closed during a hung statement may keep its lock. Ending it needs another connection.
 const TERMINATION_TIME: Duration = OPERATION_LIMIT;
 
-/// The attempts that may hold a lock without having its token.
-pub(crate) struct TokenRequests<S: Session> {
+/// The attempts that may hold a lock without knowing it, or without having its token.
+pub(crate) struct PendingGrants<S: Session> {
     entries: Mutex<Vec<Entry<S>>>,
     finished: Notify,
+}
+
+/// What a statement that takes a lock asks for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Statement {
+    LockOnly,
+    WithToken,
 }
 
 struct Entry<S: Session> {
     id: AttemptId,
     key: Key<S>,
+    statement: Statement,
     /// `None` while the request runs. After a failure, the latest time at which it may have held the lock.
     held_until: Option<Time>,
 }
 
 /// A running request. Dropping it without [`Self::finish`] means that its session has ended.
-pub(crate) struct TokenRequest<S: Session> {
-    requests: Arc<TokenRequests<S>>,
+pub(crate) struct PendingGrant<S: Session> {
+    requests: Arc<PendingGrants<S>>,
     clock: Arc<dyn Clock>,
     id: AttemptId,
+    statement: Statement,
     began: Time,
     /// Whether the server answered with an error, if it has answered.
     has_failed: Option<bool>,
 }
 
-impl<S: Session> TokenRequests<S> {
+impl<S: Session> PendingGrants<S> {
     pub(crate) fn new() -> Self {
         Self { entries: Mutex::default(), finished: Notify::new() }
     }
@@ -50,25 +60,26 @@ impl<S: Session> TokenRequests<S> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the start of a statement that may create a token. Returns `None` if the request needs no token.
+    /// Records the start of a statement that may take a lock or create its token.
     pub(crate) fn begin(
         self: &Arc<Self>,
         id: AttemptId,
         request: &S::Request,
         clock: &Arc<dyn Clock>,
-    ) -> Option<TokenRequest<S>> {
-        request.needs_token().then(|| {
-            let (began, mut entries) = (clock.now(), self.entries());
-            // Keep a failure for as long as an attempt that overlapped it may still be waiting for its answer.
-            entries.retain(|entry| entry.held_until.is_none_or(|until| began < until.after(OPERATION_LIMIT)));
-            entries.push(Entry { id, key: request.key().clone(), held_until: None });
-            TokenRequest { requests: self.clone(), clock: clock.clone(), id, began, has_failed: None }
-        })
+    ) -> PendingGrant<S> {
+        let statement = if request.needs_token() { Statement::WithToken } else { Statement::LockOnly };
+        let (began, mut entries) = (clock.now(), self.entries());
+        // Keep a failure for as long as an attempt that overlapped it may still be waiting for its answer.
+        entries.retain(|entry| entry.held_until.is_none_or(|until| began < until.after(OPERATION_LIMIT)));
+        entries.push(Entry { id, key: request.key().clone(), statement, held_until: None });
+        PendingGrant { requests: self.clone(), clock: clock.clone(), id, statement, began, has_failed: None }
     }
 
-    /// Returns whether a failed request may have held this lock at or after `since`.
-    pub(crate) fn has_failed(&self, key: &Key<S>, since: Time) -> bool {
-        self.entries().iter().any(|entry| entry.key == *key && entry.held_until.is_some_and(|until| until >= since))
+    /// Returns a failed statement that may have held this lock at or after `since`. Prefers one with a token.
+    pub(crate) fn failed(&self, key: &Key<S>, since: Time) -> Option<Statement> {
+        let may_have_held =
+            |entry: &&Entry<S>| entry.key == *key && entry.held_until.is_some_and(|until| until >= since);
+        self.entries().iter().filter(may_have_held).map(|entry| entry.statement).max()
     }
 
     fn running(&self, key: &Key<S>) -> Vec<AttemptId> {
@@ -77,18 +88,18 @@ impl<S: Session> TokenRequests<S> {
     }
 }
 
-impl<S: Session> TokenRequest<S> {
+impl<S: Session> PendingGrant<S> {
     /// Records the server's answer. After a failure, a session that is still usable has released the lock.
     pub(crate) fn finish(mut self, has_failed: bool, is_usable: bool) {
         self.has_failed = (!has_failed || is_usable).then_some(has_failed);
     }
 }
 
-impl<S: Session> Drop for TokenRequest<S> {
+impl<S: Session> Drop for PendingGrant<S> {
     fn drop(&mut self) {
         let now = self.clock.now();
         let held_until = match self.has_failed {
-            Some(has_failed) => has_failed.then_some(now),
+            Some(has_failed) => (has_failed && self.statement == Statement::WithToken).then_some(now),
             // A session that fails at once was already broken, or the server has ended it. It holds nothing.
             None => (now >= self.began.after(HANG_THRESHOLD)).then(|| now.after(TERMINATION_TIME)),
         };
@@ -104,14 +115,14 @@ impl<S: Session> Drop for TokenRequest<S> {
 }
 
 impl<D: Driver> Pool<D> {
-    /// Reports contention for an attempt that began at `since` and found the lock taken, unless a token request of this
+    /// Reports contention for an attempt that began at `since` and found the lock taken, unless another request of this
     /// pool may be the cause. An attempt that doesn't wait for the lock waits for the results of those requests.
     pub(crate) async fn confirm_contention(&self, attempt: &Attempt, key: &Key<D::Session>, since: Time) -> Result<()> {
-        let requests = &self.token_requests;
+        let requests = &self.pending_grants;
         let running = requests.running(key);
         if attempt.waits {
             // The wait goes on in any case. Without a report, the engine probes the lock.
-            if running.is_empty() && !requests.has_failed(key, since) {
+            if running.is_empty() && requests.failed(key, since).is_none() {
                 self.environment.get()?.events.contended(attempt.id);
             }
             return Ok(());
@@ -119,11 +130,21 @@ impl<D: Driver> Pool<D> {
         loop {
             let finished = requests.finished.notified();
             if running.is_empty() || requests.running(key).iter().all(|id| !running.contains(id)) {
-                return if requests.has_failed(key, since) { Err(token_error().no_effect(true)) } else { Ok(()) };
+                return match requests.failed(key, since) {
+                    None => Ok(()),
+                    Some(Statement::LockOnly) => Err(unanswered_error().no_effect(true)),
+                    Some(Statement::WithToken) => Err(token_error().no_effect(true)),
+                };
             }
             finished.await;
         }
     }
+}
+
+/// Returns the error for a lock whose only holder may be a session of this pool that has failed.
+fn unanswered_error() -> Error {
+    Error::unavailable("an earlier attempt failed or got no answer, and its session may be what holds the lock")
+        .with_advice("try again in a few seconds, and check the network and the server's load")
 }
 
 /// Returns the error for a lock that can't be acquired because its token request fails.

@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::connect_gate::ConnectGate;
-use crate::contention::TokenRequests;
+use crate::contention::PendingGrants;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::inline::allow_inline;
@@ -58,7 +58,7 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) options: SessionOptions,
     pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
-    pub(crate) token_requests: Arc<TokenRequests<D::Session>>,
+    pub(crate) pending_grants: Arc<PendingGrants<D::Session>>,
     /// Limits how many sessions wait for locks at the same time.
     pub(crate) waiting: Semaphore,
     pub(crate) connect_gate: ConnectGate,
@@ -106,7 +106,7 @@ impl<D: Driver> Pool<D> {
         Self {
             waiting: Semaphore::new(options.max_waiting.min(options.max_sessions).min(Semaphore::MAX_PERMITS)),
             registry: Arc::new(Registry::new(options.warm)),
-            token_requests: Arc::new(TokenRequests::new()),
+            pending_grants: Arc::new(PendingGrants::new()),
             driver,
             options,
             environment: EnvironmentCell::default(),
@@ -287,7 +287,7 @@ impl<D: Driver> Pool<D> {
                 Arc::downgrade(&self.registry),
                 self.environment.get()?.clone(),
             ),
-            token_requests: self.token_requests.clone(),
+            pending_grants: self.pending_grants.clone(),
             heartbeat: self.options.heartbeat,
             idle: self.options.idle,
         };

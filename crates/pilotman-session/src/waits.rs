@@ -7,7 +7,7 @@ use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{SemaphorePermit, oneshot};
 
-use crate::contention::token_error;
+use crate::contention::{Statement, token_error};
 use crate::driver::{Attempted, Driver, Request, Session};
 use crate::pool::{RETRY_INTERVAL, is_full_error};
 use crate::session_handle::Command;
@@ -224,7 +224,8 @@ impl<D: Driver> Sessions<D> {
                     self.0.registry.attempts().remove(&id);
                     reached_server = true;
                     let has_ended = is_session_failure(&error, &handle);
-                    if has_ended && self.0.token_requests.has_failed(request.key(), self.0.environment.now()) {
+                    let failed = self.0.pending_grants.failed(request.key(), self.0.environment.now());
+                    if has_ended && failed == Some(Statement::WithToken) {
                         *hung_tokens += 1;
                         if *hung_tokens >= MAX_HUNG_TOKENS {
                             return Err(WaitFailure { error: token_error(), reached_server });

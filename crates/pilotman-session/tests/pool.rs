@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{Capabilities, Error, HoldState, LockOptions, Locks, Result, Target, Waiting};
+use pilotman_core::{Capabilities, Error, ErrorKind, HoldState, LockOptions, Locks, Result, Target, Waiting};
 use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
 use tokio::sync::Semaphore;
 
@@ -30,7 +30,8 @@ impl Request for Name {
 }
 
 /// Grants every attempt, except on the names `elsewhere` and `hangs`. Answers a name that starts with `slow` only
-/// when the test adds a permit to `slow_answers`. Refuses every wait.
+/// when the test adds a permit to `slow_answers`. Grants `reply-lost` once, without a reply, and keeps its waiters
+/// waiting. Refuses every other wait.
 #[derive(Debug)]
 struct Database {
     logins: AtomicUsize,
@@ -62,7 +63,8 @@ impl Session for Client {
         }
         match name.0.as_str() {
             "elsewhere" => Ok(Attempted::Elsewhere),
-            "hangs" => {
+            "reply-lost" if self.0.hung_statements.load(Ordering::SeqCst) > 0 => Ok(Attempted::Contended),
+            "hangs" | "reply-lost" => {
                 self.0.hung_statements.fetch_add(1, Ordering::SeqCst);
                 pending().await
             }
@@ -70,7 +72,10 @@ impl Session for Client {
         }
     }
 
-    async fn lock(&mut self, _: &Name, _: Stop) -> Result<Option<Granted<()>>> {
+    async fn lock(&mut self, name: &Name, _: Stop) -> Result<Option<Granted<()>>> {
+        if name.0 == "reply-lost" {
+            return pending().await;
+        }
         Err(Error::misconfigured("refused for a test"))
     }
 
@@ -139,11 +144,15 @@ impl Backend for Simulated {
 
 /// Returns locks that run on the test's runtime, and whose time stands still until the test advances it.
 fn simulate() -> (Locks, Arc<Database>, Arc<ManualClock>) {
+    simulate_with_heartbeat(Duration::from_millis(100))
+}
+
+fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<ManualClock>) {
     let database =
         Database { logins: 0.into(), hung_statements: 0.into(), releases: 0.into(), slow_answers: Semaphore::new(0) };
     let (database, clock) = (Arc::new(database), ManualClock::new());
     let mut options = SessionOptions::default();
-    options.heartbeat = Duration::from_millis(100);
+    options.heartbeat = heartbeat;
     let backend = Simulated { sessions: Sessions::new(Client(database.clone()), options).unwrap() };
     (Locks::builder(backend).clock(clock.clone()).runtime(tokio::runtime::Handle::current()).build(), database, clock)
 }
@@ -180,6 +189,32 @@ async fn statement_that_hangs_is_retried_on_sessions_without_holds() {
     assert_eq!(database.hung_statements.load(Ordering::SeqCst), 4);
     let lost = reads.iter().filter(|read| read.state() == HoldState::Lost).count();
     assert_eq!(lost, 2, "one session for the caller's own attempt, and one for the attempt before the wait");
+}
+
+/// The short heartbeat ends the silent session during the call, and the attempt is repeated on another one.
+#[tokio::test]
+async fn own_grant_without_a_reply_is_not_contention() {
+    let mut wrong = Vec::new();
+    for (heartbeat, limit) in [(1, 0), (1, 3), (5, 3)] {
+        // With an open session, the first attempt runs in the caller's task.
+        for is_open in [false, true] {
+            let (locks, _, clock) = simulate_with_heartbeat(Duration::from_secs(heartbeat));
+            if is_open {
+                locks.mutex("other").acquire().await.unwrap().release().await.unwrap();
+            }
+            let mutex = locks.mutex("reply-lost");
+            let call = tokio::spawn(async move { mutex.try_acquire_for(Duration::from_secs(limit)).await });
+            for _ in 0..310 {
+                settle().await;
+                clock.advance(Duration::from_millis(10));
+            }
+            let result = tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap();
+            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unavailable) {
+                wrong.push((heartbeat, limit, is_open, result));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
 }
 
 #[tokio::test]

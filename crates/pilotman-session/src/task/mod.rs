@@ -11,7 +11,7 @@ use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::contention::TokenRequests;
+use crate::contention::PendingGrants;
 use crate::driver::{Attempted, Request, Session};
 use crate::registry::SessionDropGuard;
 use crate::session_handle::Command;
@@ -23,7 +23,7 @@ pub(crate) struct Task<S: Session> {
     pub(crate) session: S,
     pub(crate) commands: mpsc::UnboundedReceiver<Command<S>>,
     pub(crate) drop_guard: SessionDropGuard<S>,
-    pub(crate) token_requests: Arc<TokenRequests<S>>,
+    pub(crate) pending_grants: Arc<PendingGrants<S>>,
     pub(crate) heartbeat: Duration,
     pub(crate) idle: Duration,
 }
@@ -289,8 +289,8 @@ impl<S: Session> Task<S> {
         for (_, _, reply) in refused {
             let _ = reply.send(Ok(Attempted::Contended));
         }
-        let begin = |(id, request, _): &QueuedAttempt<S>| self.token_requests.begin(*id, request, &state.clock);
-        let token_requests: Vec<_> = batch.iter().map(begin).collect();
+        let begin = |(id, request, _): &QueuedAttempt<S>| self.pending_grants.begin(*id, request, &state.clock);
+        let pending_grants: Vec<_> = batch.iter().map(begin).collect();
         let answers = match &requests[..] {
             [] => return None,
             [(request, held)] => {
@@ -303,7 +303,7 @@ impl<S: Session> Task<S> {
             Step::Answered(answers) => answers.unwrap_or_default(),
             Step::Ended(reason) => {
                 self.drop_guard.state().close();
-                drop(token_requests);
+                drop(pending_grants);
                 for (_, _, reply) in batch {
                     let _ = reply.send(Err(session_ended_error()));
                 }
@@ -315,11 +315,9 @@ impl<S: Session> Task<S> {
             && !self.drop_guard.state().has_holds();
         let is_usable = self.session.is_usable();
         let mut answers = answers.into_iter();
-        for ((id, request, reply), token_request) in batch.into_iter().zip(token_requests) {
+        for ((id, request, reply), pending_grant) in batch.into_iter().zip(pending_grants) {
             let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
-            if let Some(token_request) = token_request {
-                token_request.finish(answer.is_err(), is_usable);
-            }
+            pending_grant.finish(answer.is_err(), is_usable);
             {
                 let mut shared = self.drop_guard.state();
                 shared.remove_pending(id);

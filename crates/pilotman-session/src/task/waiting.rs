@@ -70,17 +70,15 @@ impl<S: Session> Task<S> {
         state.last_reply_at = state.clock.now();
         let answer = match answer {
             Ok(Some(granted)) => {
-                let token_request = self.token_requests.begin(id, &request, &state.clock);
+                let pending_grant = self.pending_grants.begin(id, &request, &state.clock);
                 match state.run(self.session.complete_wait(&request, granted)).await {
                     Step::Answered(granted) => {
-                        if let Some(token_request) = token_request {
-                            token_request.finish(granted.is_err(), self.session.is_usable());
-                        }
+                        pending_grant.finish(granted.is_err(), self.session.is_usable());
                         granted.map(Some)
                     }
                     Step::Ended(reason) => {
                         self.drop_guard.state().close();
-                        drop(token_request);
+                        drop(pending_grant);
                         let _ = reply.send(Err(session_ended_error()));
                         return Some(reason);
                     }

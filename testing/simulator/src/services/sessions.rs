@@ -46,7 +46,7 @@ impl SessionService {
     pub(super) fn new(world: &Arc<World>, plan: &Plan) -> Self {
         let mut options = SessionOptions::default();
         let shares_sessions = world.chance(85);
-        options.heartbeat = world.pick(&[ms(1000), ms(1000), ms(3000)]);
+        options.heartbeat = if plan.is_quiet { ms(1000) } else { world.pick(&[ms(1000), ms(1000), ms(3000)]) };
         options.max_sessions = if shares_sessions && world.chance(25) { FEW_SESSIONS } else { options.max_sessions };
         options.max_waiting = world.pick(&[1, options.max_waiting, options.max_waiting]);
         options.idle = world.pick(&[ms(2000), options.idle]);
@@ -87,7 +87,7 @@ impl Service for SessionService {
             recovery: linger + cleanup,
             reaction: ms(2),
             may_run_out_of_sessions,
-            has_server_queue: true,
+            has_server_queue: false,
         }
     }
 
