@@ -183,3 +183,16 @@ fn own_unanswered_attempt_is_not_contention() {
         }
     }
 }
+
+#[test]
+fn own_grant_that_expired_on_its_way_is_not_contention() {
+    let world = world();
+    world.faults.delay_replies(Operation::Enqueue, LEASE + SECOND);
+    world.faults.hang(Operation::TryAcquire);
+    let mutex = world.locks.mutex("a").lease(LEASE);
+    let wait = world.spawn(async move { mutex.try_acquire_for(LEASE + 2 * SECOND).await });
+    world.advance(LEASE + 3 * SECOND);
+    let error = world.run(wait).unwrap().expect_err("nobody else has the lock");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    world.assert_no_locks_left();
+}

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::queue::Queue;
 use super::{Hold, LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Holding, drift};
 use crate::clock::Time;
@@ -24,7 +25,16 @@ impl LockQueue {
         let lease_start = grant.valid_from.unwrap_or(sent);
         let lease = self.spec.lease.map(|lease| grant.lease.unwrap_or(lease).min(lease));
         let deadline = lease.map_or(Time::NEVER, |lease| lease_start.after(lease).before(drift(lease)));
-        let hold = Arc::new(Hold::new(self.clone(), Holding { attempt, state: grant.state }, deadline, needs_token));
+        let holding = Holding { attempt, state: grant.state };
+        if lease.is_some() && engine.clock.now() >= deadline {
+            // No caller has held the lock, so this is neither a loss nor a reason to call a wait contended.
+            engine.releaser.clean_up(Arc::new(holding));
+            self.update(Queue::returned);
+            engine.close_backend_if_unused();
+            let error = Error::unavailable("the lease ran out before the backend's grant arrived");
+            return Err(self.add_context(error.with_advice("use a longer lease")));
+        }
+        let hold = Arc::new(Hold::new(self.clone(), holding, deadline, needs_token));
         self.hold_began();
         if engine.adapter.always_sends_events {
             engine.subscribe(&hold);
@@ -37,11 +47,6 @@ impl LockQueue {
             );
         }
         if let Some(lease) = lease {
-            if engine.clock.now() >= deadline {
-                ownership.hold().expire_unused();
-                let error = Error::unavailable("the lease ran out before the backend's grant arrived");
-                return Err(self.add_context(error.with_advice("use a longer lease")));
-            }
             let hold = ownership.hold();
             let weak_hold: Weak<Hold> = Arc::downgrade(hold);
             engine.deadlines.watch(hold.id(), weak_hold, deadline);

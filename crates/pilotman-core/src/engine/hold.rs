@@ -161,15 +161,6 @@ impl Hold {
         self.log_loss(&reason);
     }
 
-    /// Ends a hold whose lease ran out before its grant arrived. No caller has held the lock, so this isn't counted or
-    /// logged as a loss.
-    pub(super) fn expire_unused(self: &Arc<Self>) {
-        let was_live = self.lease.status().loss.replace(LossReason::Expired).is_none();
-        if was_live {
-            self.lock_queue.on_loss(self, &LossReason::Expired, || {});
-        }
-    }
-
     /// Counts and logs a loss that the release detected, unless the loss is already known.
     pub(super) fn report_loss_at_release(&self, reason: &LossReason) {
         // Only the first release request can detect a loss. A retry might find the hold gone only because the first

@@ -25,4 +25,8 @@ fn seeds_that_found_faults_pass() {
     assert_clean([498, 540].map(Run::new));
     // A repeated write of a job's end re-created the expired record, so the next tick was skipped.
     assert_clean([Run::new(2910)]);
+    // The session pool repeated an unanswered attempt on another session, and took its own grant for contention.
+    assert_clean([1_798_299_212_800, 1_798_299_214_994, 1_798_299_223_429].map(Run::new));
+    // A grant that had expired during a pause counted as a holder in this process.
+    assert_clean([Run::new(1_798_299_227_049)]);
 }
