@@ -40,6 +40,8 @@ pub(crate) enum Disruption {
     Exit,
     /// The network of one process is cut.
     Cut,
+    /// A cut that a lease must survive.
+    Blip,
     /// The server ends a hold or a session.
     Revoke,
     /// The server is down for a while, and may lose its data.
@@ -48,8 +50,9 @@ pub(crate) enum Disruption {
 
 #[derive(Debug)]
 pub(crate) struct Plan {
-    /// Whether this is a *quiet* run: a distant and a near process take turns with long holds, and only a few faults
-    /// happen. Mistakes in deadlines and renewals rarely show in other runs.
+    /// Whether this is a *quiet* run: the worst case for one long hold. Its holder, process 0, is distant, has the
+    /// slowest clock, and suffers all faults. Its rival is near, has the fastest clock, and outlives it. Mistakes in
+    /// deadlines and renewals rarely show in other runs.
     pub(crate) is_quiet: bool,
     pub(crate) processes: usize,
     pub(crate) workloads: Vec<Workload>,
@@ -71,24 +74,42 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn choose(world: &World, seed: u64) -> Self {
-        if seed % 4 == 3 { Self::quiet(world) } else { Self::mixed(world) }
+        match seed % 20 {
+            1..=7 => Self::quiet(world),
+            11..=13 => Self::restarts(world),
+            _ => Self::mixed(world),
+        }
     }
 
     fn quiet(world: &World) -> Self {
-        let disruption = || world.pick(&[Disruption::Cut, Disruption::Cut, Disruption::Cut, Disruption::Revoke]);
         Self {
             is_quiet: true,
             processes: 2,
-            workloads: vec![Workload::Mutexes, Workload::Private],
+            workloads: vec![Workload::Mutexes],
             tasks: 1,
-            latency: world.pick(&[ms(1), ms(70)]),
+            // Below and above the margin for drift.
+            latency: world.pick(&[ms(16), ms(16), ms(16), ms(70)]),
             lost_percent: 0,
             late_percent: 0,
             repeated_percent: 0,
             dropped_percent: 0,
-            long_percent: 100,
+            long_percent: 0,
             jobs: Vec::new(),
-            disruptions: (0..2).map(|_| (ms(1000) + world.up_to(ms(3000)), disruption())).collect(),
+            // The effects of each fault have time to show before the next one begins.
+            disruptions: vec![
+                (ms(1500) + world.up_to(ms(500)), Disruption::Blip),
+                (ms(2600) + world.up_to(ms(300)), world.pick(&[Disruption::Cut, Disruption::Revoke])),
+                (FAULTS_END - ms(10), Disruption::Crash),
+            ],
+        }
+    }
+
+    /// The server is often down for all processes at once, so that no other process makes up for a wrong answer.
+    fn restarts(world: &World) -> Self {
+        Self {
+            workloads: vec![Workload::Jobs, Workload::Private],
+            disruptions: (0..4).map(|_| (world.up_to(FAULTS_END), Disruption::Restart)).collect(),
+            ..Self::mixed(world)
         }
     }
 

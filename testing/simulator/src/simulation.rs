@@ -17,8 +17,9 @@ use crate::workload::{Program, Resource, fenced_resource};
 use crate::world::{ProcessClock, Timer, World, ms};
 
 const INSPECTION_INTERVAL: Duration = ms(500);
-/// An outage that a lease must survive.
-const BRIEF_OUTAGE: Duration = ms(370);
+const BLIP_LENGTH: Duration = ms(370);
+/// The time that the holder of a quiet run has to get the lock.
+const HEAD_START: Duration = ms(500);
 /// How long the tasks have for their last round. All their holds together take a fraction of it.
 const LAST_ROUND_LIMIT: Duration = ms(60_000);
 /// An ordinary run takes a few thousand steps.
@@ -74,7 +75,8 @@ impl Simulation {
             chores: BTreeMap::new(),
             finished_at: None,
         };
-        (0..plan.processes).for_each(|_| simulation.after(Duration::ZERO, Chore::Start));
+        let stagger = if plan.is_quiet { HEAD_START } else { Duration::ZERO };
+        (0..plan.processes as u32).for_each(|index| simulation.after(stagger * index, Chore::Start));
         plan.disruptions.iter().for_each(|(at, disruption)| simulation.after(*at, Chore::Disrupt(*disruption)));
         simulation.after(INSPECTION_INTERVAL, Chore::Inspect);
         simulation
@@ -147,6 +149,7 @@ impl Simulation {
     fn perform(&mut self, chore: Chore) {
         match chore {
             Chore::Start => self.start(),
+            Chore::Disrupt(disruption) if self.plan.is_quiet => self.disrupt(0, disruption),
             Chore::Disrupt(disruption) => {
                 let Some(victim) = self.choose_victim() else { return };
                 match self.world.chance(50) {
@@ -161,7 +164,8 @@ impl Simulation {
 
     fn start(&mut self) {
         let (world, index) = (&self.world, self.members.len());
-        let (mut process, clock) = (Process::new(world), ProcessClock::drifting(world, index));
+        let mut process = Process::new(world);
+        let clock = ProcessClock::drifting(world, index, self.plan.is_quiet);
         let backend = self.service.backend(self.network.link(index, clock.clone()));
         let (backend, clock) = match self.defect {
             Some(defect) => defects::inject(defect, backend, clock),
@@ -191,7 +195,7 @@ impl Simulation {
 
     fn disrupt(&mut self, index: usize, disruption: Disruption) {
         let (world, member) = (self.world.clone(), &mut self.members[index]);
-        let shorter = if self.plan.is_quiet { BRIEF_OUTAGE } else { world.up_to(MAX_FAULT_LENGTH) };
+        let shorter = if self.plan.is_quiet { MAX_FAULT_LENGTH } else { world.up_to(MAX_FAULT_LENGTH) };
         let length = world.pick(&[MAX_FAULT_LENGTH, shorter]);
         world.note(Some(index), format_args!("{disruption:?}"));
         match disruption {
@@ -213,6 +217,7 @@ impl Simulation {
             }
             Disruption::Exit => {}
             Disruption::Cut => self.network.cut(Some(index), length, world.chance(30)),
+            Disruption::Blip => self.network.cut(Some(index), BLIP_LENGTH, world.chance(30)),
             Disruption::Revoke => self.service.revoke(index),
             Disruption::Restart => {
                 self.service.restart();
@@ -221,11 +226,13 @@ impl Simulation {
         }
     }
 
-    /// Ends a process, and starts a new one a little later.
+    /// Ends a process. Except in a quiet run, a new one starts a little later.
     fn end(&mut self, index: usize, is_silent: bool) {
         self.members[index].has_ended = true;
         self.service.disconnect(index, is_silent);
-        self.after(self.world.up_to(ms(1000)), Chore::Start);
+        if !self.plan.is_quiet {
+            self.after(self.world.up_to(ms(1000)), Chore::Start);
+        }
     }
 
     /// Records the server's holders. Repeats that until the tasks have finished and their releases have had time.

@@ -123,6 +123,11 @@ impl Program {
         self.world.now() < WORK_END
     }
 
+    /// Returns whether this is the process that holds the lock for long in a quiet run.
+    fn is_long_holder(&self) -> bool {
+        self.plan.is_quiet && self.process == 0 && self.is_working()
+    }
+
     fn call(&self, lock: &str, mode: Mode, limit: Option<Duration>) -> Call {
         let (id, process) = (self.world.new_id(), Some(self.process));
         self.world.record(process, Event::Called { call: id, lock: lock.to_owned(), mode, limit });
@@ -148,12 +153,14 @@ impl Program {
 
     fn choose_limit(&self) -> Option<Duration> {
         let timed = Some(ms(1) + self.world.any_up_to(ms(3000)));
-        self.world.pick(&[None, None, Some(Duration::ZERO), timed]).filter(|_| self.is_working())
+        self.world
+            .pick(&[None, None, Some(Duration::ZERO), timed])
+            .filter(|_| self.is_working() && !self.is_long_holder())
     }
 
     fn hold_time(&self) -> Duration {
         match self.is_working() && self.world.chance(self.plan.long_percent) {
-            true if self.plan.is_quiet => LONG_HOLD,
+            _ if self.is_long_holder() => LONG_HOLD,
             true => LONG_HOLD / 2 + self.world.up_to(LONG_HOLD / 2),
             false => self.world.any_up_to(ms(400)),
         }
@@ -167,6 +174,9 @@ impl Program {
         options.hold_at_most = self.world.chance(10).then_some(ms(1000));
         options.lease = self.locks.capabilities().lease.filter(|_| self.world.chance(15)).map(|bounds| bounds.min);
         let locks = self.locks.with_options(options);
+        if self.is_long_holder() {
+            self.use_lock(&locks, workload).await;
+        }
         loop {
             self.sleep(self.world.up_to(self.world.pick(&[ms(1), ms(1000), ms(2500)]))).await;
             if !self.is_working() {
@@ -182,7 +192,7 @@ impl Program {
         let private = format!("private-{}", self.process);
         let (name, lock, mode) = match (workload, self.world.below(10)) {
             (Workload::Mutexes, 0) => return self.use_both_mutexes(locks).await,
-            (Workload::Mutexes, 1) => ("b", locks.lock("b", Primitive::Mutex), Mode::Exclusive),
+            (Workload::Mutexes, 1) if !self.plan.is_quiet => ("b", locks.lock("b", Primitive::Mutex), Mode::Exclusive),
             (Workload::Mutexes, _) => ("a", locks.lock("a", Primitive::Mutex), Mode::Exclusive),
             (Workload::ReadersAndWriters, 0 | 1) if locks.capabilities().upgradeable => {
                 return self.read_and_upgrade(locks).await;

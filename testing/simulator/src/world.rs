@@ -181,9 +181,15 @@ impl ProcessClock {
         Arc::new(Self { world: world.clone(), process, offset: 0, rate: MILLION })
     }
 
-    /// Returns a clock that drifts by up to 0.9 %, just within what the guarantees allow.
-    pub(crate) fn drifting(world: &Arc<World>, process: usize) -> Arc<dyn Clock> {
-        let rate = MILLION - 9000 + world.pick(&[0, 0, 18_000, world.below(18_000)]);
+    /// Returns a clock that drifts by up to 0.9 %, just within what the guarantees allow. With `is_extreme`, the
+    /// clock of process 0 is the slowest possible, and all others are the fastest.
+    pub(crate) fn drifting(world: &Arc<World>, process: usize, is_extreme: bool) -> Arc<dyn Clock> {
+        let above_slowest = match (is_extreme, process) {
+            (true, 0) => 0,
+            (true, _) => 18_000,
+            (false, _) => world.pick(&[0, 0, 18_000, world.below(18_000)]),
+        };
+        let rate = MILLION - 9000 + above_slowest;
         let offset = world.up_to(Duration::from_secs(1000)).as_nanos() as u64;
         world.note(Some(process), format_args!("starts, with a clock rate of {rate} in a million"));
         Arc::new(Self { world: world.clone(), process, offset, rate })

@@ -1,23 +1,41 @@
 //! The checkers catch each deliberate defect within the default seeds.
 
+use pilotman_simulator::history::Checker;
 use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run};
 
 use crate::seeds::assert_clean;
+
+/// Returns the default seeds with which `checker` catches `defect`.
+fn catches(defect: Defect, checker: Checker) -> impl Iterator<Item = u64> {
+    (0..DEFAULT_SEEDS).filter(move |seed| {
+        let report = Run { defect: Some(defect), ..Run::new(*seed) }.simulate();
+        report.violations.iter().any(|violation| violation.checker == checker)
+    })
+}
 
 #[test]
 fn each_defect_is_caught_by_its_checker() {
     let mut missed = Vec::new();
     for (defect, checker) in Defect::ALL {
-        let mut reports = (0..DEFAULT_SEEDS).map(|seed| Run { defect: Some(defect), ..Run::new(seed) }.simulate());
-        match reports.find(|report| report.violations.iter().any(|violation| violation.checker == checker)) {
-            Some(report) => {
-                let seed = report.run.seed;
-                println!("{checker:?} catches {defect:?} with seed {seed}");
-                // The defect must be the cause, not the seed or the layer that injects the defect.
-                assert_clean([Run { defect: Some(Defect::None), ..Run::new(seed) }]);
-            }
+        match catches(defect, checker).next() {
+            // The defect must be the cause, not the seed or the layer that injects the defect.
+            Some(seed) => assert_clean([Run { defect: Some(Defect::None), ..Run::new(seed) }]),
             None => missed.push(defect),
         }
     }
     assert!(missed.is_empty(), "no seed catches {missed:?}");
+}
+
+/// Any change to the engine changes what the seeds do, so a defect that few of them catch could escape by chance.
+#[test]
+#[ignore = "long: runs some thousand seeds"]
+fn one_seed_in_fifty_catches_each_defect() {
+    const WANTED: usize = DEFAULT_SEEDS as usize / 50;
+    let is_rare = |&(defect, checker): &(Defect, Checker)| {
+        let seeds: Vec<_> = catches(defect, checker).take(WANTED).collect();
+        println!("{checker:?} catches {defect:?} {} times up to seed {:?}", seeds.len(), seeds.last());
+        seeds.len() < WANTED
+    };
+    let rare: Vec<_> = Defect::ALL.into_iter().filter(is_rare).collect();
+    assert!(rare.is_empty(), "too few seeds catch {rare:?}");
 }
