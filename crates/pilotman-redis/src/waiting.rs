@@ -149,6 +149,7 @@ async fn send_request(
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
     let limit = operation_limit(attempt.spec.lease);
     let limit = node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
+    node.environment()?.events.asking(attempt.id);
     within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await
 }
 

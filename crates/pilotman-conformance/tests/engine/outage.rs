@@ -1,8 +1,14 @@
 //! Tests how waiters behave during a backend outage.
 
+use std::future::{pending, ready};
+use std::sync::{Arc, OnceLock};
+
 use pilotman_conformance::faults::{Faulty, Operation};
+use pilotman_core::backend::{
+    Attempt, Backend, BoxFuture, Environment, Events, Grant, Holding, Outcome, Prepared, Released,
+};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{ErrorKind, LossReason, Waiting};
+use pilotman_core::{Capabilities, ErrorKind, LockOptions, LossReason, Result, Target, Waiting};
 
 use crate::world::*;
 
@@ -195,4 +201,79 @@ fn own_grant_that_expired_on_its_way_is_not_contention() {
     let error = world.run(wait).unwrap().expect_err("nobody else has the lock");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     world.assert_no_locks_left();
+}
+
+/// A server on which every attempt finds the lock taken. It answers an attempt in its queue only if `answers_queue`.
+#[derive(Debug)]
+struct AlwaysTaken {
+    answers_queue: bool,
+    events: OnceLock<Events>,
+}
+
+impl Backend for AlwaysTaken {
+    fn kind(&self) -> &'static str {
+        "taken"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = Capabilities::default();
+        (capabilities.mutex, capabilities.waiting) = (true, Waiting::Queue);
+        capabilities
+    }
+
+    fn start(&self, environment: Environment) {
+        self.events.get_or_init(|| environment.events);
+    }
+
+    fn prepare(&self, _: &Target, _: &LockOptions) -> Result<Prepared> {
+        Ok(Arc::new(()))
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        Ok(target.name.to_string())
+    }
+
+    fn try_acquire<'a>(&'a self, _: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(ready(Ok(Outcome::Contended { retry_after: None })))
+    }
+
+    fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
+        let events = self.events.get().unwrap();
+        events.asking(attempt.id);
+        if self.answers_queue {
+            events.contended(attempt.id);
+        }
+        Box::pin(pending())
+    }
+
+    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        Box::pin(ready(vec![Ok(()); attempts.len()]))
+    }
+
+    fn release<'a>(&'a self, _: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
+        unreachable!("nothing is granted")
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(ready(Ok(())))
+    }
+}
+
+#[test]
+fn queued_wait_is_contended_only_if_all_its_requests_were_answered() {
+    for (answers_queue, loses_first_reply) in [(true, false), (false, false), (true, true)] {
+        let backend = Faulty::new(AlwaysTaken { answers_queue, events: OnceLock::new() });
+        let world = world_with_backend(if loses_first_reply { backend.made_by_callers() } else { backend });
+        if loses_first_reply {
+            world.faults.drop_replies(Operation::TryAcquire);
+            world.faults.hang(Operation::Abandon);
+        }
+        let mutex = world.locks.mutex("a");
+        let wait = world.spawn(async move { mutex.try_acquire_for(3 * SECOND).await });
+        world.faults.heal_one(Operation::TryAcquire);
+        world.advance(4 * SECOND);
+        let is_contended = world.run(wait).unwrap().map(|guard| guard.is_none()).map_err(|error| error.kind());
+        let expected = if answers_queue && !loses_first_reply { Ok(true) } else { Err(ErrorKind::Unavailable) };
+        assert_eq!(is_contended, expected, "{answers_queue}, {loses_first_reply}");
+    }
 }

@@ -26,6 +26,7 @@ pub(crate) trait Sink: Send + Sync {
     fn lost(&self, id: AttemptId, reason: LossReason);
     fn at_risk(&self, id: AttemptId);
     fn extended(&self, id: AttemptId, valid_from: Time);
+    fn asking(&self, id: AttemptId);
     fn contended(&self, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
     fn reconnected(&self);
@@ -62,6 +63,15 @@ impl Events {
     pub fn extended(&self, id: AttemptId, valid_from: Time) {
         if let Some(sink) = self.sink.upgrade() {
             sink.extended(id, valid_from);
+        }
+    }
+
+    /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) is about to send a request that may be
+    /// granted. If the reply is lost, the engine then doesn't take that grant for another holder's. A backend that calls
+    /// this must call [`contended`](Self::contended) whenever the server refuses such a request.
+    pub fn asking(&self, id: AttemptId) {
+        if let Some(sink) = self.sink.upgrade() {
+            sink.asking(id);
         }
     }
 

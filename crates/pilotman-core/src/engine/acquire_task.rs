@@ -133,7 +133,12 @@ impl AcquireTask {
             // attempt has left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
-                Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|_| attempt.restart_timeout()),
+                Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|error| {
+                    attempt.restart_timeout();
+                    if !error.has_no_effect() {
+                        attempt.begin_request();
+                    }
+                }),
                 Waiting::Watch | Waiting::Poll => self.watch_or_poll(&mut attempt).await,
             };
             match round {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::LockQueue;
 use super::budget::{Call, CallKind};
-use super::contention::UnansweredRequest;
+use super::contention::{AbandonedRequest, UnansweredRequest};
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::releaser::Stray;
@@ -132,8 +132,7 @@ impl AttemptGuard {
         };
         if let Ok(Outcome::Contended { .. }) = outcome {
             self.unanswered = None;
-            // The holder may be another attempt for these waiters, whose reply is late or lost. That is an outage.
-            if has_caller || !lock_queue.has_unanswered_request() {
+            if has_caller || !lock_queue.may_have_blocked_itself(self.sent) {
                 lock_queue.note_contended();
             }
         }
@@ -157,6 +156,7 @@ impl AttemptGuard {
                 Call::new(&engine.pace, CallKind::Cleanup, time_left).run(engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
                 self.attempt = None;
+                drop(self.unanswered.take().map(AbandonedRequest));
             }
         }
     }
@@ -191,7 +191,7 @@ impl AttemptGuard {
                 metrics: self.lock_queue.metrics,
                 _lock_queue: self.lock_queue.clone(),
                 _open_attempt: open_attempt,
-                _unanswered: self.unanswered.take(),
+                _unanswered: self.unanswered.take().map(AbandonedRequest),
                 _pending: engine.releaser.begin(),
                 _exit_delay: if may_be_granted { engine.delay_exit_for_cleanup() } else { None },
             });

@@ -22,8 +22,18 @@ pub(super) struct Contention {
     is_probing: AtomicBool,
     /// The number of [`UnansweredRequest`]s.
     unanswered_requests: AtomicU32,
+    /// When an unanswered request last finished being abandoned, in nanoseconds.
+    last_abandoned: AtomicU64,
+    /// The latest request of the enqueued attempt, if the backend reports those requests.
+    queue_request: Mutex<Option<QueueRequest>>,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
+}
+
+#[derive(Clone, Copy)]
+struct QueueRequest {
+    sent: Time,
+    is_answered: bool,
 }
 
 impl LockQueue {
@@ -38,9 +48,12 @@ impl LockQueue {
         UnansweredRequest(self.clone())
     }
 
-    /// Returns whether this process may hold the lock without knowing it.
-    pub(super) fn has_unanswered_request(&self) -> bool {
+    /// Returns whether a request that was sent at `sent` may have been refused because of another attempt for the same
+    /// waiters, whose reply is late or lost. That is an outage.
+    pub(super) fn may_have_blocked_itself(&self, sent: Time) -> bool {
         self.contention.unanswered_requests.load(Ordering::Acquire) > 0
+            || self.contention.last_abandoned.load(Ordering::Acquire) > sent.as_nanos()
+            || lock(&self.contention.queue_request).is_some_and(|request| !request.is_answered)
     }
 
     pub(super) fn hold_began(&self) {
@@ -149,23 +162,33 @@ impl LockQueue {
 }
 
 /// While this value exists, the backend's reports about an attempt are forwarded to the attempt's lock queue.
-pub(super) struct ContentionSubscription<'a>(&'a Engine, AttemptId);
+pub(super) struct ContentionSubscription<'a>(&'a LockQueue, AttemptId);
 
 impl Drop for ContentionSubscription<'_> {
     fn drop(&mut self) {
-        lock(&self.0.enqueued).remove(&self.1);
+        lock(&self.0.engine.enqueued).remove(&self.1);
+        *lock(&self.0.contention.queue_request) = None;
     }
 }
 
 impl Engine {
-    pub(super) fn report_contention_to(
+    pub(super) fn report_contention_to<'a>(
         &self,
-        lock_queue: &Arc<LockQueue>,
+        lock_queue: &'a Arc<LockQueue>,
         id: AttemptId,
         call: &Arc<Call>,
-    ) -> ContentionSubscription<'_> {
+    ) -> ContentionSubscription<'a> {
         lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
-        ContentionSubscription(self, id)
+        ContentionSubscription(lock_queue, id)
+    }
+
+    /// Handles the backend's report that an enqueued attempt sends a request.
+    pub(super) fn request_reported(&self, id: AttemptId) {
+        let reported = lock(&self.enqueued).get(&id).and_then(|(queue, _)| queue.upgrade());
+        if let Some(lock_queue) = reported {
+            let request = QueueRequest { sent: self.clock.now(), is_answered: false };
+            *lock(&lock_queue.contention.queue_request) = Some(request);
+        }
     }
 
     /// Handles the backend's report that an enqueued attempt found the lock taken.
@@ -173,7 +196,13 @@ impl Engine {
         let reported = lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())));
         if let Some((lock_queue, call)) = reported {
             call.measure();
-            lock_queue.note_contended();
+            let sent = lock(&lock_queue.contention.queue_request).as_mut().map(|request| {
+                request.is_answered = true;
+                request.sent
+            });
+            if !sent.is_some_and(|sent| lock_queue.may_have_blocked_itself(sent)) {
+                lock_queue.note_contended();
+            }
             lock_queue.log_first_waiter();
         }
     }
@@ -185,6 +214,16 @@ pub(super) struct UnansweredRequest(Arc<LockQueue>);
 impl Drop for UnansweredRequest {
     fn drop(&mut self) {
         self.0.contention.unanswered_requests.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// An unanswered request whose attempt is being abandoned. Until this value is dropped, it may block other requests.
+pub(super) struct AbandonedRequest(pub(super) UnansweredRequest);
+
+impl Drop for AbandonedRequest {
+    fn drop(&mut self) {
+        let UnansweredRequest(lock_queue) = &self.0;
+        lock_queue.contention.last_abandoned.fetch_max(lock_queue.engine.clock.now().as_nanos(), Ordering::AcqRel);
     }
 }
 

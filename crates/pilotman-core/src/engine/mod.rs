@@ -313,6 +313,10 @@ impl crate::backend::Sink for Engine {
         }
     }
 
+    fn asking(&self, id: AttemptId) {
+        self.request_reported(id);
+    }
+
     fn contended(&self, id: AttemptId) {
         self.contention_reported(id);
     }

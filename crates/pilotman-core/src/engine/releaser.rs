@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use super::batches::Batches;
 use super::budget::CallKind;
-use super::contention::UnansweredRequest;
+use super::contention::AbandonedRequest;
 use super::wait_group::{Pending, WaitGroup};
 use super::{Engine, ExitDelay};
 use crate::backend::{Attempt, Holding, Released, Spec};
@@ -64,7 +64,7 @@ pub(super) struct Stray {
     pub(super) _lock_queue: Arc<dyn Send + Sync>,
     /// Makes the lock queue count this attempt as open, because a stray grant could block new attempts.
     pub(super) _open_attempt: Pending,
-    pub(super) _unanswered: Option<UnansweredRequest>,
+    pub(super) _unanswered: Option<AbandonedRequest>,
     pub(super) _pending: Pending,
     pub(super) _exit_delay: Option<ExitDelay>,
 }

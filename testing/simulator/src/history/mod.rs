@@ -38,7 +38,7 @@ pub struct Guarantees {
     pub reaction: Duration,
     /// Whether a process may run out of sessions. Only a wait without a limit must then succeed.
     pub may_run_out_of_sessions: bool,
-    /// Whether the backend itself runs each wait. A wait then can't tell others' holds from a grant whose reply it lost.
+    /// Whether the backend runs each wait itself, and can't tell others' holds from a grant whose reply it lost.
     pub has_server_queue: bool,
 }
 

@@ -86,7 +86,8 @@ pub(super) fn ticks(calls: &Calls<'_>) -> Vec<String> {
 }
 
 /// A process that comes later than the interval may run the job again, and so may any process after a lost record. Two
-/// processes may also both start it if the server ends the hold of one before that has recorded its start.
+/// processes may also both start it if the server ends the hold of one before that has recorded its start: the
+/// guarantees allow two holders until it learns of its loss, and both may read the record before either writes it.
 fn doubled_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
     let check = |runs: &[&Call<'_>]| {
         let (first, second) = (runs[0], runs[1]);

@@ -144,7 +144,7 @@ impl Service for LeaseService {
             recovery: linger + self.cleanup,
             reaction: ms(2),
             may_run_out_of_sessions: false,
-            has_server_queue: self.settings.waiting == Waiting::Queue,
+            has_server_queue: false,
         }
     }
 
@@ -264,14 +264,16 @@ impl LeaseBackend {
 
     async fn wait(&self, attempt: &Attempt) -> Result<Grant> {
         let (clock, pushed) = (&self.link.clock, Mailbox::new());
+        let events = self.events.get().expect("the engine has started the backend");
         loop {
             let valid_from = Some(clock.now());
+            events.asking(attempt.id);
             let reply = within(clock, operation_limit(attempt.spec.lease), self.attempt(attempt, Some(pushed.clone())));
             let pause = match reply.await.ok_or_else(|| Error::unavailable("the server gave no answer"))?? {
                 Outcome::Granted(grant) => return Ok(Grant { valid_from, ..grant }),
                 Outcome::Contended { retry_after } => retry_after.unwrap_or(LEASE).min(CONFIRM_INTERVAL),
             };
-            self.events.get().expect("the engine has started the backend").contended(attempt.id);
+            events.contended(attempt.id);
             if let Some(token) = within(clock, pause, pushed.take()).await {
                 return Ok(Grant { valid_from, lease: Some(SHORT_LEASE), ..self.grant(attempt, token) });
             }
