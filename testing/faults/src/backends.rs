@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use pilotman_testkit::servers::azurite::{self, Azurite};
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres};
-use pilotman_testkit::servers::redis::{Node, Sentinels};
+use pilotman_testkit::servers::redis::{Node, SERVICE, Sentinels};
 use pilotman_testkit::servers::zookeeper::{Ensemble, ZooKeeper};
 
 use Fault::{Failover, NodeDown, NodeHung, ReadOnly, Restart};
@@ -224,6 +224,10 @@ fn redis(fault: Fault) -> io::Result<Servers> {
 
 fn sentinel(fault: Fault) -> io::Result<Servers> {
     let mut set = Sentinels::start(&[])?;
+    for sentinel in set.sentinels.iter().filter(|_| fault == Restart) {
+        // Otherwise the restart may turn into a failover.
+        sentinel.cli(&["SENTINEL", "SET", SERVICE, "down-after-milliseconds", "10000"])?;
+    }
     Ok(Servers::new(set.url(), [], move || {
         if fault == NodeDown {
             return disrupt_node(&mut set.sentinels[0], fault);

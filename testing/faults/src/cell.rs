@@ -1,8 +1,9 @@
-//! One run of a cell: starts the workers, injects the fault, and waits for the recovery.
+//! One cell: starts the workers, injects the fault, and waits for the recovery.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Mutex;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -46,11 +47,11 @@ fn guarantees(holds: Holds, fault: Fault) -> Guarantees {
         recovery: linger + pause + cleanup,
         reaction,
         may_run_out_of_sessions: false,
-        has_server_queue: !matches!(holds, Holds::Process),
+        has_server_queue: false,
     }
 }
 
-/// Runs a cell once. A run with findings leaves its history and logs behind.
+/// Runs a cell. One with findings leaves its history and logs behind.
 pub(crate) fn run(backend: &'static Backend, fault: Fault) -> Outcome {
     let mut outcome = Outcome::new(backend, fault);
     if let Err(error) = run_and_judge(&mut outcome) {
@@ -59,15 +60,26 @@ pub(crate) fn run(backend: &'static Backend, fault: Fault) -> Outcome {
     outcome
 }
 
+/// A server's start keeps a processor busy, so the cells take turns.
+fn start_servers(backend: &Backend, fault: Fault) -> std::io::Result<Servers> {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
+    (backend.start)(fault)
+}
+
 fn run_and_judge(outcome: &mut Outcome) -> Result<()> {
     let (backend, fault) = (outcome.backend, outcome.fault);
     let directory =
         tempfile::Builder::new().prefix(&format!("pilotman-faults-{}-{fault:?}-", backend.name)).tempdir()?;
+    let servers = start_servers(backend, fault).context("cannot start the servers")?;
     let options = if fault == Fault::Distant { "" } else { backend.options };
     let mut run = Run {
         workers: Vec::new(),
-        proxies: Vec::new(),
-        servers: (backend.start)(fault).context("cannot start the servers")?.with(options),
+        proxies: match fault {
+            Fault::Cut | Fault::Distant => servers.ports.iter().map(|port| Proxy::in_front_of(*port)).collect(),
+            _ => Ok(Vec::new()),
+        }?,
+        servers: servers.with(options),
         backend,
         fault,
         guarantees: guarantees(backend.holds, fault),
@@ -104,6 +116,9 @@ struct Run<'a> {
 impl Run<'_> {
     /// Returns the time to recover, unless the fault lasts for the whole run.
     fn perform(&mut self) -> Result<Option<Duration>> {
+        if self.fault == Fault::Distant {
+            self.proxies.iter().for_each(|proxy| proxy.delay(ONE_WAY_DELAY, ONE_WAY_DELAY));
+        }
         for process in 0..WORKERS {
             self.start_worker(process)?;
             if process == VICTIM {
@@ -142,13 +157,8 @@ impl Run<'_> {
     fn start_worker(&mut self, process: usize) -> Result<()> {
         let mut url = self.servers.url.clone();
         if self.fault == Fault::Distant || (self.fault == Fault::Cut && process == VICTIM) {
-            for &port in &self.servers.ports {
-                let proxy = Proxy::in_front_of(port)?;
-                if self.fault == Fault::Distant {
-                    proxy.delay(ONE_WAY_DELAY, ONE_WAY_DELAY);
-                }
+            for (port, proxy) in self.servers.ports.iter().zip(&self.proxies) {
                 url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
-                self.proxies.push(proxy);
             }
             ensure!(url != self.servers.url, "the URL has no port for a proxy");
         }

@@ -1,14 +1,14 @@
 //! Runs real processes against real servers under faults, and judges them with the simulator's checkers.
 //!
-//! A *cell* is one fault on one backend. Each run of a cell has its own servers and workers.
+//! A *cell* is one fault on one backend. Each cell has its own servers and workers.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `backends` | one entry for each backend: its servers, their faults, and what each fault may lose |
-//! | `cell` | one run: starts the workers, injects the fault, and waits for the recovery |
+//! | `cell` | starts the workers, injects the fault, and waits for the recovery |
 //! | `worker` | the program of the processes that use the locks |
 //! | `journal` | the workers' reports, and the history that they make |
-//! | `outcome` | the checks and figures of a run |
+//! | `outcome` | the checks and figures of a cell |
 //! | `table` | the table in the documentation |
 
 #![cfg(unix)]
@@ -22,12 +22,12 @@ mod table;
 mod worker;
 
 use std::path::PathBuf;
-use std::sync::Mutex;
-use std::thread;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{iter, thread};
 
 use anyhow::{Result, ensure};
-use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use clap::{Parser, ValueEnum};
 
 use backends::{BACKENDS, Backend, CONTROL, Fault};
 use outcome::Outcome;
@@ -43,15 +43,12 @@ struct Options {
     /// The faults to inject (default: all that apply).
     #[arg(long, value_delimiter = ',')]
     fault: Vec<Fault>,
-    /// How often to run each cell.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
-    runs: u32,
-    /// Run each cell once, and leave the table as it is.
-    #[arg(long, conflicts_with = "runs")]
+    /// Leave the table as it is, and by default inject only kill, cut and restart.
+    #[arg(long)]
     quick: bool,
-    /// How many cells run side by side.
-    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..))]
-    jobs: u32,
+    /// How many cells run side by side. A machine that is too busy makes cells fail.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
     /// The page with the table.
     #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md"))]
     page: PathBuf,
@@ -68,11 +65,26 @@ fn cells(backends: impl Iterator<Item = &'static Backend>) -> Vec<(&'static Back
     backends.flat_map(|backend| backend.faults().map(move |fault| (backend, fault))).collect()
 }
 
+fn run_cells(cells: &[(&'static Backend, Fault)], jobs: u8) -> Vec<Outcome> {
+    let next = AtomicUsize::new(0);
+    let run_next = || {
+        let &(backend, fault) = cells.get(next.fetch_add(1, Ordering::Relaxed))?;
+        let outcome = cell::run(backend, fault);
+        let findings: String = outcome.findings.iter().map(|finding| format!("    {finding}\n")).collect();
+        print!("{}{findings}", table::row(&outcome));
+        Some(outcome)
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(|| Vec::from_iter(iter::from_fn(&run_next)))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a cell doesn't panic")).collect()
+    })
+}
+
 /// Runs the cells that the command line selects.
 ///
 /// # Errors
 ///
-/// Fails if a run breaks a guarantee or can't be carried out, or if the table can't be written.
+/// Fails if a cell breaks a guarantee or can't be carried out, or if the table can't be written.
 pub fn run() -> Result<()> {
     let options = Options::parse();
     if let Some(assignment) = &options.worker {
@@ -82,31 +94,23 @@ pub fn run() -> Result<()> {
         true => cells(BACKENDS.iter()),
         false => cells(selectable().filter(|backend| options.backend.iter().any(|name| name == backend.name))),
     };
-    selected.retain(|(_, fault)| options.fault.is_empty() || options.fault.contains(fault));
+    let faults = match &options.fault[..] {
+        [] if options.quick => &[Fault::Kill, Fault::Cut, Fault::Restart],
+        [] => Fault::value_variants(),
+        faults => faults,
+    };
+    selected.retain(|(_, fault)| faults.contains(fault));
     ensure!(!selected.is_empty(), "none of these faults applies to these backends");
-    // Neighbours in this order have different servers, so the costly ones don't all start at once.
+    // Neighbours in this order have different servers, so the costly ones don't all run at once.
     selected.sort_by_key(|(_, fault)| *fault);
 
-    let runs = if options.quick { 1 } else { options.runs };
-    let pending = Mutex::new((0..runs).flat_map(|_| &selected));
-    let next = || pending.lock().expect("no thread panics with the lock").next();
-    let run_and_print = |&(backend, fault): &(&'static Backend, Fault)| {
-        let outcome = cell::run(backend, fault);
-        let findings: String = outcome.findings.iter().map(|finding| format!("\n    {finding}")).collect();
-        println!("{}{findings}", table::row(&[&outcome]));
-        outcome
-    };
     println!("{HEADER}");
-    let outcomes: Vec<Outcome> = thread::scope(|scope| {
-        let work = || std::iter::from_fn(next).map(run_and_print).collect::<Vec<_>>();
-        let threads: Vec<_> = (0..options.jobs).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("a run doesn't panic")).collect()
-    });
+    let outcomes = run_cells(&selected, options.jobs);
     if !options.quick {
         table::update(&options.page, &cells(BACKENDS.iter()), &outcomes)?;
     }
     let failed = outcomes.iter().filter(|outcome| !outcome.findings.is_empty()).count();
-    ensure!(failed == 0, "{failed} of {} runs failed", outcomes.len());
-    println!("all {} runs kept the guarantees", outcomes.len());
+    ensure!(failed == 0, "{failed} of {} cells failed", outcomes.len());
+    println!("all {} cells kept the guarantees", outcomes.len());
     Ok(())
 }

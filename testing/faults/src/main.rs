@@ -3,8 +3,8 @@
 #![forbid(unsafe_code)]
 
 #[cfg(unix)]
-fn main() -> anyhow::Result<()> {
-    pilotman_faults::run()
+fn main() -> Result<(), String> {
+    pilotman_faults::run().map_err(|error| format!("{error:#}"))
 }
 
 #[cfg(not(unix))]

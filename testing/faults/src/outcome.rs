@@ -1,4 +1,4 @@
-//! The checks and figures of one run.
+//! The checks and figures of one cell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -73,13 +73,12 @@ impl Outcome {
                 _ => self.doubled_ticks += 1,
             }
         }
-        if self.overlaps + self.doubled_ticks > 0 {
-            self.exceptions.insert(match self.backend.loses(self.fault) {
-                Loses::Sessions => "ended session",
-                Loses::Data => "lost data",
-                Loses::Nothing if self.overlaps > 0 => "paused holder",
-                Loses::Nothing => "late start",
-            });
-        }
+        let (overlap, doubled_tick) = match self.backend.loses(self.fault) {
+            Loses::Nothing => ("paused holder", "late start"),
+            Loses::Sessions => ("ended session", "ended session"),
+            Loses::Data => ("lost data", "lost data"),
+        };
+        self.exceptions.extend((self.overlaps > 0).then_some(overlap));
+        self.exceptions.extend((self.doubled_ticks > 0).then_some(doubled_tick));
     }
 }

@@ -1,6 +1,5 @@
 //! The table in the documentation. A run replaces the rows of its cells, and keeps the others.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -11,8 +10,8 @@ use crate::outcome::Outcome;
 
 /// The first two lines of the table.
 pub const HEADER: &str = "\
-| backend | fault | runs | acquired | lost | overlaps | ticks missed/doubled | recovery (s) | exception |
-|---|---|--:|--:|--:|--:|--:|--:|---|";
+| backend | fault | acquired | lost | overlaps | ticks missed/doubled | recovery (s) | exception |
+|---|---|--:|--:|--:|--:|--:|---|";
 
 /// Returns the first two columns of a cell's row.
 fn key(backend: &Backend, fault: Fault) -> String {
@@ -20,27 +19,17 @@ fn key(backend: &Backend, fault: Fault) -> String {
     format!("| {} | {} |", backend.name, fault.get_name())
 }
 
-/// Returns the row for these runs of one cell. There must be at least one.
-pub(crate) fn row(runs: &[&Outcome]) -> String {
-    let sum = |figure: fn(&Outcome) -> usize| runs.iter().map(|run| figure(run)).sum::<usize>();
-    let recovery = runs.iter().filter_map(|run| run.recovery).max();
-    let verdict = match runs.iter().find_map(|run| run.findings.first()?.split(':').next()) {
+/// Returns a cell's row, with its line break.
+pub(crate) fn row(outcome: &Outcome) -> String {
+    let Outcome { backend, fault, acquisitions, losses, overlaps, missed_ticks, doubled_ticks, .. } = *outcome;
+    let recovery = outcome.recovery.map_or(String::new(), |time| format!("{:.1}", time.as_secs_f64()));
+    let verdict = match outcome.findings.first().and_then(|finding| finding.split(':').next()) {
         Some(check) => format!("**failed: {check}**"),
-        None => {
-            let exceptions: BTreeSet<_> = runs.iter().flat_map(|run| run.exceptions.iter().copied()).collect();
-            Vec::from_iter(exceptions).join(", ")
-        }
+        None => Vec::from_iter(outcome.exceptions.iter().copied()).join(", "),
     };
+    let key = key(backend, fault);
     format!(
-        "{} {} | {} | {} | {} | {}/{} | {} | {verdict} |",
-        key(runs[0].backend, runs[0].fault),
-        runs.len(),
-        sum(|run| run.acquisitions),
-        sum(|run| run.losses),
-        sum(|run| run.overlaps),
-        sum(|run| run.missed_ticks),
-        sum(|run| run.doubled_ticks),
-        recovery.map_or(String::new(), |time| format!("{:.1}", time.as_secs_f64())),
+        "{key} {acquisitions} | {losses} | {overlaps} | {missed_ticks}/{doubled_ticks} | {recovery} | {verdict} |\n"
     )
 }
 
@@ -53,12 +42,9 @@ pub(crate) fn update(page: &Path, cells: &[(&Backend, Fault)], outcomes: &[Outco
     let old_rows: Vec<_> = rest.split_inclusive('\n').take_while(|line| line.starts_with('|')).collect();
     let after = &rest[old_rows.concat().len()..];
     let new_row = |&(backend, fault): &(&Backend, Fault)| {
-        let runs: Vec<_> =
-            outcomes.iter().filter(|run| (run.backend.name, run.fault) == (backend.name, fault)).collect();
-        match runs.is_empty() {
-            true => old_rows.iter().find(|row| row.starts_with(&key(backend, fault))).map(|row| (*row).to_owned()),
-            false => Some(row(&runs) + "\n"),
-        }
+        let outcome = outcomes.iter().find(|outcome| (outcome.backend.name, outcome.fault) == (backend.name, fault));
+        let old_row = old_rows.iter().find(|row| row.starts_with(&key(backend, fault)));
+        outcome.map(row).or(old_row.map(|row| (*row).to_owned()))
     };
     let rows: String = cells.iter().filter_map(new_row).collect();
     fs::write(page, format!("{before}{HEADER}\n{rows}{after}"))

@@ -23,7 +23,7 @@ pub(crate) const LEADER: &str = "leader";
 const JOBS: [&str; 5] = ["job-0", "job-1", "job-2", "job-3", "job-4"];
 const AT_LEAST: Duration = Duration::from_secs(3);
 const PERMITS: NonZeroU32 = NonZeroU32::new(2).unwrap();
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The files that tell the workers to finish their calls, and then to look for leftovers and exit.
 pub(crate) const STOP_FILE: &str = "stop";
 pub(crate) const INSPECT_FILE: &str = "inspect";
@@ -92,6 +92,8 @@ async fn sleep_up_to(milliseconds: u64) {
 pub(crate) fn run(assignment: Assignment) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let locks = Locks::connect(&assignment.url).await?;
+        // Otherwise the first timed wait would depend on how fast a new process connects.
+        locks.check().await?;
         let mut options = locks.default_options();
         options.token = assignment.has_tokens;
         let next_call = AtomicU64::new((assignment.process as u64 + 1) * 1_000_000);
@@ -191,8 +193,8 @@ impl Worker {
     async fn contend(self: Arc<Self>, lock: Lock, mode: Mode) {
         while !self.is_stopping() {
             let limit = [None, None, Some(Duration::ZERO), Some(self.assignment.limit)][random(4) as usize];
-            self.use_lock(&lock, mode, limit, sleep_up_to(100)).await;
-            sleep_up_to(200).await;
+            self.use_lock(&lock, mode, limit, sleep_up_to(150)).await;
+            sleep_up_to(600).await;
         }
     }
 
@@ -201,7 +203,7 @@ impl Worker {
         for number in (0..).take_while(|_| !self.is_stopping()) {
             let lock = self.locks.lock(format!("new-{}-{number}", self.assignment.process), Primitive::Mutex);
             self.use_lock(&lock, Mode::Exclusive, Some(Duration::ZERO), sleep_up_to(100)).await;
-            sleep_up_to(600).await;
+            sleep_up_to(1200).await;
         }
     }
 
@@ -255,7 +257,7 @@ impl Worker {
                 if now() > deadline {
                     break;
                 }
-                sleep(POLL_INTERVAL * 4).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())

@@ -30,11 +30,10 @@ fn run_replaces_only_its_own_rows() {
     fs::write(&page, &old).unwrap();
 
     // The verdict depends on the machine's load, but the row is written either way.
-    let output =
-        faults(directory.path(), &["--backend=file", "--fault=kill", "--runs=1", "--page", page.to_str().unwrap()]);
+    let output = faults(directory.path(), &["--backend=file", "--fault=kill", "--page", page.to_str().unwrap()]);
     let new = fs::read_to_string(&page).unwrap();
     let changed: Vec<_> = old.lines().zip(new.lines()).filter(|(old, new)| old != new).collect();
-    assert!(matches!(changed[..], [(_, row)] if row.starts_with("| file | kill | 1 |")), "{changed:?}, {output:?}");
+    assert!(matches!(changed[..], [(_, row)] if row.starts_with("| file | kill |")), "{changed:?}, {output:?}");
     assert_eq!(old.lines().count(), new.lines().count());
 }
 
