@@ -67,8 +67,8 @@ impl Events {
     }
 
     /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) is about to send a request that may be
-    /// granted. If the reply is lost, the engine then doesn't take that grant for another holder's. A backend that calls
-    /// this must call [`contended`](Self::contended) whenever the server refuses such a request.
+    /// granted. If the reply is lost, the engine then doesn't take that grant for another holder's. A backend that
+    /// calls this must call [`contended`](Self::contended) whenever the server refuses such a request.
     pub fn asking(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.asking(id);
