@@ -34,12 +34,26 @@ pub struct Query {
     known: Vec<&'static str>,
     /// Set if an option was given twice. Contains the name used each time. The two differ if one is an alias.
     duplicate: Option<(&'static str, &'static str)>,
+    /// The names that may be part of a secret in which `&` or `?` wasn't encoded. Errors don't quote them.
+    hidden: Vec<String>,
 }
 
 impl Query {
     /// Creates a query from names and their decoded values.
     pub fn new(options: Vec<(String, String)>) -> Self {
-        Self { remaining: options, known: Vec::new(), duplicate: None }
+        // The options before an `@` may be the rest of `user:password`.
+        let last_at = options.iter().rposition(|(name, value)| name.contains('@') || value.contains('@'));
+        let hidden = options.iter().take(last_at.map_or(0, |at| at + 1)).map(|(name, _)| name.clone()).collect();
+        let mut query = Self { remaining: options, known: Vec::new(), duplicate: None, hidden };
+        // A value can be an address with options of its own.
+        query.hide_after(|_, value| value.to_ascii_lowercase().contains("password="));
+        query
+    }
+
+    /// Keeps errors from quoting the options that follow the first secret. `is_secret` gets a name and a value.
+    pub(super) fn hide_after(&mut self, is_secret: impl Fn(&str, &str) -> bool) {
+        let following = self.remaining.iter().skip_while(|(name, value)| !is_secret(name, value)).skip(1);
+        self.hidden.extend(following.map(|(name, _)| name.clone()));
     }
 
     pub(super) fn parse(url: &Url) -> Self {
@@ -194,6 +208,9 @@ impl Query {
     /// Describes the first option that was not taken, for an error message.
     pub fn first_remaining(&self) -> Option<String> {
         let (name, _) = self.remaining.first()?;
+        if self.hidden.contains(name) {
+            return Some("an option that may be part of a secret (in which & must be written as %26)".into());
+        }
         // Text that doesn't look like a name may be a misplaced secret, so don't quote it.
         let is_name = name.len() <= 40 && name.bytes().all(|b| b.is_ascii_lowercase() || b == b'-' || b == b'_');
         Some(if is_name { format!("the option '{name}'") } else { "an option of the URL".into() })

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Query, Reloadable, UrlOption, text};
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 
 /// The maximum size of a secret file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 << 10;
@@ -75,6 +75,7 @@ pub fn take(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
 /// `Misconfigured` if there are several sources. Errors never quote an option's value, because the value might be a
 /// misplaced secret.
 pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Result<Option<Secret>> {
+    query.hide_after(|name, _| option.names.contains(&name) && !name.ends_with("-env") && !name.ends_with("-file"));
     let options = query.take_all(option).into_iter().map(|(name, value)| match name.rsplit_once('-') {
         Some((_, "env")) => Secret::Variable(Reloadable::variable(name, value)),
         Some((_, "file")) => Secret::File(Reloadable::file(name, value, MAX_SECRET_SIZE)),
@@ -86,6 +87,18 @@ pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
         (_, more) => Err(Error::misconfigured(format!("the {} is given {} times", option.names[0], more + 1))
             .with_advice(format!("give it in the URL, or in one of the options {}", option.names.join(", ")))),
     }
+}
+
+/// Extends the error of a refused login if `password` begins or ends with white space, which is easy to overlook.
+#[doc(hidden)]
+pub fn explain_refusal(error: Error, password: &str) -> Error {
+    if error.kind() != ErrorKind::Misconfigured || password.trim() == password {
+        return error;
+    }
+    let otherwise = error.advice().map(|advice| format!(", or {advice}")).unwrap_or_default();
+    error.with_advice(format!(
+        "the password begins or ends with white space, which counts as part of it: remove that{otherwise}"
+    ))
 }
 
 /// Removes the user name option from the query, and returns the user name. `in_url` is the name from the URL's
