@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pilotman_connect::{connect_tcp, keep_alive};
+use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::backend::within;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens, connect_timed_out};
@@ -23,6 +24,8 @@ use crate::wire::{self, Tiberius};
 const MAX_PROGRAM_NAME: usize = 128;
 /// How many times a server may redirect the login.
 const MAX_REDIRECTS: usize = 3;
+/// The error number for a wrong user or password.
+const LOGIN_FAILED: u32 = 18456;
 /// The shortest TCP timeout for a vanished host.
 const MIN_DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The longest keepalive time that Linux accepts.
@@ -148,7 +151,14 @@ impl Connector {
             match login.await {
                 Ok(client) => return Ok(client),
                 Err(Failure::Redirected(host, port)) => *redirect = Some((host, port)),
-                Err(failure) => return Err(self.connect_error(failure)),
+                Err(failure) => {
+                    let password = match (&self.mssql.login, failure.number()) {
+                        (Login::Password(_, password), Some(LOGIN_FAILED)) => password.read()?,
+                        (Login::From(source), Some(LOGIN_FAILED)) => source().await?.1,
+                        _ => String::new(),
+                    };
+                    return Err(explain_refusal(self.connect_error(failure), &password));
+                }
             }
         }
         Err(self.connect_error(Failure::Redirected(String::new(), 0)))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
+use pilotman_core::address::secret::explain_refusal;
 use pilotman_session::{Host, Source};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};
@@ -98,7 +99,11 @@ impl Connector {
                     Transport::Plain
                 }
                 _ => {
-                    let error = failure::login_error(&server.host.to_string(), &self.mysql.user_name(), error);
+                    let refused = self.mysql.password.as_ref().filter(|_| failure::is_access_denied(&error));
+                    let mut error = failure::login_error(&server.host.to_string(), &self.mysql.user_name(), error);
+                    if let Some(Ok(password)) = refused.map(Source::read) {
+                        error = explain_refusal(error, &password);
+                    }
                     // The server may have refused the login only because TLS failed.
                     return Err(match tls_error {
                         Some(cause) if !failure::is_connection_limit(&error) => {

@@ -124,8 +124,9 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
     let user = oracle.user.as_deref().unwrap_or_default();
     let error = match failure.code {
         Some(1017 | 28_000 | 28_001 | 28_009 | 1005) => {
-            Error::misconfigured(format!("the database rejected the user {user:?}"))
-                .with_advice("check the user name and password, and that the account is not locked")
+            Error::misconfigured(format!("the database rejected the user {user:?}")).with_advice(
+                "check the user name and password (white space around it counts), and that the account is not locked",
+            )
         }
         Some(1045) => Error::misconfigured(format!("the user {user:?} has no permission to log in"))
             .with_advice(format!("ask an administrator to run: GRANT CREATE SESSION TO {user}")),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::backend::within;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, allow_inline, catch_panic, connect_any};
@@ -191,7 +192,10 @@ impl Connector {
             config.connect_raw(stream, NoTls).await.map_err(|error| {
                 let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
                     || failure::is_tls_alert(&error);
-                (failure::connect_error(&host.to_string(), &user, error), is_refused)
+                let is_wrong_password = error.code() == Some(&SqlState::INVALID_PASSWORD);
+                let password = config.get_password().filter(|_| is_wrong_password).unwrap_or_default();
+                let error = failure::connect_error(&host.to_string(), &user, error);
+                (explain_refusal(error, &String::from_utf8_lossy(password)), is_refused)
             })
         };
         let panic_error = |cause| (Error::unavailable(format!("can't open a session on {host}: {cause}")), false);

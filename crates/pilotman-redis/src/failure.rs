@@ -25,9 +25,7 @@ const NO_EFFECT_CODES: [&str; 12] = [
 ];
 
 /// Server messages without a specific error code, and the code that we assign to each.
-const MESSAGE_CODES: [(&str, &str); 14] = [
-    // Redis 5 and some proxies lack the command that selects RESP3.
-    ("unknown command 'HELLO'", "NOPROTO"),
+const MESSAGE_CODES: [(&str, &str); 13] = [
     ("unknown command", "NOCOMMAND"),
     ("command called from script", "NOCOMMAND"),
     // Up to Redis 6.2.
@@ -47,14 +45,24 @@ const MESSAGE_CODES: [(&str, &str); 14] = [
 
 /// Returns the code of a server error, even if a script error wraps it or the message has no code.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
-    let code = error.code();
+    let (code, detail) = (error.code(), error.detail().unwrap_or_default());
+    // Redis 5 and some proxies lack the command that selects RESP3. Each has its own words, some without a code.
+    if names_hello(detail) {
+        return Some("NOPROTO");
+    }
     if code.is_some_and(|code| code != "ERR") {
         return code;
     }
-    let detail = error.detail().unwrap_or_default();
     // Messages come first: the one for an unknown command echoes its arguments, which can look like a code.
     let known = MESSAGE_CODES.iter().find(|(words, _)| detail.contains(words)).map(|(_, code)| *code);
     known.or_else(|| NO_EFFECT_CODES.into_iter().chain(["NOPERM"]).find(|known| detail.contains(known))).or(code)
+}
+
+/// Returns whether the first quoted text of a message is the command `HELLO`, as in `unsupported command 'hello'`.
+fn names_hello(message: &str) -> bool {
+    let mut parts = message.split(['\'', '`']);
+    parts.next().is_some_and(|before| before.ends_with("command "))
+        && parts.next().is_some_and(|quoted| quoted.eq_ignore_ascii_case("hello"))
 }
 
 /// Whether the connection is of no further use.
@@ -91,6 +99,11 @@ pub(crate) fn failed(error: RedisError) -> Error {
     use ErrorKind::{Misconfigured, Unavailable};
     let error_code = code(&error).unwrap_or_default();
     let (kind, message, advice) = match error_code {
+        "NOAUTH" => (
+            Misconfigured,
+            "Redis requires a password, but none is set",
+            "set one, for example with the URL option password-file=PATH",
+        ),
         _ if rejects_login(&error) => (
             Misconfigured,
             "Redis rejected the user name or password",
@@ -156,7 +169,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "the key of this lock holds something other than a lock of this kind",
             "use another name or key format; Redisson, for example, stores its locks as hashes",
         ),
-        "NOPROTO" => (Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey"),
+        "NOPROTO" => return lacks_hello(),
         "MAXCLIENTS" => {
             (Unavailable, "Redis has reached its limit of connections", "close unused connections, or raise maxclients")
         }
@@ -174,12 +187,16 @@ pub(crate) fn failed(error: RedisError) -> Error {
     with_source(Error::new(kind, message).with_advice(advice), error).no_effect(has_no_effect)
 }
 
+/// Has no cause, because the server's message may echo the password.
+fn lacks_hello() -> Error {
+    Error::misconfigured("this server does not speak RESP3: it lacks the command HELLO")
+        .with_advice("use Redis 6 or newer, or Valkey; if this is a proxy, connect to the server behind it")
+}
+
 fn from_error_kind(error: RedisError) -> Error {
     use redis::ErrorKind::{ClusterConnectionNotFound, InvalidClientConfig, Parse, RESP3NotSupported, Server};
     let (kind, message, advice) = match error.kind() {
-        RESP3NotSupported => {
-            (ErrorKind::Misconfigured, "this server does not speak RESP3", "use Redis 6 or newer, or Valkey")
-        }
+        RESP3NotSupported => return lacks_hello(),
         InvalidClientConfig => {
             (ErrorKind::Misconfigured, "the connection settings are invalid", "check the TLS settings")
         }

@@ -85,8 +85,8 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
             Err(DriverError::AuthFailed) => {
                 let advice = match zookeeper.sasl {
                     Some(_) => {
-                        "check the credentials, and use only ASCII in them; ZooKeeper 3.9 may also need \
-                         fips-mode=false for DIGEST-MD5"
+                        "check the credentials (white space around them counts), and use only ASCII in them; ZooKeeper \
+                         3.9 may also need fips-mode=false for DIGEST-MD5"
                     }
                     None if zookeeper.auth.is_empty() => {
                         "the servers require a login; set a user and a password, and for SASL auth=sasl-digest-md5"

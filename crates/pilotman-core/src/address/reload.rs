@@ -65,7 +65,9 @@ impl Reloadable {
                 let mut bytes = Vec::new();
                 // The extra byte reveals a file that is too long.
                 match File::open(path).and_then(|file| file.take(max_size.saturating_add(1)).read_to_end(&mut bytes)) {
-                    Ok(size) if size as u64 > *max_size => Err(self.invalid("is too long")),
+                    Ok(size) if size as u64 > *max_size => {
+                        Err(self.invalid(&format!("is too long: the limit is {max_size} bytes")))
+                    }
                     Ok(_) => Ok(bytes),
                     Err(error) => Err(self.invalid("can't be read").with_source(error)),
                 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_connect::{CertificateCheck, install_crypto_provider};
+use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
 use redis::aio::{AsyncPushSender, MultiplexedConnection};
@@ -93,10 +94,11 @@ impl Connector {
             login = login.set_password(password.read()?);
         }
         let tls = self.tls_client()?;
-        let mut error = match self.connect(tls.as_ref(), login, config).await {
-            Ok(opened) => return Ok(opened),
-            Err(error) => error,
-        };
+        let mut error =
+            match self.connect(tls.as_ref(), login.clone().set_protocol(ProtocolVersion::RESP3), config).await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => error,
+            };
         if error.is_connection_dropped()
             && !error.is_connection_refusal()
             && let Ok(Some(refusal)) =
@@ -104,7 +106,10 @@ impl Connector {
         {
             error = refusal;
         }
-        let error = connect_error(error, &self.server, self.is_tls());
+        let mut error = connect_error(error, &self.server, self.is_tls());
+        if failure::is_login_rejected(&error) {
+            error = explain_refusal(error, login.password().unwrap_or_default());
+        }
         // The login may have failed because the password was being rotated, so the error is retryable.
         Err(if matches!(self.password, Some(Password::Rotating(_))) { error.retryable(true) } else { error })
     }
@@ -132,7 +137,6 @@ impl Connector {
         login: RedisConnectionInfo,
         config: AsyncConnectionConfig,
     ) -> RedisResult<Opened> {
-        let login = login.set_protocol(ProtocolVersion::RESP3);
         match (Socket::connect(&self.info).await?, tls) {
             (Some(socket), Some((tls, name))) => {
                 let stream = Box::pin(tls.connect(name.clone(), socket)).await?;
@@ -162,8 +166,29 @@ impl Connector {
         }
         // The driver pipelines its login commands, and discards the server's error if the other commands get no reply.
         // So send only one command.
-        let error = self.connect(tls, RedisConnectionInfo::default().set_skip_set_lib_name(), config()).await.err()?;
-        matches!(failure::code(&error), Some("DENIED" | "MAXCLIENTS")).then_some(error)
+        let no_login = RedisConnectionInfo::default().set_skip_set_lib_name();
+        let error = self.connect(tls, no_login.clone().set_protocol(ProtocolVersion::RESP3), config()).await.err()?;
+        if !error.is_connection_dropped() {
+            return matches!(failure::code(&error), Some("DENIED" | "MAXCLIENTS")).then_some(error);
+        }
+        // A proxy such as twemproxy hangs up on a command that it lacks. Unlike a server that is going down, it answers
+        // another command on the same connection.
+        let (mut connection, io) = self.connect(tls, no_login, config()).await.ok()?;
+        let hangs_up_on_hello = async {
+            connection.send_packed_command(&redis::cmd("PING")).await.ok()?;
+            let error = connection.send_packed_command(redis::cmd("HELLO").arg(3)).await.err()?;
+            error.is_connection_dropped().then(|| (redis::ErrorKind::RESP3NotSupported, "it hangs up").into())
+        };
+        let io = async {
+            if let Some(io) = io {
+                io.await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            refusal = hangs_up_on_hello => refusal,
+            never = io => never,
+        }
     }
 }
 

@@ -29,11 +29,10 @@ async fn wrong_password_is_misconfigured() {
     let mut admin = node.connect().unwrap();
     admin.call(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let words = ["user name or password", "set the right"];
-    let wrong = [
-        at(node.port()),
-        at(node.port()).password("wrong-secret"),
-        at(node.port()).username("nobody").password("right-secret"),
-    ];
+    let missing = acquire_error(&locks(at(node.port()))).await;
+    assert_error(&missing, ErrorKind::Misconfigured, &["requires a password, but none is set"]);
+    assert!(!missing.is_retryable() && missing.has_no_effect());
+    let wrong = [at(node.port()).password("wrong-secret"), at(node.port()).username("nobody").password("right-secret")];
     for node in wrong {
         let error = acquire_error(&locks(node)).await;
         assert_error(&error, ErrorKind::Misconfigured, &words);
