@@ -173,6 +173,10 @@ impl Backend for AzureBackend {
         Ok(Arc::new(self.lock_for(target, options.token)?))
     }
 
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.blob(target)?.name.clone())
     }

@@ -98,6 +98,7 @@ fn holder(properties: &Properties) -> Holder {
         }
         None => format!("{lease}; Azure doesn't report the holder"),
     };
+    holder.set_process(&failure::printable(properties.value(OWNER_KEY).unwrap_or_default()));
     // If holders write their names to the blob, each holder has a different ETag. Otherwise the ETag changes only with
     // the content, so it can't tell holders apart.
     holder.owner += &match (properties.records_owner(), tokens::last_token(properties)) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pilotman_core::address::{Address, Query, UrlFormat, secret, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 
 use crate::connection_string::ConnectionString;
@@ -170,6 +171,27 @@ fn with_credential(azure: AzureBlob, query: &mut Query) -> Result<AzureBlob> {
         _ => Err(Error::misconfigured("the credential is given more than once")
             .with_advice("give one of account-key, sas and auth=entra")),
     }
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let location = address.location("azblob", &[PREFIX]);
+    let query = &mut address.query;
+    let mut options = vec![
+        ("account", query.take(ACCOUNT)),
+        ("endpoint", query.take(ENDPOINT)),
+        ("emulator", (query.take_bool(EMULATOR)? == Some(true)).then(String::new)),
+    ];
+    for (name, mut value) in query.take_all(CONNECTION_STRING) {
+        if name == "connection-string" {
+            // Keep the parts that name the account. The others may be secret.
+            let names_account = |part: &&str| part.starts_with("accountname=") || part.starts_with("blobendpoint=");
+            value = value.to_lowercase().split(';').map(str::trim).filter(names_account).collect();
+        }
+        options.push((name, Some(value)));
+    }
+    Ok(location.identity(options))
 }
 
 #[cfg(test)]

@@ -1,22 +1,20 @@
 //! Selects the backend from the command line, the environment or the default, and redacts its URL for display.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::ffi::OsStr;
-use std::path::PathBuf;
 
-use pilotman::blocking::Locks;
-use pilotman::{Error, Labels, plain_url};
+use pilotman::backend::{Finding, Identity};
+use pilotman::{Error, Labels, Locks, plain_url};
 
-use crate::connection::{Connection, LOCAL_BACKENDS};
+use crate::connection::Connection;
 use crate::events::say;
 use crate::exit::{Code, Failure};
 
 mod default;
-mod identity;
-mod namespace;
 mod secret;
+mod slips;
 
+pub(crate) use default::KIND as DEFAULT_KIND;
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
 
 /// Set in the job's environment when [`VARIABLE`] is withheld because it contains a secret.
@@ -82,7 +80,7 @@ impl Backend {
         }
     }
 
-    /// Chooses the backend for a job. With the file backend, `program` is recorded as the lock's holder.
+    /// Chooses the backend for a job. A backend that can record `program` as the holder does so.
     pub(crate) fn choose_for_job(argument: Option<String>, program: &OsStr, labels: Labels) -> Result<Self, Failure> {
         let mut backend = Self::choose(argument)?;
         backend.url = default::with_holder(backend.url, program);
@@ -92,7 +90,7 @@ impl Backend {
 
     /// Returns whether the locks are on this machine, without opening the backend.
     pub(crate) fn is_local(&self) -> bool {
-        self.url.split_once(':').is_some_and(|(scheme, _)| LOCAL_BACKENDS.contains(&scheme))
+        pilotman::is_local_url(&self.url)
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
@@ -101,17 +99,38 @@ impl Backend {
 
     /// Connects. With `retry_unreachable`, a waiter keeps waiting while the backend is unreachable.
     pub(crate) fn connect_with_retry_option(&self, retry_unreachable: bool) -> Result<Connection, Failure> {
+        let locks = self.open()?;
+        let mut options = locks.default_options();
+        options.retry_unreachable = retry_unreachable;
+        Ok(Connection::from(pilotman::blocking::Locks::from(locks.with_options(options))))
+    }
+
+    /// Creates the locks, without any traffic.
+    pub(crate) fn open(&self) -> Result<Locks, Failure> {
         let open = |url: &str| {
             let locks = Locks::builder().use_url(url).labels(self.labels.clone()).build();
             locks.map_err(|error| Failure::from(advise_install(error, &install_source(|name| env::var(name).ok()))))
         };
-        let locks = open(&self.url).map_err(|Failure { code, message, .. }| {
+        open(&self.url).map_err(|Failure { code, message, .. }| {
             let message = secret::scrub_error(&self.url, message, |url| Some(open(url).err()?.message));
             Failure::new(code, format!("the URL {}: {message}", self.origin()))
-        })?;
-        let mut options = locks.default_options();
-        options.retry_unreachable = retry_unreachable;
-        Ok(Connection::from(Locks::from(locks.with_options(options))))
+        })
+    }
+
+    /// Returns a warning for each slip in the URL, and for the first few in the lock names.
+    pub(crate) fn slips<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+        const MAX_NAMES: usize = 3;
+        let in_names = names.into_iter().filter_map(slips::in_name).take(MAX_NAMES);
+        let all = slips::in_url(&self.url).into_iter().chain(in_names);
+        all.map(|slip| format!("{}; {}", slip.what, slip.advice)).collect()
+    }
+
+    /// Returns the slips in the URL, for `doctor`.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        slips::in_url(&self.url)
+            .into_iter()
+            .map(|slip| Finding::warning("url", slip.what).advice(slip.advice))
+            .collect()
     }
 
     /// Returns a warning if other users can read a secret, or if the default lock directory is private to this service.
@@ -147,30 +166,11 @@ impl Backend {
         }
     }
 
-    /// Returns the spellings of the server's address. A nested `pilotman` call compares the spellings to decide whether
-    /// it uses the same server as the outer call. No spelling contains a secret.
-    pub(crate) fn server_spellings(&self) -> BTreeSet<String> {
-        let (server, mut all) = (self.server(), BTreeSet::from([identity::servers(&self.url)]));
-        // Add the two spellings that older versions of `pilotman` compare. Omit them if the Redlock nodes are redacted,
-        // because different sets of nodes would then look the same.
-        if !server.to_lowercase().contains("node=***") {
-            all.extend([identity::canonical(&server), server]);
-        }
-        all
-    }
-
-    /// Returns the URL options that select a server, database or account.
-    pub(crate) fn namespace(&self) -> BTreeMap<String, String> {
-        namespace::options(&self.url)
-    }
-
-    /// Returns the directory and the fallback directory of a `file:` URL, or `None` for another backend.
-    pub(crate) fn file_directories(&self) -> Option<(PathBuf, Option<PathBuf>)> {
-        let (address, query) = self.url.split_once('?').unwrap_or((&self.url, ""));
-        let (_, path) = address.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("file"))?;
-        let decode = |path| PathBuf::from(&*percent_encoding::percent_decode_str(path).decode_utf8_lossy());
-        let fallback = query.split('&').find_map(|pair| pair.strip_prefix("fallback="));
-        Some((decode(path.strip_prefix("//localhost").unwrap_or(path)), fallback.map(decode)))
+    /// Returns where `locks`, which this backend has opened, are. If the backend doesn't say, the whole URL does.
+    pub(crate) fn identity(&self, locks: &Locks) -> pilotman::Result<Identity> {
+        let identity = locks.identity(&self.url)?;
+        let is_unknown = identity.servers.is_empty() && !locks.capabilities().local;
+        Ok(if is_unknown { Identity::of(secret::redact(&self.url)) } else { identity })
     }
 
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may have secrets
@@ -205,9 +205,9 @@ fn install_source(variable: impl Fn(&str) -> Option<String>) -> String {
 /// Replaces the advice with an install command if this build lacks the backend. The library's own advice (`cargo add`)
 /// doesn't help a user of the command.
 fn advise_install(error: Error, source: &str) -> Error {
-    let missing = pilotman::backends().into_iter().find(|info| !info.built && error.backend() == Some(info.kind));
-    match missing {
-        Some(info) => error.with_advice(format!("`cargo install {source} --features {}` adds it", info.feature)),
+    let features = error.advice().and_then(|advice| advice.strip_prefix("`cargo add pilotman "));
+    match features.map(|features| format!("`cargo install {source} {features}")) {
+        Some(advice) => error.with_advice(advice),
         None => error,
     }
 }

@@ -12,9 +12,6 @@ use pilotman::blocking::Locks;
 
 use crate::args::Kind;
 
-/// The backends whose locks are on this machine. Each entry is both a `backend_kind()` and a URL scheme.
-pub(crate) const LOCAL_BACKENDS: [&str; 3] = ["file", "memory", "os"];
-
 /// The total time for the requests after a job: recording its end, releasing the lock and closing the connection.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
 
@@ -107,8 +104,7 @@ impl Connection {
     /// Scales the close timeout to the duration of a successful release. After such a release, closing only waits for
     /// the slower minority of a quorum's nodes.
     pub(crate) fn scale_close_timeout(&self, release_time: Duration) {
-        // ZooKeeper is the exception: closing deletes the lock's node and ends the session, which are durable writes.
-        if self.backend_kind() != "zookeeper" {
+        if !self.capabilities().slow_close {
             self.close_timeout.set(close_timeout_after(release_time));
         }
     }
@@ -158,7 +154,7 @@ pub(crate) fn unparking_waker() -> Waker {
 
 /// Returns whether the locks are on this machine. Calls to such a backend are short and need no time limit.
 pub(crate) fn is_local(locks: &Locks) -> bool {
-    LOCAL_BACKENDS.contains(&locks.backend_kind())
+    locks.capabilities().local
 }
 
 /// Returns the result of `work`, or `None` if it takes longer than `limit`. The work then continues in the background.

@@ -10,8 +10,11 @@ use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, print_json};
 
 pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_and_warn(backend)?.connect()?;
+    let backend = Backend::choose_and_warn(backend)?;
+    let locks = backend.connect()?;
     let mut findings = locks.diagnose()?;
+    findings.extend(backend.findings());
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let worst = findings.iter().map(|finding| finding.severity).max().unwrap_or(Severity::Fine);
     findings.retain(|finding| !args.quiet || finding.severity > Severity::Fine);
     if args.json {

@@ -14,7 +14,7 @@ const GUARDIAN_COMMAND: &str = "(pilotman-guard)";
 /// guardian, because users know the wrapper's pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
     #[cfg(target_os = "linux")]
-    if let Some(owner) = replace_guardian(&holder.owner) {
+    if let Some(owner) = replace_guardian(holder) {
         return owner.into();
     }
     holder.owner.as_str().into()
@@ -59,42 +59,56 @@ fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
     }
 }
 
-/// Rewrites an owner such as `pid 4711 on web-1 (backup.sh)` to name the wrapper. Returns `None` unless the pid is a
-/// local guardian.
+/// What `/proc` says about a guardian.
 #[cfg(target_os = "linux")]
-fn replace_guardian(owner: &str) -> Option<String> {
-    // Azure reports no holder, so its backend names the last writer of the blob.
-    const LAST_WRITER: &str = "; the blob was last written by ";
-    if let Some((lease, writer)) = owner.split_once(LAST_WRITER) {
-        return Some(format!("{lease}{LAST_WRITER}{}", replace_guardian(writer)?));
-    }
-    let uname = nix::sys::utsname::uname().ok()?;
-    let (pid, rest) = split_local_pid(owner, uname.nodename().to_str()?)?;
-    let is_unrecorded_file_holder = rest.starts_with(" on ") && rest.ends_with(GUARDIAN_COMMAND);
-    let wrapper = crate::run::wrapper::wrapper_of_guardian(pid)?;
-    let rest = match job_of(pid) {
-        // With the file backend, readers write no holder record, so the backend knows neither their program nor their
-        // labels.
-        Some((program, labels)) if is_unrecorded_file_holder && !labels.is_empty() => {
-            rest.replacen(GUARDIAN_COMMAND, &format!("({program}) {labels}"), 1)
-        }
-        Some((program, _)) => rest.replacen(GUARDIAN_COMMAND, &format!("({program})"), 1),
-        None => rest.to_owned(),
-    };
-    Some(format!("pid {wrapper}{rest}"))
+#[derive(Clone)]
+struct Guardian {
+    wrapper: String,
+    /// The job's program and labels.
+    job: Option<(String, String)>,
 }
 
-/// Splits an owner into its pid and the text after it. Returns `None` unless the owner has one of the two forms for a
-/// process on this machine: `pid N on HOST` with the local host, or `pid N (PROGRAM)` from a backend without hosts.
+/// Rewrites an owner such as `pid 4711 on web-1 (backup.sh)` to name the wrapper. Returns `None` unless the holder is a
+/// guardian on this machine.
 #[cfg(target_os = "linux")]
-fn split_local_pid<'a>(owner: &'a str, local_host: &str) -> Option<(i32, &'a str)> {
-    let after_prefix = owner.strip_prefix("pid ")?;
-    let (pid, rest) = after_prefix.split_at(after_prefix.find(|c: char| !c.is_ascii_digit())?);
-    let is_local = match rest.strip_prefix(" on ") {
-        Some(host) => host.strip_prefix(local_host).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ';'])),
-        None => rest.starts_with(" ("),
+fn replace_guardian(holder: &Holder) -> Option<String> {
+    let pid = local_pid(holder)?;
+    let Guardian { wrapper, job } = guardian(pid)?;
+    let owner = holder.owner.replacen(&format!("pid {pid} "), &format!("pid {wrapper} "), 1);
+    let Some((program, labels)) = job else { return Some(owner) };
+    // Labels follow the program. A holder without a record, such as a reader of a lock file, has none stored.
+    let lacks_labels = !labels.is_empty() && owner.ends_with(GUARDIAN_COMMAND);
+    let program = if lacks_labels { format!("({program}) {labels}") } else { format!("({program})") };
+    Some(owner.replacen(GUARDIAN_COMMAND, &program, 1))
+}
+
+/// Returns the holder's pid if it is on this machine. A pid from another one may equal that of a local guardian.
+#[cfg(target_os = "linux")]
+fn local_pid(holder: &Holder) -> Option<u32> {
+    holder.pid.filter(|_| holder.host == Some(pilotman::backend::host_name()))
+}
+
+/// Looks up a guardian. The answers are kept for a second, because one guardian may hold thousands of locks, and its
+/// command line then names them all.
+#[cfg(target_os = "linux")]
+fn guardian(pid: u32) -> Option<Guardian> {
+    use std::cell::RefCell;
+    use std::collections::BTreeMap;
+    use std::time::{Duration, Instant};
+
+    thread_local! {
+        static KNOWN: RefCell<(Instant, BTreeMap<u32, Option<Guardian>>)> = RefCell::new((Instant::now(), BTreeMap::new()));
+    }
+    let look_up = || {
+        let pid = pid.try_into().ok()?;
+        Some(Guardian { wrapper: crate::run::wrapper::wrapper_of_guardian(pid)?.to_string(), job: job_of(pid) })
     };
-    is_local.then_some((pid.parse().ok()?, rest))
+    KNOWN.with_borrow_mut(|known| {
+        if known.0.elapsed() > Duration::from_secs(1) {
+            *known = (Instant::now(), BTreeMap::new());
+        }
+        known.1.entry(pid).or_insert_with(look_up).clone()
+    })
 }
 
 /// Returns the program and the labels of a guardian's job.
@@ -151,24 +165,34 @@ mod tests {
         );
     }
 
-    /// A pid from another machine may equal the pid of a local guardian.
     #[cfg(target_os = "linux")]
     #[test]
     fn only_pids_of_this_machine_are_looked_up() {
-        for rest in [" on web-1", " on web-1 (backup.sh) deploy=blue", " (pilotman-guard), user 1000"] {
-            assert_eq!(split_local_pid(&format!("pid 4711{rest}"), "web-1"), Some((4711, rest)));
-        }
-        for rest in [" of the database server, pilotman, from web-1", " on web-2", " on web-10", ", session 7", ""] {
-            assert_eq!(split_local_pid(&format!("pid 4711{rest}"), "web-1"), None, "{rest}");
+        let host = pilotman::backend::host_name();
+        for (process, pid) in [
+            (format!("pid 4711 on {host} (backup.sh) deploy=blue"), Some(4711)),
+            (format!("pid 4711 on {host}0"), None),
+            (format!("pid 4711 of the database server, pilotman, from {host}"), None),
+        ] {
+            let mut holder = Holder::default();
+            holder.set_process(&process);
+            assert_eq!(local_pid(&holder), pid, "{process}");
         }
     }
 
     #[test]
     fn holders_other_than_guardians_keep_their_names() {
         let pid = std::process::id();
-        for name in [format!("pid {pid}"), "pid 1 on elsewhere (sh)".into(), "pid".into(), "pid x".into(), "".into()] {
+        for name in [
+            format!("pid {pid} on {} (sh)", pilotman::backend::host_name()),
+            "pid 1 on elsewhere (sh)".into(),
+            "pid".into(),
+            "pid x".into(),
+            "".into(),
+        ] {
             let mut holder = Holder::default();
             holder.owner.clone_from(&name);
+            holder.set_process(&name);
             assert_eq!(owner(&holder), name);
         }
     }

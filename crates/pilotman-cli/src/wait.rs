@@ -23,7 +23,7 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
     let blocked = BlockedSignals::take()?;
     let (signals, wrapper) = (Signals::new(blocked)?, Wrapper::without_guardian(blocked));
     let backend = Backend::choose(backend)?;
-    if let Some(warning) = backend.warning() {
+    for warning in backend.warning().into_iter().chain(backend.slips([args.name.as_str()])) {
         reporter.warn(&warning);
     }
     let start = Moment::now();
@@ -33,7 +33,7 @@ fn until_free(args: &Wait, backend: Option<String>, reporter: &mut Reporter) -> 
     };
     reporter.explain(|| format!("backend: {}", backend.shown()));
     let request = LockRequest::until_free(args.name.clone(), args.kind.primitive());
-    let nested_limit = OuterHolds::from_env().wait_limit(&request, &locks, &backend)?;
+    let nested_limit = OuterHolds::from_env().wait_limit(&request, &locks.as_async().clone().into(), &backend)?;
     let acquire = Acquire {
         locks: &locks,
         wait_options: args.wait_options,

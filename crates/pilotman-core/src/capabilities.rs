@@ -117,6 +117,16 @@ pub struct Capabilities {
     /// rule out a deadlock. [`Locks::acquire_all`](crate::Locks::acquire_all) therefore holds no lock while it waits if
     /// any of the physical names has upper-case letters.
     pub may_ignore_case: bool,
+    /// The locks are on this machine, and need no server: see [`Backend::local`](crate::backend::Backend::local).
+    pub local: bool,
+    /// A mutex is the write side of the reader-writer lock with the same physical name.
+    pub mutex_is_writer: bool,
+    /// An attempt can block its thread while another process repairs a local backend's state.
+    #[doc(hidden)]
+    pub may_block: bool,
+    /// Closing makes durable writes, so it can take much longer than a release.
+    #[doc(hidden)]
+    pub slow_close: bool,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }

@@ -259,6 +259,12 @@ impl Locks {
         self.engine.backend.physical_name(&target).map_err(|error| self.add_context(error, name))
     }
 
+    /// Returns [`Backend::identity`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub fn identity(&self, url: &str) -> Result<crate::backend::Identity> {
+        self.engine.backend.identity(url)
+    }
+
     fn add_context(&self, error: Error, name: &str) -> Error {
         error.with_lock(name).with_backend(self.engine.kind)
     }

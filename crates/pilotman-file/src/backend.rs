@@ -139,6 +139,7 @@ impl Backend for FileBackend {
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.local = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;
         capabilities.list = true;
@@ -154,6 +155,12 @@ impl Backend for FileBackend {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(FileSlot::new(&self.shared, target, options)?))
+    }
+
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.shared.options.directory.clone()];
+        Ok(identity)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

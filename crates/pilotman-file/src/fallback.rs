@@ -87,6 +87,12 @@ impl Backend for FallbackBackend {
         Ok(Arc::new(Specs { main: spec(&self.main)?, fallback }))
     }
 
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.main.options().directory.clone(), self.fallback.options().directory.clone()];
+        Ok(identity)
+    }
+
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.main.physical_name(&self.target_in_both(target).0)
     }

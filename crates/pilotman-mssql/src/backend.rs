@@ -80,6 +80,7 @@ impl Backend for MsSqlBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.mutex_is_writer = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(500);
         capabilities.inspect = true;
         capabilities.list = true;
@@ -101,6 +102,10 @@ impl Backend for MsSqlBackend {
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         let resource = self.connector.mssql.naming.resource(target)?;
         Ok(Arc::new(MsSqlRequest::new(target, resource, options.token)))
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
 use pilotman_core::address::{Address, Query, UrlFormat, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -166,6 +167,13 @@ fn with_tls(mut mssql: MsSql, query: &mut Query) -> Result<MsSql> {
         mssql = mssql.ca_from(move || ca.read());
     }
     Ok(mssql)
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let location = address.location("mssql", &[PREFIX, RW, SERVER_NAME]);
+    Ok(location.identity([("instance", address.query.take(INSTANCE))]))
 }
 
 #[cfg(test)]

@@ -133,6 +133,10 @@ impl Backend for MySqlBackend {
         Ok(Arc::new(MySqlRequest { name: self.name(target)?, token: options.token }))
     }
 
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.name(target).map(|name| name.as_str().to_owned())
     }

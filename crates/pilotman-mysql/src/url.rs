@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
 use pilotman_core::address::{Address, Query, UrlFormat, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -162,6 +163,15 @@ fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
         Some(identity) => mysql.client_certificate_from(move || identity.read()),
         None => mysql,
     })
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let mut location = address.location("mysql", &[PREFIX, SERVER_NAME]);
+    // All databases of a server share its locks.
+    location.path.clear();
+    Ok(location.identity([("socket", address.query.take(SOCKET))]))
 }
 
 #[cfg(test)]

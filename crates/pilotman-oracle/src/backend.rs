@@ -128,6 +128,7 @@ impl Backend for OracleBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.mutex_is_writer = true;
         // The database normally notices a lost client at once. If the session is waiting for a lock, the database
         // notices when the current request ends, after one second at most.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
@@ -157,6 +158,10 @@ impl Backend for OracleBackend {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(self.request(target, options.token)?))
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
 use pilotman_core::address::{Address, Query, UrlFormat};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, Source, take_sessions};
 
@@ -135,6 +136,13 @@ fn connect_string(hosts: Vec<String>, path: &[String], query: &mut Query) -> Res
         _ => Err(Error::misconfigured("this oracle:// URL names no host or no service")
             .with_advice("write it as in oracle://app@db.example:1521/SHOP")),
     }
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let location = address.location("oracle", &[PREFIX, RW, WALLET]);
+    Ok(location.identity([("connect-string", address.query.take(CONNECT_STRING))]))
 }
 
 #[cfg(test)]

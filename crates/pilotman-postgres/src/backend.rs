@@ -126,6 +126,7 @@ impl Backend for PostgresBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.mutex_is_writer = true;
         // The slowest case is a dead holder's permit, which a waiter finds by polling.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
@@ -145,6 +146,10 @@ impl Backend for PostgresBackend {
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         let scope = self.connector.postgres.scope;
         Ok(Arc::new(PostgresRequest::new(target, self.key(target)?, options.token, scope)))
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

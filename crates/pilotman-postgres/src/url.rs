@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
 use pilotman_core::address::{Address, Query, UrlFormat, UrlOption, split_scheme, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
@@ -287,6 +288,21 @@ fn with_scope_and_pooler(postgres: Postgres, query: &mut Query) -> Result<Postgr
         Some(_) => Err(Error::misconfigured("pooler can only be session, for a pooler in session mode")
             .with_advice("for a pooler in transaction mode, use scope=transaction")),
     }
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let mut location = address.location("postgres", &[RW, SERVER_NAME]);
+    location.hosts[0] = location.hosts[0].replace(NO_HOST, "");
+    let query = &mut address.query;
+    // If the URL names no database, the server uses the one that is named after the user.
+    let user = secret::take_username(query, None)?.filter(|_| location.path.len() <= 1);
+    Ok(location.identity([
+        ("database", query.take(DATABASE).or(user)),
+        ("host", query.take(HOST)),
+        ("port", query.take(PORT).filter(|port| port != "5432")),
+    ]))
 }
 
 #[cfg(test)]

@@ -219,6 +219,10 @@ impl Backend for RedisBackend {
         Ok(Arc::new(self.prepared(target, options)?))
     }
 
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock_for(target)?.keys.lock)
     }

@@ -110,9 +110,10 @@ fn grant_time(token: u64) -> Option<SystemTime> {
 }
 
 fn holder(owner: &str, id: &str, primitive: &'static str, remaining: Option<Duration>, token: Option<u64>) -> Holder {
-    let public = parse_id(id).map(|id| format!(" ({})", id.public())).unwrap_or_default();
-    let mut holder = Holder::default();
-    holder.owner = format!("{}{public}", process::shown(owner));
+    let (mut holder, process) = (Holder::default(), process::shown(owner));
+    holder.set_process(&process);
+    holder.owner_id = parse_id(id).map(|id| id.public());
+    holder.owner = process + &holder.owner_id.as_ref().map(|id| format!(" ({id})")).unwrap_or_default();
     holder.primitive = Some(primitive);
     holder.remaining = remaining;
     holder.token = token.filter(|token| *token > 0);

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, EndpointList, Query, UrlFormat, tls};
+use pilotman_core::address::{Address, EndpointList, Location, Query, UrlFormat, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 
 pub use self::redlock::REDLOCK_URL_FORMAT;
+pub(crate) use self::redlock::identity as quorum_identity;
 use crate::{RedisBackend, RedisNode};
 
 /// How long replicas may take to acknowledge a write.
@@ -306,6 +308,28 @@ fn with_confirmation(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
         (false, 0) => Ok(node),
         (false, replicas) => Ok(node.wait_replicas(replicas, limit)),
     }
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    if let Some(list) = EndpointList::parse(url) {
+        return Ok(connection_string::identity(&list));
+    }
+    let mut address = URL_FORMAT.address(url)?;
+    let mut location = location(&mut address);
+    location.path.truncate(location.path.strip_suffix("/0").map_or(location.path.len(), str::len));
+    Ok(location.identity([database_option(&mut address)]))
+}
+
+fn location(address: &mut Address) -> Location {
+    let scheme = address.url.scheme().replace("valkey", "redis");
+    let mut location = address.location(&scheme, &[KEY_FORMAT, PREFIX, RW, SEMAPHORE, SERVER_NAME]);
+    location.user.clear();
+    location
+}
+
+fn database_option(address: &mut Address) -> (&'static str, Option<String>) {
+    ("database", address.query.take(DB).filter(|number| number != "0"))
 }
 
 #[cfg(test)]

@@ -84,6 +84,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.slow_close = true;
         // Add a margin: heartbeats reach the ensemble's leader with a delay, and the leader checks for expired sessions
         // only once per tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
@@ -102,6 +103,10 @@ impl Backend for ZooKeeperBackend {
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(self.lock(target)?))
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

@@ -148,6 +148,7 @@ fn holder(sibling: &Sibling, content: &Content) -> Holder {
         } else {
             attempt_node::owner(data)
         };
+        holder.set_process(owner.as_deref().unwrap_or_default());
         holder.owner = owner.unwrap_or_else(|| format!("session 0x{:x}", stat.ephemeral_owner));
         // Use the time of the node's last change, not of its creation. The holder writes to the node at a local
         // hand-off, after a long wait, and for most grants of a read lock or permit.

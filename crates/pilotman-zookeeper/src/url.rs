@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
 use pilotman_core::address::{Address, Query, UrlFormat, tls};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 
 use crate::{AccessControl, Layout, ZooKeeper, ZooKeeperBackend};
@@ -165,6 +166,15 @@ fn with_tls(mut zookeeper: ZooKeeper, query: &mut Query, is_encrypted: bool) -> 
         Some(identity) => zookeeper.client_certificate_from(move || identity.read()),
         None => zookeeper,
     })
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = URL_FORMAT.address(url)?;
+    let scheme = address.url.scheme().to_owned();
+    let mut location = address.location(&scheme, &[LAYOUT, SERVER_NAME]);
+    location.user.clear();
+    Ok(location.identity([]))
 }
 
 #[cfg(test)]

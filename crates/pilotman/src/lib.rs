@@ -46,3 +46,5 @@ pub use builder::Builder;
 pub use config::Config;
 pub use locks::{BACKEND_VARIABLE, Locks};
 pub use registry::{BackendInfo, backends, plain_url};
+#[doc(hidden)]
+pub use registry::{find as url_format, is_local_url};

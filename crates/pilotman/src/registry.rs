@@ -109,8 +109,14 @@ pub fn plain_url(text: &str) -> String {
     }
 }
 
+/// Returns whether an address is known to have the [`local`](Capabilities::local) capability, without opening it.
+/// Opening any other address may read password and certificate files.
+pub fn is_local_url(address: &str) -> bool {
+    find(address).is_ok_and(|format| matches!(format.kind, "file" | "memory" | "os"))
+}
+
 /// Returns the URL format of the backend that handles this address.
-pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
+pub fn find(address: &str) -> Result<&'static UrlFormat> {
     let scheme = match split_scheme(address) {
         Some((scheme, _)) => scheme,
         None if EndpointList::parse(address).is_some() => "redis",
@@ -130,7 +136,7 @@ pub(crate) fn find(address: &str) -> Result<&'static UrlFormat> {
     };
     backend.url_format.ok_or_else(|| {
         let scheme = scheme.to_ascii_lowercase();
-        // The CLI recognizes this error by its `backend` field, and substitutes its own advice.
+        // The CLI recognizes this error by its advice, and substitutes its own.
         Error::misconfigured(format!("this build has no backend for {scheme}:// URLs; it has {}", built_schemes()))
             .with_backend(backend.kind)
             .with_advice(format!("`cargo add pilotman --features {}` adds it", backend.feature))

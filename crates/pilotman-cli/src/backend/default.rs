@@ -12,6 +12,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::exit::Failure;
 
+/// The kind of the default backend. It is the one backend whose locks a process can inherit through a descriptor.
+pub(crate) const KIND: &str = "file";
+
 /// The lock directory, relative to the home directory.
 #[cfg(unix)]
 const DIRECTORY_IN_HOME: &str = ".local/state/pilotman/locks";
@@ -140,10 +143,12 @@ fn encode_bytes(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED).to_string()
 }
 
-/// Adds the options that record `program` as the holder, unless the URL sets them. Changes only file URLs.
+/// Adds the options that record `program` as the holder, if the backend has them and the URL doesn't set them.
 pub(crate) fn with_holder(url: String, program: &OsStr) -> String {
     const MAX_NAME_CHARS: usize = 60;
-    if !url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("file:")) || url.contains('#') {
+    let mut options =
+        pilotman::url_format(&url).into_iter().flat_map(|format| format.options.iter().copied().flatten());
+    if !options.any(|option| option.names == ["holder-command"]) || url.contains('#') {
         return url;
     }
     // Omit the arguments: they may contain secrets, and others can read the record.

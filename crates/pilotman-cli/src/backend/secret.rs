@@ -1,19 +1,8 @@
 //! Finds and redacts secrets in URLs. Invalid URLs are handled too, because error messages quote them.
 
 /// A query parameter is secret if its name contains one of these words.
-const SECRET_WORDS: [&str; 11] = [
-    "password",
-    "passwd",
-    "pwd",
-    "secret",
-    "signature",
-    "sastoken",
-    "accesstoken",
-    "entratoken",
-    "accountkey",
-    "sharedkey",
-    "connectionstring",
-];
+const SECRET_WORDS: [&str; 8] =
+    ["password", "passwd", "pwd", "secret", "signature", "accountkey", "sharedkey", "connectionstring"];
 
 /// A secret of at most this many bytes can occur in a message by chance. Masking such a match would let readers guess
 /// the secret from the surrounding text.
@@ -53,6 +42,16 @@ fn scrub(url: &str, text: &str) -> String {
 /// Masks the secrets in a valid URL. A scheme, user or host that happens to equal the password stays visible.
 pub(crate) fn redact(url: &str) -> String {
     if contains_secret(url) { mask(url, url, |_| false) } else { url.to_owned() }
+}
+
+/// Replaces everything after the first secret option's `=` with `***`, whatever separator precedes the option.
+pub(super) fn cut_after_secret_name(text: &str) -> String {
+    let starts = text.match_indices(['?', '&', ';', ',', ' ']).map(|(at, _)| at + 1);
+    let is_pair = |rest: &&str| rest.split('=').next().is_some_and(|name| !name.contains(['/', ':']));
+    match starts.map(|at| &text[at..]).filter(is_pair).find_map(secret_value) {
+        Some(value) => format!("{}***", &text[..text.len() - value.len()]),
+        None => text.to_owned(),
+    }
 }
 
 /// Returns whether the text between `before` and `after` is a whole value: quoted, or following `:` or `=`.
@@ -138,8 +137,9 @@ fn top_level_secrets(url: &str) -> Vec<&str> {
 fn secret_value(pair: &str) -> Option<&str> {
     let (key, value) = pair.split_once('=')?;
     let key = decoded(key.trim()).to_lowercase().replace(['-', '_', '.'], "");
-    let is_secret =
-        SECRET_WORDS.iter().any(|part| key.contains(part)) || ["key", "pass", "sig", "sas"].contains(&key.as_str());
+    let is_secret = SECRET_WORDS.iter().any(|part| key.contains(part))
+        || key.ends_with("token")
+        || ["key", "pass", "sig", "sas"].contains(&key.as_str());
     // `password-file=…` and `password-env=…` say where the secret is, not what it is.
     let is_reference = key.ends_with("file") || key.ends_with("env");
     // ZooKeeper's manual writes access entries as `auth:user:password:permissions`.
@@ -149,7 +149,7 @@ fn secret_value(pair: &str) -> Option<&str> {
 }
 
 /// Percent-decodes the text. Keeps invalid escapes, and text that doesn't decode to UTF-8.
-pub(super) fn decoded(text: &str) -> String {
+fn decoded(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned()
 }
 
@@ -168,6 +168,7 @@ mod tests {
             "postgres://host/db?sslmode=require&PassWord=hunter2&x=1",
             "azblob://container?account-key=hunter2",
             "mssql://host/db?entra-token=hunter2",
+            "other://host?session-token=hunter2",
             "azblob://container?sv=1&sig=hunter2",
             "zookeeper://h?acl=auth:app:hunter2:cdrwa",
             "zookeeper://h?acl=world:anyone:r,auth%3Aapp%3Ahunter2%3Acdrwa&directory=/l",

@@ -192,7 +192,7 @@ impl Acquire<'_> {
         let queries_holders = reporter.shows_holders();
         let mut is_contended = false;
         // On `os`, an attempt blocks while another process resets the lock table, which could outlast the wait.
-        if is_local(self.locks) && (limit == WaitLimit::Zero || self.locks.backend_kind() != "os") {
+        if is_local(self.locks) && (limit == WaitLimit::Zero || !self.locks.capabilities().may_block) {
             match request.try_once(self.locks) {
                 Ok(Some(hold)) => return Ok(AcquireResult::Held(hold)),
                 Ok(None) => is_contended = true,

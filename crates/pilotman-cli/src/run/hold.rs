@@ -139,7 +139,8 @@ impl Hold {
         let query = move || {
             for (name, id, token) in holds {
                 let holders = holders_of_lock(primitive, locks.inspect(&name, primitive).ok()?.holders);
-                let is_own = |holder: &Holder| holder.owner.contains(&id) || token.is_some() && holder.token == token;
+                let is_own =
+                    |holder: &Holder| holder.owner_id.as_ref() == Some(&id) || token.is_some() && holder.token == token;
                 if !holders.iter().any(is_own) {
                     // Not all backends show owner ids. So report the hold as missing only if nobody is listed, or if it
                     // has a token and every listed holder has a different one.

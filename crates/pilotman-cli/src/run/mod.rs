@@ -127,9 +127,11 @@ impl Job<'_> {
         let labels =
             self.args.label_options.labels(&self.args.command).map_err(|error| Failure::usage(error.to_string()))?;
         let backend = Backend::choose_for_job(backend, program, labels)?;
-        if let Some(warning) = backend.warning() {
+        let names = self.request.locks().into_iter().map(|(name, _)| name);
+        for warning in backend.warning().into_iter().chain(backend.slips(names)) {
             reporter.warn(&warning);
         }
+        nested::check_size(&self.request)?;
         let file = command::resolve(program)?;
         let signals = Signals::new(blocked)?;
         tree::reserve_descriptor();
@@ -207,8 +209,8 @@ impl Job<'_> {
 
         locks.reset_cleanup_time();
         let outer = OuterHolds::from_env();
-        let nested_limit = outer.wait_limit(&self.request, locks, backend)?;
-        let held_variable = outer.variable_for_job(&self.request, locks, backend)?;
+        let nested_limit = outer.wait_limit(&self.request, &locks.as_async().clone().into(), backend)?;
+        let held_variable = outer.variable_for_job(&self.request, &locks.as_async().clone().into(), backend)?;
         let (wait_options, campaign, wrapper) = (self.wait_options(), self.campaign.as_ref(), self.wrapper);
         // An explicit `-n` fails at once. The one that `--skip-if-held` implies only concerns other holders.
         let waits_out_quarantine = wait_options.no_wait && !self.args.wait_options.no_wait;

@@ -1,20 +1,19 @@
 //! Detects a nested `pilotman` call that would wait forever for a lock held by an enclosing job (an *outer job*).
 
 use std::cell::LazyCell;
-use std::collections::hash_map::DefaultHasher;
-use std::hash::{Hash, Hasher};
-use std::path::{Path, PathBuf};
+use std::env;
 use std::time::Duration;
-use std::{env, fs};
 
-use nix::unistd::Pid;
-use pilotman::blocking::Locks;
-use pilotman::{Primitive, Result};
+use pilotman::{Locks, Primitive, Result};
 
 use super::lock_request::LockRequest;
 use super::tree;
-use crate::backend::{Backend, Origin};
-use crate::connection::is_local;
+use crate::backend::Backend;
+use crate::exit::Failure;
+
+mod hashes;
+
+use hashes::Hashes;
 
 /// The environment variable that lists the locks of outer jobs, each as `guardian:kind:lock:namespace`. `guardian` is a
 /// pid, and `kind` is `m`, `r`, `w` or `p` (mutex, read, write or permit). `lock` is a hash of the server and the name,
@@ -22,16 +21,15 @@ use crate::connection::is_local;
 /// account.
 pub(crate) const VARIABLE: &str = "PILOTMAN_HELD";
 
-/// The maximum length of the value of [`VARIABLE`]. Linux refuses to start a program if `NAME=value` and its NUL
-/// terminator exceed 128 KiB.
-const MAX_VALUE_BYTES: usize = 128 * 1024 - VARIABLE.len() - 2;
+/// Linux refuses to start a program if `NAME=value` and its NUL terminator exceed this size.
+const MAX_VARIABLE_BYTES: usize = 128 * 1024;
+
+/// The maximum length of the value of [`VARIABLE`].
+const MAX_VALUE_BYTES: usize = MAX_VARIABLE_BYTES - VARIABLE.len() - 2;
 
 /// How long a nested call waits for a read lock that an outer job also holds for reading. A writer that queues between
 /// them causes a deadlock, but a short delay may just be a slow server.
 const NESTED_READ_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The backends on which a mutex is the write side of the reader-writer lock with the same physical name.
-const MUTEX_IS_WRITER: [&str; 3] = ["mssql", "oracle", "postgres"];
 
 /// The message for a refused nested call.
 const DEADLOCK_WARNING: &str = "an outer job holds the lock, so waiting for it would deadlock";
@@ -50,11 +48,10 @@ pub(crate) struct NestedLimit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct OuterHold {
-    guardian: i32,
+    guardian: u32,
     kind: char,
     lock: u64,
-    /// Older versions of `pilotman` neither read nor write this field. Their holds have `None`, which matches any
-    /// namespace.
+    /// `None` matches any namespace.
     namespace: Option<u64>,
     /// Whether the job has ended. If so, only inherited descriptors still hold the lock.
     has_ended: bool,
@@ -69,10 +66,11 @@ impl OuterHolds {
         let variable = env::var(VARIABLE).unwrap_or_default();
         // A process that outlives its job keeps the variable, but no longer descends from the guardian. Ignore such a
         // job's holds, unless this process still has the lock through an inherited descriptor (file backend only).
-        let inherited = LazyCell::new(inherited_lock_hashes);
+        let inherited = LazyCell::new(hashes::inherited);
         let mut all: Vec<OuterHold> = variable.split(' ').filter_map(parse).collect();
         all.retain_mut(|held| {
-            held.has_ended = !tree::is_descendant_of(Pid::from_raw(held.guardian));
+            held.has_ended =
+                !i32::try_from(held.guardian).is_ok_and(|pid| tree::is_descendant_of(nix::unistd::Pid::from_raw(pid)));
             !held.has_ended || inherited.contains(&held.lock)
         });
         Self(all)
@@ -87,18 +85,18 @@ impl OuterHolds {
     ) -> Result<Option<NestedLimit>> {
         let mut limits = Vec::new();
         if !self.0.is_empty() {
-            let mutex_is_writer = MUTEX_IS_WRITER.contains(&locks.backend_kind());
+            let (hashes, mutex_is_writer) = (Hashes::new(locks, backend)?, locks.capabilities().mutex_is_writer);
             let normalize = |held: &OuterHold| match held.kind {
                 'm' if mutex_is_writer => OuterHold { kind: 'w', ..*held },
                 _ => *held,
             };
             let outer = Self(self.0.iter().map(normalize).collect());
             for (name, primitive) in request.locks() {
-                let all = lock_hashes(locks, backend, name, primitive)?;
+                let all = hashes.of_lock(name, primitive)?;
                 let primitive =
                     if mutex_is_writer && primitive == Primitive::Mutex { Primitive::Write } else { primitive };
                 limits.extend(all.into_iter().filter_map(|lock| {
-                    let wait = outer.limit_for(lock, hash(backend.namespace()), primitive)?;
+                    let wait = outer.limit_for(lock, hashes.namespace(), primitive)?;
                     let is_inherited = self.0.iter().any(|held| held.lock == lock && held.has_ended);
                     Some(NestedLimit { wait, warning: if is_inherited { INHERITED_WARNING } else { DEADLOCK_WARNING } })
                 }));
@@ -129,10 +127,11 @@ impl OuterHolds {
         locks: &Locks,
         backend: &Backend,
     ) -> Result<String> {
-        let (guardian, namespace) = (Pid::this().as_raw(), Some(hash(backend.namespace())));
+        let hashes = Hashes::new(locks, backend)?;
+        let (guardian, namespace) = (std::process::id(), Some(hashes.namespace()));
         for (name, primitive) in request.locks() {
             let held = |lock| OuterHold { guardian, kind: letter(primitive), lock, namespace, has_ended: false };
-            self.0.extend(lock_hashes(locks, backend, name, primitive)?.into_iter().map(held));
+            self.0.extend(hashes.of_lock(name, primitive)?.into_iter().map(held));
         }
         let entry = |OuterHold { guardian, kind, lock, namespace, .. }| match namespace {
             Some(namespace) => format!("{guardian}:{kind}:{lock:016x}:{namespace:016x}"),
@@ -144,6 +143,27 @@ impl OuterHolds {
         }
         Ok(value)
     }
+}
+
+/// Fails if the locks' names or owner ids wouldn't fit into the job's variables, so that the job couldn't start.
+pub(crate) fn check_size(request: &LockRequest) -> Result<(), Failure> {
+    // Each owner id has 12 digits, and each item is followed by a comma or the terminator.
+    const MAX_LOCKS: usize = (MAX_VARIABLE_BYTES - "PILOTMAN_OWNER=".len()) / 13;
+    const MAX_NAME_BYTES: usize = MAX_VARIABLE_BYTES - "PILOTMAN_NAME=".len() - 1;
+    let locks = request.locks();
+    let count = locks.iter().map(|(name, _)| name).collect::<std::collections::BTreeSet<_>>().len();
+    let bytes = locks.iter().map(|(name, _)| name.len() + 1).sum::<usize>().saturating_sub(1);
+    let (amount, limit, variable) = if count > MAX_LOCKS {
+        (format!("{count} names"), MAX_LOCKS, "PILOTMAN_OWNER")
+    } else if bytes > MAX_NAME_BYTES && count > 1 {
+        (format!("{bytes} bytes of names"), MAX_NAME_BYTES, "PILOTMAN_NAME")
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(format!(
+        "--all has {amount}, but the limit is {limit}, because the job's variable {variable} can't hold more; split \
+         the names among nested calls"
+    )))
 }
 
 fn parse(entry: &str) -> Option<OuterHold> {
@@ -165,65 +185,6 @@ const fn letter(primitive: Primitive) -> char {
         Primitive::Write => 'w',
         Primitive::Permit(_) => 'p',
     }
-}
-
-fn hash(value: impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    value.hash(&mut hasher);
-    hasher.finish()
-}
-
-/// Returns hashes that identify a lock. Two invocations get a matching hash if they share one of
-/// [`Backend::server_spellings`].
-fn lock_hashes(locks: &Locks, backend: &Backend, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
-    let (kind, physical) = (locks.backend_kind(), locks.physical_name(name, primitive)?);
-    let mut all = if is_local(locks) {
-        vec![hash((kind, &physical))]
-    } else {
-        backend.server_spellings().iter().map(|server| hash((kind, server, &physical))).collect()
-    };
-    let hash_path = |path: PathBuf| hash((kind, path.display().to_string()));
-    if kind == "os" {
-        // The physical name starts with the lock table's directory as the URL spells it.
-        all.push(hash_path(resolve_links(Path::new(&physical))));
-    }
-    if let Some((directory, fallback)) = backend.file_directories()
-        && let Ok(file) = Path::new(&physical).strip_prefix(resolve_links(&directory))
-    {
-        all.extend(fallback.and_then(|path| path.canonicalize().ok()).map(|path| hash_path(path.join(file))));
-        if backend.origin == Origin::Default {
-            // The default backend has two directories, and the outer and the nested call might not see the same one.
-            // So also hash the file name without its directory.
-            all.push(hash(Some(file.as_os_str())));
-        }
-    }
-    // A repeated hash would count one permit twice.
-    all.sort_unstable();
-    all.dedup();
-    Ok(all)
-}
-
-/// Resolves the symbolic links in the part of `path` that exists.
-fn resolve_links(path: &Path) -> PathBuf {
-    let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
-    path.ancestors().find_map(resolve).unwrap_or_else(|| path.to_owned())
-}
-
-/// Returns the [`lock_hashes`] of the files that are locked through this process's descriptors. Needs Linux's `/proc`.
-fn inherited_lock_hashes() -> Vec<u64> {
-    let locked_file = |entry: fs::DirEntry| {
-        let info = fs::read_to_string(entry.path()).ok()?;
-        info.lines().find(|line| line.starts_with("lock:") && line.contains("FLOCK"))?;
-        fs::read_link(Path::new("/proc/self/fd").join(entry.file_name())).ok()
-    };
-    let mut all = Vec::new();
-    for file in fs::read_dir("/proc/self/fdinfo").into_iter().flatten().flatten().filter_map(locked_file) {
-        // The physical name of a semaphore is the directory of its permits.
-        for physical in file.ancestors().take(2) {
-            all.extend([hash(("file", physical.display().to_string())), hash(physical.file_name())]);
-        }
-    }
-    all
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ type Start = Result<Record, LastRun>;
 pub(super) fn unsupported(locks: &Locks) -> Failure {
     let message = format!(
         "the {} backend can't store records, which elections and --at-least need; use a backend with the 'records' \
-         capability, such as file, redis or postgres",
+         capability (see `pilotman backends --json`)",
         locks.backend_kind()
     );
     Failure::new(Code::Misconfigured, message)

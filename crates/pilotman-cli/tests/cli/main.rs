@@ -34,6 +34,8 @@ mod load;
 #[cfg(unix)]
 mod lost;
 #[cfg(unix)]
+mod mistakes;
+#[cfg(unix)]
 mod nested;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
@@ -47,6 +49,7 @@ mod sandbox;
 mod service;
 #[cfg(unix)]
 mod signals;
+mod source;
 #[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
 mod sql;
 #[cfg(all(unix, feature = "redis"))]

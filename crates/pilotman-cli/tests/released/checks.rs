@@ -48,6 +48,7 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     for (first, second) in [(&released, &current), (&current, &released)] {
         eprintln!("{kind}: the {} version holds the lock, and the {} version waits", first.name, second.name);
         check_hand_off(first, second, url, &[&name("mutex")], &[&name("mutex")]);
+        nested_call_is_refused(first, second, url, &name("nested"));
         if capabilities.has("rw_lock") {
             readers_share(first, second, url, &name("rw"));
             check_hand_off(first, second, url, &["-x", &name("rw")], &["-s", &name("rw")]);
@@ -156,4 +157,16 @@ fn no_update_is_lost(versions: [&Version; 2], url: &str, name: &str) {
     });
     let count = fs::read_to_string(&counter).unwrap();
     assert_eq!(count.trim(), (versions.len() * PROCESSES * ROUNDS).to_string(), "two processes held the lock at once");
+}
+
+/// A call of `inner` inside a job of `outer` recognizes that job's lock.
+fn nested_call_is_refused(outer: &Version, inner: &Version, url: &str, name: &str) {
+    // Version 0.1.0 doesn't look for nested calls.
+    let detects = |version: &Version| version.run(url, &["run", name, "env"]).expect(0).contains("PILOTMAN_HELD=");
+    if outer.name == "released" && !detects(outer) || inner.name == "released" && !detects(inner) {
+        return;
+    }
+    let program = inner.program.to_str().unwrap();
+    let ended = outer.run(url, &["run", name, "--", program, "--backend", url, "run", "-w", "10s", name, "true"]);
+    assert!(ended.status == Some(75) && ended.stderr.contains("an outer job holds the lock"), "{ended:?}");
 }

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(crate) struct Version {
     pub name: &'static str,
-    program: PathBuf,
+    pub program: PathBuf,
 }
 
 /// Returns the binaries of the release under test and the current build.

@@ -6,6 +6,7 @@
 mod duration;
 mod endpoints;
 mod format;
+mod location;
 mod pem;
 mod query;
 mod reload;
@@ -21,6 +22,7 @@ use url::Url;
 pub use self::duration::{parse_duration, show_duration};
 pub use self::endpoints::EndpointList;
 pub use self::format::{UrlFormat, UrlOption};
+pub use self::location::Location;
 pub use self::pem::normalize_pem;
 pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
@@ -78,9 +80,13 @@ impl Address {
 
     /// Returns all hosts as `host` or `host:port`, or one empty string if there is no host.
     pub fn hosts(&self) -> Result<Vec<String>> {
+        self.encoded_hosts().map(|host| self.decode(&host)).collect()
+    }
+
+    fn encoded_hosts(&self) -> impl Iterator<Item = String> {
         let host = self.url.host_str().unwrap_or_default();
         let first = self.url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-        std::iter::once(&first).chain(&self.other_hosts).map(|host| self.decode(host)).collect()
+        std::iter::once(first).chain(self.other_hosts.iter().cloned())
     }
 
     /// Returns the user name from the URL's `user:password@` part, unless it is empty.

@@ -26,7 +26,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use crate::clock::{Clock, Time};
 use crate::random::Random;
@@ -35,7 +35,9 @@ use crate::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Tar
 mod diagnosis;
 mod events;
 mod free_turns;
+mod holder;
 mod host;
+mod identity;
 mod leftover;
 mod records;
 mod text;
@@ -46,7 +48,9 @@ pub use diagnosis::{Finding, Severity};
 pub use events::Events;
 pub(crate) use events::Sink;
 pub use free_turns::FreeTurns;
+pub use holder::Holder;
 pub use host::{host_name, parent_namespace_uid};
+pub use identity::Identity;
 pub use leftover::Leftover;
 pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use text::printable;
@@ -77,10 +81,8 @@ impl fmt::Display for AttemptId {
 impl AttemptId {
     /// Returns an id that is safe to log. The full id is secret, because it is enough to release the hold.
     pub fn public(self) -> String {
-        use std::hash::{DefaultHasher, Hash, Hasher};
-        let mut hasher = DefaultHasher::new();
-        self.hash(&mut hasher);
-        format!("{:012x}", hasher.finish() >> 16)
+        // Other versions compute the same id from a stored hold, so the algorithm must not change.
+        format!("{:012x}", siphasher::sip::SipHasher13::new().hash(&self.0.to_le_bytes()) >> 16)
     }
 }
 
@@ -223,49 +225,6 @@ pub trait Watch: Send + Sync {
     /// Completes when something has changed since the last call, or since the watch began. Spurious wakeups are
     /// allowed. Dropping the future must not lose a change.
     fn changed(&mut self) -> BoxFuture<'_, ()>;
-}
-
-/// A holder of a lock, as far as the backend knows it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Holder {
-    /// A human-readable description, such as `pid 4711`, a host or an application name. Never contains the secret
-    /// attempt id.
-    pub owner: String,
-    /// The primitive, if the backend knows it.
-    pub primitive: Option<&'static str>,
-    /// When the lock was acquired.
-    pub since: Option<SystemTime>,
-    /// How long the hold lasts unless it is renewed.
-    pub remaining: Option<Duration>,
-    /// Its fencing token.
-    pub token: Option<u64>,
-    /// Whether this is a writer that still waits for the lock. The *file* and *os* backends list such a writer if the
-    /// lock has no holders, because it keeps readers out. It has no hold to force-release.
-    pub is_waiting: bool,
-    /// Identifies the process that acquired the lock, for comparison only. The *file* backend sets it, because its
-    /// `owner` can change during a hold: a child process can inherit the lock.
-    pub acquired_by: Option<String>,
-}
-
-impl Holder {
-    /// Marks this holder as a [waiting writer](Self::is_waiting), and says so in its `owner`.
-    #[must_use]
-    pub fn into_waiting_writer(mut self) -> Self {
-        self.owner.push_str(", waiting to write");
-        Self { primitive: Some("write"), token: None, is_waiting: true, acquired_by: None, ..self }
-    }
-
-    /// Returns whether `holders` contains a holder with the same owner and token as this one, on the same kind of lock.
-    /// All holds of a reader-writer lock count as one kind, and an unknown primitive matches any kind.
-    pub fn is_among(&self, holders: &[Self]) -> bool {
-        let kind = |holder: &Self| match holder.primitive? {
-            primitive if primitive == "write" || primitive.ends_with("read") => Some("rw"),
-            primitive => Some(primitive),
-        };
-        let is_same_kind = |other| kind(self).zip(kind(other)).is_none_or(|(one, other)| one == other);
-        holders.iter().any(|other| (&other.owner, other.token) == (&self.owner, self.token) && is_same_kind(other))
-    }
 }
 
 /// A snapshot of a lock's holders and waiters.
@@ -441,6 +400,14 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     // Optional features.
+
+    /// Says where the locks are, so that a `pilotman run` inside a job recognizes the outer job's locks under another
+    /// spelling of the URL. `url` is the address that opened this backend. Does no I/O. The default is empty, and the
+    /// command then compares whole URLs.
+    fn identity(&self, url: &str) -> Result<Identity> {
+        let _ = url;
+        Ok(Identity::default())
+    }
 
     /// Returns an error that explains why this backend lacks `primitive`, or `None` for the engine's generic error.
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {

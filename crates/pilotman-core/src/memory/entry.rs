@@ -291,6 +291,9 @@ impl Holding {
             since: Some(self.since),
             remaining: (self.expires != Time::NEVER).then(|| self.expires.since(now)),
             token: Some(self.token),
+            pid: Some(std::process::id()),
+            host: Some(crate::backend::host_name()),
+            owner_id: Some(self.id.public()),
             ..Holder::default()
         }
     }

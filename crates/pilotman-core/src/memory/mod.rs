@@ -148,6 +148,7 @@ impl Backend for MemoryBackend {
             lease: Some(LeaseBounds::new(Duration::from_millis(10), Duration::MAX, self.default_lease)),
             loss: true,
             cross_process: false,
+            local: true,
             frees_dead_holder_within: Duration::ZERO,
             inspect: true,
             list: true,

@@ -87,6 +87,8 @@ impl Backend for OsBackend {
         capabilities.waiting = Waiting::Watch;
         capabilities.loss = true;
         capabilities.cross_process = true;
+        capabilities.local = true;
+        capabilities.may_block = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;
         capabilities.list = true;
@@ -101,6 +103,12 @@ impl Backend for OsBackend {
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(LockId::new(self.shared.options.names, &self.shared.location, target)?))
+    }
+
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.shared.location.directory.clone()];
+        Ok(identity)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {

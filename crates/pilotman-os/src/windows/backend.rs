@@ -102,6 +102,8 @@ impl Backend for OsBackend {
                                       at the current time in microseconds since 1970.";
         capabilities.waiting = Waiting::Queue;
         capabilities.cross_process = true;
+        capabilities.local = true;
+        capabilities.may_block = true;
         capabilities.frees_dead_holder_within =
             if self.options.dotnet_compatible { Duration::from_secs(5) } else { Duration::from_millis(250) };
         capabilities.inspect = true;

@@ -169,6 +169,10 @@ impl Backend for RedlockBackend {
         )
     }
 
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::quorum_identity(url)
+    }
+
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock_for(target)?.keys[0].lock.clone())
     }

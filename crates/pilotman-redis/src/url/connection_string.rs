@@ -2,6 +2,7 @@
 //! and cloud portals use.
 
 use pilotman_core::address::{Address, EndpointList, Query};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 
 /// The supported options of a connection string.
@@ -26,6 +27,22 @@ pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
         options.read(item)?;
     }
     options.address(&list.endpoints)
+}
+
+/// Returns where the locks of a connection string are. Without options, that is what a URL with these hosts says.
+pub(super) fn identity(list: &EndpointList<'_>) -> Identity {
+    let host =
+        |(host, port): &(&str, Option<u16>)| port.map_or_else(|| (*host).into(), |port| format!("{host}:{port}"));
+    let selector = |item: &&str| {
+        let (key, value) = item.split_once('=')?;
+        let key = key.trim().to_lowercase();
+        ["defaultdatabase", "servicename", "ssl", "sslhost"].contains(&key.as_str()).then(|| format!("{key}={value}"))
+    };
+    let mut hosts: Vec<String> = list.endpoints.iter().map(host).collect();
+    let mut selectors: Vec<String> = list.options.iter().filter_map(selector).collect();
+    hosts.sort_unstable();
+    selectors.sort_unstable();
+    Identity::of(format!("redis://@{} {selectors:?}", hosts.join(",")))
 }
 
 /// The options of a connection string, translated to those of a URL.

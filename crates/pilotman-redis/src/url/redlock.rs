@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use pilotman_core::address::{Address, UrlFormat};
+use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 
 use super::{LOGIN_OPTIONS, NODE_OPTIONS, RW, URL_FORMAT};
@@ -154,6 +155,17 @@ fn node(url: &str) -> Result<RedisNode> {
 /// Identifies the node by its position, because its URL may contain a secret.
 fn with_node_number(number: usize, error: &Error) -> Error {
     Error::new(error.kind(), format!("node {number} of the quorum")).with_source(error.clone())
+}
+
+/// Returns where the locks of a URL are.
+pub(crate) fn identity(url: &str) -> Result<Identity> {
+    let mut address = REDLOCK_URL_FORMAT.address(url)?;
+    let mut location = super::location(&mut address);
+    for (_, url) in address.query.take_all(NODE) {
+        let node = super::identity(&url)?;
+        location.selectors.push(format!("node={} {:?}", node.servers[0], node.options));
+    }
+    Ok(location.identity([super::database_option(&mut address)]))
 }
 
 #[cfg(test)]

@@ -1,0 +1,130 @@
+//! Tests what the command says about ordinary mistakes in URLs, names and secrets.
+
+use crate::common::*;
+
+/// Runs a job with the URL in the environment. Returns the exit status and the messages.
+fn run_on(url: &str, arguments: &[&str]) -> (i32, String) {
+    let mut command = pilotman_command(&[&["run"], arguments, &["--", "true"]].concat());
+    let output = command.env("PILOTMAN_BACKEND", url).output().unwrap();
+    (code(&output), err(&output))
+}
+
+#[test]
+fn slip_gets_a_warning_and_selects_the_same_lock() {
+    let scratch = Scratch::new();
+    let url = scratch.url() + "&shared=true";
+    let (status, message) = run_on(&url, &["x"]);
+    assert!(status == 0 && message.contains("warning") && message.contains("locks&shared=true'"), "{message}");
+    assert!(scratch.path("locks&shared=true").is_dir());
+    let doctor = scratch.run(&["--backend", &url, "doctor", "--json"]);
+    assert!(out(&doctor).contains("looks like another option"), "{doctor:?}");
+
+    let _holder = scratch.hold("nightly", &[]);
+    for (arguments, shown) in
+        [(&["nightly\r"][..], r"'nightly\r'"), (&["job-$HOST"], "'job-$HOST'"), (&["--all", "a,${B}"], "'${B}'")]
+    {
+        let (status, message) = run_on(&scratch.url(), &[&["-n"], arguments].concat());
+        assert!(status == 0 && message.contains("warning") && message.contains(shown), "{message}");
+    }
+    assert_eq!(run_on(&scratch.url(), &["nightly backup"]), (0, String::new()));
+}
+
+#[test]
+fn too_many_names_are_refused_before_any_is_locked() {
+    let scratch = Scratch::new();
+    let names = |count: u32| (0..count).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
+    let (status, message) = run_on(&scratch.url(), &["--all", &names(12_000)]);
+    assert!(status == 64 && message.contains("12000 names, but the limit is 10081"), "{message}");
+    assert!(!scratch.path("locks").exists());
+    if cfg!(feature = "memory") {
+        assert_eq!(run_on("memory://", &["--all", &names(10_081)]).0, 0);
+    }
+}
+
+#[cfg(feature = "redis")]
+mod redis {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn rest_of_a_secret_is_never_printed() {
+        for url in [
+            "redis://127.0.0.1:1?password=correct&horsebattery",
+            "redis://127.0.0.1:1?password=correct&db=1&horsebattery=$staple",
+            "redis://127.0.0.1:1?horsebattery&staple@127.0.0.1",
+            "redlock://?node=redis://127.0.0.1:1?password=correct&horsebattery",
+        ] {
+            let (status, message) = run_on(url, &["x"]);
+            assert!(status == 78 && message.contains("%26"), "{url}: {message}");
+            assert!(!["correct", "horse", "staple"].iter().any(|word| message.contains(word)), "{message}");
+        }
+        let (_, message) = run_on("redis://127.0.0.1:1?leese=1s&password=correct", &["x"]);
+        assert!(message.contains("'leese' is unknown"), "{message}");
+    }
+
+    #[test]
+    fn long_secret_file_is_refused_with_its_limit() {
+        let scratch = Scratch::new();
+        let file = scratch.write("password", &"x".repeat(70_000));
+        let (status, message) = run_on(&format!("redis://127.0.0.1:1?password-file={}", file.display()), &["x"]);
+        assert!(status == 78 && message.contains("the limit is 65536 bytes"), "{message}");
+    }
+
+    #[test]
+    fn missing_password_is_named() {
+        let node = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+        node.connect().unwrap().call(&["CONFIG", "SET", "requirepass", "hunter2"]).unwrap();
+        let (status, message) = run_on(&format!("redis://127.0.0.1:{}", node.port()), &["x"]);
+        assert!(status == 78 && message.contains("requires a password, but none is set"), "{message}");
+    }
+
+    /// Starts a proxy that answers `HELLO` with `refusal`, or hangs up if that is empty. Returns its URL.
+    fn proxy_without_hello(refusal: &'static str) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("redis://:hunter2@{}", listener.local_addr().unwrap());
+        let serve = move |mut stream: std::net::TcpStream| {
+            let mut buffer = [0; 4096];
+            while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                for command in String::from_utf8_lossy(&buffer[..length]).split('*').skip(1) {
+                    let reply = if command.contains("HELLO") { refusal } else { "+PONG\r\n" };
+                    if reply.is_empty() || stream.write_all(reply.as_bytes()).is_err() {
+                        return;
+                    }
+                }
+            }
+        };
+        std::thread::spawn(move || {
+            listener.incoming().flatten().for_each(|stream| drop(std::thread::spawn(move || serve(stream))));
+        });
+        url
+    }
+
+    #[test]
+    fn proxy_without_hello_is_a_misconfiguration() {
+        for refusal in ["", "-unsupported command 'hello'\r\n", "-ERR command 'HELLO' is not allowed: hunter2\r\n"] {
+            let (status, message) = run_on(&proxy_without_hello(refusal), &["-n", "x"]);
+            assert!(status == 78 && message.contains("HELLO") && !message.contains("hunter2"), "{refusal}: {message}");
+        }
+    }
+}
+
+#[cfg(all(feature = "mssql", feature = "mysql", feature = "postgres", feature = "redis"))]
+#[test]
+fn refused_password_with_white_space_says_so() {
+    let scratch = Scratch::new();
+    let servers = ["redis", "postgres", "mariadb"].map(|name| pilotman_testkit::servers::shared(name).unwrap());
+    let mssql = pilotman_testkit_mssql::StandIn::start().unwrap();
+    let mssql = format!("{}?tls=require", mssql.url());
+    for url in servers.iter().map(|server| server.url()).chain([mssql.as_str()]) {
+        let (scheme, rest) = url.split_once("://").unwrap();
+        let url = format!("{scheme}://nobody@{}", rest.rsplit('@').next().unwrap());
+        for (password, has_space) in [("hunter2 \n", true), ("hunter2\n", false)] {
+            let option = format!("password-file={}", scratch.write("password", password).display());
+            let (status, message) = run_on(&with_option(&url, &option), &["-n", "x"]);
+            assert!(status == 78 && !message.contains("hunter2"), "{url}: {message}");
+            assert_eq!(message.contains("begins or ends with white space"), has_space, "{url}: {message}");
+        }
+    }
+}
