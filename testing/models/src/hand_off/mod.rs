@@ -6,6 +6,25 @@
 //!
 //! Time passes in global ticks. Messages and clients can be delayed without limit, so slow networks and stopped
 //! processes need not be modelled as separate faults. The number of other faults is bounded.
+//!
+//! A lease lasts 4 ticks, and the shorter *initial lease* of a hand-off 3. Waiters refresh their entry after one tick,
+//! and holders renew with 2 ticks left. After one hand-off, the next release leaves the lock free. A connection keeps
+//! its messages in order, but its requests may arrive after it has broken, even after those of the next connection.
+//!
+//! The other faults are a lost push or reply, a retry of a request that is merely slow, a client that crashes or
+//! cancels, and a server clock that is set back 4 ticks.
+//!
+//! # Guarantees
+//!
+//! - Two clients never hold the lock at once, and each token is larger than the previous holder's.
+//! - Once faults stop, every waiter is served within one lease, plus one initial lease for each attempt, plus the step
+//!   of the clock.
+//! - The server is then empty, unless an acquire on a broken connection arrives after its attempt has ended. That key
+//!   stays for a lease.
+//! - A client never keeps the lock if its plain `SET` overtook a waiter.
+//!
+//! The model omits clocks that run ahead, failover, data loss, force releases, local hand-offs, `leave-free`, other
+//! primitives, other programs' locks, the expiry of the queue's keys, and a waiter's first attempt.
 
 mod canonical;
 mod client;

@@ -8,6 +8,10 @@
 //! then wait behind it. Replies arrive in order, and may overtake pushes. A request on a closed connection may run at
 //! any time, even after requests on the next connection.
 //!
+//! A lease lasts 3 ticks, and the initial lease of a hand-off 2. The faults are delayed messages, lost pushes, broken
+//! connections, clients that crash, cancel or disagree about the time, and nodes that are down, restart empty or whose
+//! clocks jump ahead.
+//!
 //! A waiter can offer to *yield*: to pass a node's grant to an earlier waiter. The offer expires after [`OFFER_TTL`]
 //! ticks of the node's clock. While an offer is unanswered, the waiter doesn't count that node's grants. It counts them
 //! again once a reply shows that the offer has expired on the node. Unlike real clients, the model's clients know the

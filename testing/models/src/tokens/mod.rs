@@ -13,6 +13,10 @@
 //! A node then gives at most one token per tick (in reality, per microsecond), and a proposal is the current tick or a
 //! slightly later one. A node without a counter starts from the proposal.
 //!
+//! Tokens increase as long as no node loses its counter. After a loss, they increase if two conditions hold. Either no
+//! proposal is delayed, or the node seeds its counter from its own clock. And the node's downtime exceeds the largest
+//! difference between the clocks of clients and nodes. The tests show that both are needed.
+//!
 //! States that differ only by a permutation of nodes are merged. The number of tokens is bounded.
 
 mod state;

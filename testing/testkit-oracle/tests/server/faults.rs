@@ -1,7 +1,23 @@
 //! Tests replies that are cut or stalled at every byte, slow calls, and a frozen server.
 //!
 //! The driver should return an error or the right answer. Where it hangs or aborts instead, the test documents the
-//! behaviour, which the backend must cope with.
+//! behaviour, which the backend must cope with:
+//!
+//! - If any reply is cut at any byte, it always returns the error `DeadConnection`.
+//! - If a reply to the login stalls, `connect` hangs forever: no timeout applies.
+//! - If a reply to a call stalls, when the call timeout expires, it sends an interrupt, waits as long again, then fails
+//!   with `UnableToRecover` and closes the connection.
+//! - If a reply comes after the call timeout, followed by the answer to the driver's interrupt, it returns
+//!   `CallTimeoutExceeded`, and the connection remains usable. The call **was carried out**.
+//! - If the call timeout expires after five or more bytes of an incomplete packet have arrived, the driver mistakes
+//!   leftovers of an earlier reply for the next packet. The usual result is `UnableToRecover`. If the leftovers are
+//!   zeros, the driver panics. If a statement was running, the driver panics again while unwinding, which **aborts the
+//!   process**. This was seen with the backend's own PL/SQL blocks (a `RELEASE` after the first `REQUEST`). No reply
+//!   was ever mistaken for the reply to another call. None of this can happen without a call timeout.
+//! - If the server is frozen, `close`, and dropping a connection, hang forever: the driver clears the call timeout
+//!   before it logs off.
+//! - If a connection can't be made, the driver sleeps for a second before it reports the error, unless the connect
+//!   descriptor has `(RETRY_DELAY=0)`; `?retry_delay=0` has no effect.
 
 use std::sync::Arc;
 use std::thread;
