@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Outcome, Prepared,
+    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome, Prepared,
     RecordStore, Released, Renewal, operation_limit,
 };
 use pilotman_core::{
@@ -27,7 +27,7 @@ const MAX_CONCURRENT: usize = 64;
 /// The time limit for `check`, for inspecting or force-releasing one lock, and for one page of a list.
 pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for listing locks and for `diagnose`.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backend that implements locks as blob leases. See the [crate documentation](crate).
 pub struct AzureBackend {
@@ -154,6 +154,7 @@ impl Backend for AzureBackend {
         capabilities.force_release = true;
         capabilities.physical_names = true;
         capabilities.records = self.store.container().is_some();
+        capabilities.prune = capabilities.records;
         capabilities.unverified = Some(
             "Azure itself, including soft delete, immutability policies, failovers and Entra ID tokens. \
              Tested only with Azurite 3.35.",
@@ -263,6 +264,10 @@ impl Backend for AzureBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(with_timeout(&self.store, LIST_TIMEOUT, inspect::list(&self.store)))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(crate::prune::prune(&self.store, older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

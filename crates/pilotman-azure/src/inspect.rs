@@ -69,7 +69,7 @@ pub(crate) async fn inspect(store: &Store, target: &Target, blob: &Blob) -> Resu
     Ok(inspection)
 }
 
-async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
+pub(crate) async fn properties(store: &Store, blob: &Blob) -> Result<Option<Properties>> {
     match retry(store, || blob.properties()).await.answer {
         Ok(properties) => Ok(Some(properties)),
         Err(error) if failure::is_missing_blob(&error) || store.will_create_container(&error) => Ok(None),
@@ -114,10 +114,16 @@ fn holder(properties: &Properties) -> Holder {
 
 /// Returns the locks in the container, held or not.
 pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
+    let is_listed = |properties: &Properties| properties.is_lock() || properties.is_leased();
+    list_blobs(store, |name, properties| is_listed(&properties).then(|| inspection(store, &name, &properties))).await
+}
+
+/// Returns what `select` makes of the name and the properties of each blob under the prefix.
+pub(crate) async fn list_blobs<T>(store: &Store, select: impl Fn(String, Properties) -> Option<T>) -> Result<Vec<T>> {
     let Some(container) = store.container() else {
         return Err(Error::unsupported("a client for one blob can't list locks"));
     };
-    match retry(store, || list_once(store, container)).await.answer {
+    match retry(store, || list_once(store, container, &select)).await.answer {
         Err(error) if store.will_create_container(&error) => Ok(Vec::new()),
         answer => answer.map_err(|error| store.request_error("can't list the locks", &error))?,
     }
@@ -133,7 +139,11 @@ pub(crate) fn list_options(store: &Store) -> BlobContainerClientListBlobsOptions
 }
 
 /// Reads all pages. The inner error is the timeout of a page, which must not cause a retry.
-async fn list_once(store: &Store, container: &BlobContainerClient) -> Answer<Result<Vec<Inspection>>> {
+async fn list_once<T>(
+    store: &Store,
+    container: &BlobContainerClient,
+    select: &impl Fn(String, Properties) -> Option<T>,
+) -> Answer<Result<Vec<T>>> {
     let mut pages = container.list_blobs(Some(list_options(store)))?.into_pages();
     let mut found = Vec::new();
     loop {
@@ -143,12 +153,11 @@ async fn list_once(store: &Store, container: &BlobContainerClient) -> Answer<Res
         };
         let Some(page) = answer.map_err(reclassify_proxy_error)? else { return Ok(Ok(found)) };
         let items = require_service_reply(Ok(page))?.into_model()?.blob_items;
-        found.extend(items.into_iter().filter_map(|item| inspect_item(store, item)));
+        found.extend(items.into_iter().filter_map(read_item).filter_map(|(name, found)| select(name, found)));
     }
 }
 
-/// Returns the state of a blob if it has the metadata of a lock, or is leased.
-fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
+fn read_item(item: BlobItem) -> Option<(String, Properties)> {
     let name = item.name?;
     let properties = item.properties.unwrap_or_default();
     let properties = Properties {
@@ -159,7 +168,7 @@ fn inspect_item(store: &Store, item: BlobItem) -> Option<Inspection> {
         size: properties.content_length.unwrap_or(0),
         ..Properties::default()
     };
-    (properties.is_lock() || properties.is_leased()).then(|| inspection(store, &name, &properties))
+    Some((name, properties))
 }
 
 /// Breaks a lock's lease and returns its holder. Does nothing if the blob is recreated meanwhile, or if `selected` is

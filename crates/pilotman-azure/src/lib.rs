@@ -33,6 +33,7 @@ mod in_flight;
 mod inspect;
 mod names;
 mod options;
+mod prune;
 mod records;
 mod retry;
 mod sas;

@@ -71,6 +71,14 @@ pub(crate) fn record_blob(lock_blob: &str, kind: &str) -> String {
     base + &suffix
 }
 
+/// Returns the lock's blob for a result of [`record_blob`], unless the name is so long that it may be hashed.
+pub(crate) fn lock_of_record(blob: &str) -> Option<&str> {
+    [".pm-job", ".pm-election"]
+        .into_iter()
+        .find_map(|end| blob.strip_suffix(end))
+        .filter(|_| utf16_len(blob) < MAX_UNITS)
+}
+
 /// Maps a name as the .NET library and the Azure SDK for .NET do.
 fn dotnet(name: &str, max_units: usize) -> String {
     let valid = make_valid(name);

@@ -12,7 +12,7 @@ use crate::retry::retry;
 use crate::{failure, names};
 
 /// The metadata key of a record. It must differ from the keys that identify a lock.
-const RECORD_KEY: &str = "record";
+pub(crate) const RECORD_KEY: &str = "record";
 /// How many times a write is tried if other writers keep changing the record.
 const MAX_TRIES: usize = 20;
 

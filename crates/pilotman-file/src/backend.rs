@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, FreeTurns, Holder, Holding, Inspection, LocalBackend, Outcome,
-    Prepared, RecordStore, Released, Spec, Watch,
+    Attempt, Backend, BoxFuture, Environment, Finding, FreeTurns, Holder, Holding, Inspection, Leftover, LocalBackend,
+    Outcome, Prepared, RecordStore, Released, Spec, Watch,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -145,6 +145,7 @@ impl Backend for FileBackend {
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.records = true;
+        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
     }
@@ -231,6 +232,10 @@ impl Backend for FileBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(async move { inspect::list(&self.shared) })
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(async move { crate::prune::prune(&self.shared, older_than, is_dry_run) })
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

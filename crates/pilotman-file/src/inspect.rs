@@ -95,7 +95,7 @@ pub(crate) fn permit_numbers(permits: &LockPath) -> Result<Vec<u32>> {
     Ok(numbers)
 }
 
-fn entries(path: &Path) -> Result<Vec<OsString>> {
+pub(crate) fn entries(path: &Path) -> Result<Vec<OsString>> {
     let fail = |error: std::io::Error| {
         failed("can't read the directory", path, Errno::from_io_error(&error).unwrap_or(Errno::IO))
     };
@@ -180,7 +180,7 @@ fn has_content(file: &LockPath) -> bool {
 }
 
 /// Returns the lock name stored in a lock file, if the file can be read. On SMB, only the holder can read the file.
-fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
+pub(crate) fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
     let file = open::open_existing(lock_path, shared.trust, Access::Lock).ok()??;
     let mut content = vec![0; 8192];
     let length = rustix::io::pread(file.fd(), &mut content, 0).ok()?;

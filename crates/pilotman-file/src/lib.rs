@@ -50,6 +50,8 @@ mod owner;
 #[cfg(target_os = "linux")]
 mod proc_locks;
 #[cfg(unix)]
+mod prune;
+#[cfg(unix)]
 mod queue;
 #[cfg(unix)]
 mod read;

@@ -2,7 +2,7 @@
 //! may have exited (and had its pid reused) after a descendant inherited the lock.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::time::{Duration, SystemTime};
 
@@ -34,7 +34,7 @@ pub(crate) struct LiveHolders {
 #[derive(Debug, Default)]
 struct ProcessLocks {
     /// Each locked file, with the process that acquired the lock.
-    locks: Vec<(FileId, u32)>,
+    locks: HashSet<(FileId, u32)>,
     /// Whether the process may have more locks: it belongs to another user, or the budget ran out.
     is_partial: bool,
 }

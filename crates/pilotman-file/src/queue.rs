@@ -52,9 +52,12 @@ impl Queue {
     /// Returns the queue of `lock_file`. Each permit count has its own queue: a semaphore that is full for one caller
     /// can still admit a caller that specifies more permits.
     pub(crate) fn new(lock_file: &LockPath, permits: u32) -> Result<Self> {
-        let lock_path =
-            LockPath::new(&lock_file.directory, format!(".pilotman-queue-{:016x}-{permits}", lock_file.key()).into())?;
+        let lock_path = Self::path(lock_file, permits)?;
         Ok(Self { lock_path, is_contended: AtomicBool::new(true), file: Mutex::default(), tickets: Mutex::default() })
+    }
+
+    pub(crate) fn path(lock_file: &LockPath, permits: u32) -> Result<LockPath> {
+        LockPath::new(&lock_file.directory, format!(".pilotman-queue-{:016x}-{permits}", lock_file.key()).into())
     }
 
     /// Makes the next acquire read the queue.

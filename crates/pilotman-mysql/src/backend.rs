@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared, RecordStore};
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, delegate_to_sessions};
 
@@ -108,6 +110,7 @@ impl Backend for MySqlBackend {
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;
+        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities.may_ignore_case = true;
         capabilities.unverified = Some(
@@ -160,6 +163,10 @@ impl Backend for MySqlBackend {
                 .visit(move |session| Box::pin(async move { inspect::find_with_token(session, &name).await }));
             Ok(inspect::inspection(target, physical, found.await?))
         })
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

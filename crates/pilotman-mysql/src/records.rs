@@ -13,6 +13,8 @@ use crate::session::MySqlSession;
 use crate::statements::{number, text};
 use crate::tokens::NOW_MICROS;
 
+mod prune;
+
 async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Record>> {
     let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();

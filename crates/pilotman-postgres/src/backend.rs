@@ -5,10 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared, RecordStore};
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{EnvironmentCell, Sessions, delegate_to_sessions};
 
+use crate::connect::client_name::SoleLock;
 use crate::connect::{Connector, Sequence};
 use crate::inspect::KilledHolders;
 use crate::key::PostgresKey;
@@ -35,6 +38,7 @@ impl PostgresBackend {
             postgres,
             environment: EnvironmentCell::default(),
             sequence: Sequence::default(),
+            sole_lock: SoleLock::default(),
             is_pooler_checked: AtomicBool::new(false),
         });
         Ok(Self { sessions: Sessions::new(PostgresDriver(connector.clone()), options)?, connector })
@@ -134,6 +138,7 @@ impl Backend for PostgresBackend {
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;
+        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
     }
@@ -145,6 +150,7 @@ impl Backend for PostgresBackend {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         let scope = self.connector.postgres.scope;
+        self.connector.sole_lock.add(&target.name);
         Ok(Arc::new(PostgresRequest::new(target, self.key(target)?, options.token, scope)))
     }
 
@@ -180,6 +186,10 @@ impl Backend for PostgresBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await })))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

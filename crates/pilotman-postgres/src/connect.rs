@@ -22,6 +22,9 @@ use crate::options::{Postgres, Scope, TlsMode};
 use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives, parse_notice_interval};
 use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 
+pub(crate) mod client_name;
+use client_name::SoleLock;
+
 /// Session settings that disable the server's timeouts. Settings that need a newer server version follow below.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
                         set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice";
@@ -49,6 +52,7 @@ pub(crate) struct Connector {
     pub(crate) postgres: Postgres,
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
+    pub(crate) sole_lock: SoleLock,
     /// Whether [`Self::is_server_process_shared`] has returned `false`. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
 }
@@ -217,7 +221,11 @@ impl Connector {
     fn config(&self) -> Result<Config> {
         let postgres = &self.postgres;
         let mut config = Config::new();
-        let name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
+        let mut name = self.environment.get()?.labelled(&postgres.application_name, MAX_APPLICATION_NAME);
+        if postgres.application_name == client_name::DEFAULT {
+            let host = pilotman_core::backend::host_name();
+            name = client_name::describe(&name, std::process::id(), &host, self.sole_lock.name());
+        }
         // TLS is handled below the driver, in `wire`.
         config.ssl_mode(SslMode::Disable).application_name(name);
         let system_user = || std::env::var("USER").ok().filter(|user| !user.is_empty());

@@ -5,12 +5,14 @@ use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{Holder, Inspection, printable};
-use pilotman_core::{Error, NameRule, Primitive, Result, Target};
+use pilotman_core::{Error, Name, NameRule, Primitive, Result, Target};
 use tokio_postgres::SimpleQueryRow;
 
 use crate::connect::MAX_APPLICATION_NAME;
+use crate::connect::client_name::{self, Client};
 use crate::failure;
 use crate::key::{PERMIT_KEYS, PostgresKey, THIS_DATABASE};
+use crate::options::Postgres;
 use crate::session::PostgresSession;
 use crate::statements;
 use crate::waiting::WaitQueue;
@@ -131,6 +133,10 @@ pub(crate) struct LockRow {
     shared: bool,
     granted: bool,
     owner: String,
+    /// The client's pid and host, if its session shows them.
+    client: Option<(u32, String)>,
+    /// The name of a lock that the session was opened for, which may be another one.
+    lock_name: Option<String>,
     since: Option<SystemTime>,
     /// The number of advisory locks that its session holds.
     locks_in_session: u64,
@@ -148,10 +154,16 @@ impl LockRow {
             || "a prepared transaction".to_owned(),
             |process| format!("pid {process} of the database server"),
         );
-        if !name.is_empty() {
-            owner += ", ";
-            owner += &printable(name, 100);
+        let client = Client::parse(name);
+        match &client {
+            Some(Client { process: Some((pid, host)), labels, .. }) => {
+                owner = printable(&format!("pid {pid} on {host}{labels}"), 100) + ", " + &owner;
+            }
+            Some(Client { labels, .. }) => owner += &printable(&format!(", {}{labels}", client_name::DEFAULT), 100),
+            None if name.is_empty() => {}
+            None => owner += &format!(", {}", printable(name, 100)),
         }
+        let client = client.unwrap_or_default();
         if let Some(host) = column(4) {
             owner += &format!(", from {host}");
         }
@@ -168,6 +180,8 @@ impl LockRow {
             shared: column(1) == Some("ShareLock"),
             granted: column(2) == Some("t"),
             owner,
+            client: client.process.map(|(pid, host)| (pid, host.to_owned())),
+            lock_name: client.lock.map(str::to_owned),
             since: since.map(|since| SystemTime::UNIX_EPOCH + Duration::from_secs(since)),
             locks_in_session: column(6).and_then(|text| text.parse().ok()).unwrap_or(0),
         }
@@ -187,6 +201,7 @@ impl LockRow {
             (kind, _) => Some(kind),
         };
         holder.since = self.since;
+        (holder.pid, holder.host) = self.client.clone().unzip();
         holder
     }
 }
@@ -224,6 +239,16 @@ pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -
     inspection
 }
 
+/// Reads a key from the columns `classid`, `objid` and `objsubid` of `pg_locks`, which start at `index`.
+pub(crate) fn key_at(row: &SimpleQueryRow, index: usize) -> PostgresKey {
+    let number = |offset: usize| row.try_get(index + offset).ok().flatten().and_then(|text| text.parse::<u64>().ok());
+    let (high, low) = (number(0).unwrap_or(0), number(1).unwrap_or(0));
+    match number(2) {
+        Some(2) => PostgresKey::Pair((high as u32).cast_signed(), (low as u32).cast_signed()),
+        _ => PostgresKey::Big((high << 32 | low).cast_signed()),
+    }
+}
+
 /// Returns all advisory locks of the database.
 pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection>> {
     let sql = format!(
@@ -233,13 +258,7 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     let messages = session.query(&sql).await.map_err(failure::statement_error)?;
     let mut locks: BTreeMap<PostgresKey, Vec<LockRow>> = BTreeMap::new();
     for row in statements::rows(&messages) {
-        let number =
-            |index: usize| row.try_get(index).ok().flatten().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-        let (high, low) = (number(7), number(8));
-        let key = match number(9) {
-            2 => PostgresKey::Pair((high as u32).cast_signed(), (low as u32).cast_signed()),
-            _ => PostgresKey::Big((high << 32 | low).cast_signed()),
-        };
+        let key = key_at(row, 7);
         locks.entry(key).or_default().push(LockRow::read("", row, &session.connector.postgres.application_name));
     }
     // Hide the helper locks that keep tokens and long waits in order.
@@ -256,16 +275,30 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
             found.extend(waiter_rows.into_iter().map(|found| LockRow { kind: WAITER, ..found }));
         }
     }
-    let packs_names = session.connector.postgres.names == NameRule::DotNet;
+    let postgres = &session.connector.postgres;
     let to_inspection = |(key, found): (PostgresKey, Vec<LockRow>)| {
         let mut inspection = Inspection::default();
-        inspection.name = key.short_name().filter(|_| packs_names);
+        inspection.name = key.short_name().filter(|_| postgres.names == NameRule::DotNet).or_else(|| {
+            found.iter().filter_map(|found| found.lock_name.clone()).find(|name| has_key(postgres, name, key))
+        });
         inspection.physical = key.decimal();
         inspection.holders = found.iter().filter(|found| found.is_holder()).map(LockRow::holder).collect();
         inspection.waiters = Some(count_waiters(found.iter()));
         inspection
     };
     Ok(locks.into_iter().map(to_inspection).collect())
+}
+
+/// Returns whether `key` belongs to the mutex, the reader-writer lock or the semaphore `name`.
+fn has_key(postgres: &Postgres, name: &str, key: PostgresKey) -> bool {
+    let Ok(name) = Name::new(name) else { return false };
+    let key_of = |primitive| {
+        PostgresKey::for_target(&Target { name: name.clone(), primitive }, postgres.names == NameRule::Strict)
+    };
+    let gate = key_of(Primitive::Permit(NonZeroU32::MIN));
+    key == key_of(Primitive::Mutex)
+        || key == key_of(Primitive::Read) && !postgres.dotnet_rw
+        || (gate.permit(0)..=gate.permit(PERMIT_KEYS - 1)).contains(&key)
 }
 
 /// The holders whose sessions were told to end.

@@ -13,6 +13,8 @@ use crate::session::PostgresSession;
 use crate::statements;
 use crate::tokens::NOW_MICROS;
 
+mod prune;
+
 /// The maximum number of characters of a name that the table keeps for display.
 const MAX_SHOWN_CHARS: usize = 200;
 

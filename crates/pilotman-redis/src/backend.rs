@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Outcome, Prepared, RecordStore, Released, Renewal, Spec, operation_limit,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec, operation_limit,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
@@ -205,6 +205,7 @@ impl Backend for RedisBackend {
         capabilities.list = !self.node.spec.is_clustered();
         capabilities.force_release = true;
         capabilities.records = true;
+        capabilities.prune = capabilities.list;
         capabilities.physical_names = true;
         capabilities
     }
@@ -331,6 +332,10 @@ impl Backend for RedisBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(inspect::list(&self.node))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(crate::prune::prune(&self.node, older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

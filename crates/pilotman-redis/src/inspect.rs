@@ -197,32 +197,38 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
     }
     let format = &node.spec.key_format;
     let mut found = Vec::new();
-    let mut cursor = b"0".to_vec();
-    loop {
-        let mut scan = redis::cmd("SCAN");
-        scan.arg(&cursor).arg("MATCH").arg(format.pattern()).arg("COUNT").arg(SCAN_COUNT);
-        let answer = with_admin_timeout(node, node.command(&scan)).await?;
-        let Value::Array(parts) = &answer else { return Err(unexpected_reply("SCAN", &answer)) };
-        let [Value::BulkString(next), Value::Array(keys)] = &parts[..] else {
-            return Err(unexpected_reply("SCAN", &answer));
-        };
+    let mut cursor = Some(b"0".to_vec());
+    while let Some(at) = cursor {
+        let (keys, next) = scan(node, &format.pattern(), &at).await?;
         // Pipeline the requests, because the database may have millions of other keys.
-        let inspections = keys.iter().filter_map(text).map(|key| async move {
+        let inspections = keys.into_iter().map(|key| async move {
             match format.name_of(&key) {
                 Some(name) => inspect_string_key(node, &key, name).await,
                 None => inspect_shared_key(node, &key).await,
             }
         });
         found.extend(try_join_all(inspections).await?.into_iter().flatten());
-        if next == b"0" {
-            break;
-        }
-        cursor.clone_from(next);
+        cursor = next;
     }
     // `SCAN` may return a key twice.
     found.sort_by(|a: &Inspection, b| a.physical.cmp(&b.physical));
     found.dedup_by(|a, b| a.physical == b.physical);
     Ok(found)
+}
+
+/// Returns some of the keys that match `pattern`, and the cursor for the rest, if any. The first cursor is `0`.
+pub(crate) async fn scan(node: &Arc<Node>, pattern: &str, cursor: &[u8]) -> Result<(Vec<String>, Option<Vec<u8>>)> {
+    if node.spec.is_clustered() {
+        return Err(Error::unsupported("the keys of a Redis Cluster can't be listed"));
+    }
+    let mut scan = redis::cmd("SCAN");
+    scan.arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(SCAN_COUNT);
+    let answer = with_admin_timeout(node, node.command(&scan)).await?;
+    let Value::Array(parts) = &answer else { return Err(unexpected_reply("SCAN", &answer)) };
+    let [Value::BulkString(next), Value::Array(keys)] = &parts[..] else {
+        return Err(unexpected_reply("SCAN", &answer));
+    };
+    Ok((keys.iter().filter_map(text).collect(), (next != b"0").then(|| next.clone())))
 }
 
 /// Inspects a string key if it holds a pilotman mutex. Other strings may be arbitrary data.

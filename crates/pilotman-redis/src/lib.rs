@@ -27,6 +27,7 @@ mod lock;
 mod node;
 mod options;
 mod process;
+mod prune;
 mod push;
 mod quorum;
 mod records;

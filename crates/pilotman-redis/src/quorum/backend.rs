@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Outcome, Prepared, RecordStore, Released, Renewal, Spec,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
 };
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, Primitive, Result, Target, Votes, Waiting,
@@ -142,6 +142,7 @@ impl Backend for RedlockBackend {
         capabilities.inspect = true;
         capabilities.force_release = true;
         capabilities.records = true;
+        capabilities.prune = !self.quorum.options.nodes.iter().any(|node| node.is_clustered());
         capabilities.physical_names = true;
         capabilities
     }
@@ -252,6 +253,10 @@ impl Backend for RedlockBackend {
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move { inspect::inspect(&self.quorum, &self.lock_for(target)?, target).await })
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.quorum.prune(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

@@ -8,7 +8,7 @@
 
 // Each module imports only those listed after it:
 // - `records`, `backend`: the interface to the engine
-// - `inspect`: showing and force-releasing holds
+// - `inspect`, `prune`: showing and force-releasing holds, and removing old records
 // - `acquire`: one attempt, until a quorum grants it
 // - `follow_up`, `renew`, `fill`: renewing a hold, and copying it to the nodes that lack it
 // - `release`, `tokens`, `request`: the other requests to the nodes
@@ -28,6 +28,7 @@ mod lock;
 mod member;
 mod nodes;
 mod options;
+mod prune;
 mod records;
 mod release;
 mod renew;
