@@ -3,11 +3,15 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use pilotman::parse_duration;
 
 use crate::exit;
 use crate::labels::LabelOptions;
+
+mod help;
+mod pair;
 
 /// Run a job under a lock, and manage locks.
 ///
@@ -30,17 +34,34 @@ impl Cli {
     pub(crate) fn read(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
         #[cfg_attr(not(unix), expect(unused_mut, reason = "run is for Unix only"))]
-        let mut cli = Self::try_parse_from(&line)?;
+        let mut cli = Self::parse_words(line.clone())?;
         #[cfg(unix)]
         if let Command::Run(run) = &mut cli.command {
             run.find_command(&line).map_err(|message| {
-                let mut command = <Self as clap::CommandFactory>::command();
+                let mut command = Self::command();
                 command.build();
                 let run = command.find_subcommand_mut("run").map(std::mem::take).unwrap_or(command);
-                clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, format!("{message}\n")).with_cmd(&run)
+                clap::Error::raw(ErrorKind::MissingRequiredArgument, format!("{message}\n")).with_cmd(&run)
             })?;
         }
         Ok(cli)
+    }
+
+    fn parse_words(mut line: Vec<OsString>) -> Result<Self, clap::Error> {
+        match Self::try_parse_from(&line) {
+            Err(error) if error.kind() == ErrorKind::UnknownArgument && pair::mask_next(&mut line) => {
+                Self::parse_words(line)
+            }
+            Err(error)
+                if error.kind() == ErrorKind::DisplayHelp
+                    && !line.iter().any(|word| word == "--help" || word == "help") =>
+            {
+                let shorten =
+                    |sub: clap::Command| if sub.get_name() == "run" { sub.override_help(help::RUN) } else { sub };
+                Err(Self::command().mut_subcommands(shorten).try_get_matches_from(&line).err().unwrap_or(error))
+            }
+            parsed => parsed,
+        }
     }
 }
 
@@ -56,7 +77,7 @@ pub(crate) enum Command {
     ///
     /// One candidate leads at a time. When COMMAND ends, the leader resigns and exits with the status of COMMAND.
     Elect(Box<Elect>),
-    /// Show a lock's holders, hold times, remaining leases and waiters
+    /// Show a lock's holders and waiters, its leader, and its last run
     Status(Status),
     /// List the locks on the backend
     List(List),
@@ -71,6 +92,11 @@ pub(crate) enum Command {
     Wait(Wait),
     /// Break a held lock
     Release(Release),
+    /// Remove the records and files of locks that are no longer used
+    ///
+    /// Held and awaited locks, fences and token counters always stay. A job whose record is pruned can run again, so
+    /// DURATION must be longer than the --at-least of every job on the backend.
+    Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
     /// This command is read-only. It exits with 78 if it finds a problem or the backend refuses access, and with 69
@@ -153,36 +179,15 @@ fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
 )]
 pub(crate) struct Run {
     /// The name of the lock
-    #[arg(required_unless_present = "all", allow_negative_numbers = true)]
+    #[arg(required_unless_present = "all", allow_negative_numbers = true, value_parser = pair::os_name())]
     pub(crate) name: Option<OsString>,
 
-    /// Acquire these comma-separated locks instead of NAME: all or none, in an order that avoids deadlocks
-    #[arg(
-        long,
-        value_name = "NAMES",
-        value_delimiter = ',',
-        value_parser = parse_listed_name,
-        conflicts_with_all = ["shared", "exclusive", "permits", "physical", "lease", "token"]
-    )]
-    pub(crate) all: Option<Vec<String>>,
+    /// The program and its arguments. They are passed unchanged, without a shell
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
 
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "If the lock is held")]
     pub(crate) wait_options: WaitOptions,
-
-    #[command(flatten)]
-    pub(crate) kind: Kind,
-
-    /// How long the hold lasts unless renewed, on backends with leases [default: the backend's]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub(crate) lease: Option<Duration>,
-
-    /// Keep the lock at least this long, even if COMMAND ends sooner
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub(crate) hold_at_least: Option<Duration>,
-
-    /// Keep the lock at most this long. The --on-lost action is taken shortly before the limit
-    #[arg(long, visible_alias = "at-most", value_name = "DURATION", value_parser = parse_duration)]
-    pub(crate) hold_at_most: Option<Duration>,
 
     /// Skip COMMAND and exit with 0 if others hold the lock. An outage is still an error, unless the backend had
     /// reported a holder before the -w timeout
@@ -195,43 +200,63 @@ pub(crate) struct Run {
         long,
         value_name = "DURATION",
         value_parser = parse_duration,
-        conflicts_with_all = ["shared", "exclusive", "permits", "all"]
-    )]
+        conflicts_with_all = ["shared", "exclusive", "permits", "all"], help_heading = "Scheduled jobs")]
     pub(crate) at_least: Option<Duration>,
 
     /// Let COMMAND run again within --at-least if the last run did not succeed
-    #[arg(long, requires = "at_least")]
+    #[arg(long, requires = "at_least", help_heading = "Scheduled jobs")]
     pub(crate) retry_failed: bool,
 
+    /// Keep the lock at least this long, even if COMMAND ends sooner
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "Scheduled jobs")]
+    pub(crate) hold_at_least: Option<Duration>,
+
+    /// Keep the lock at most this long. The --on-lost action is taken shortly before the limit
+    #[arg(long, visible_alias = "at-most", value_name = "DURATION", value_parser = parse_duration, help_heading = "Scheduled jobs")]
+    pub(crate) hold_at_most: Option<Duration>,
+
+    #[command(flatten, next_help_heading = "Which lock")]
+    pub(crate) kind: Kind,
+
+    /// Acquire these comma-separated locks instead of NAME: all or none, in an order that avoids deadlocks
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        value_parser = parse_listed_name,
+        conflicts_with_all = ["shared", "exclusive", "permits", "physical", "lease", "token"]
+    )]
+    pub(crate) all: Option<Vec<String>>,
+
+    /// How long the hold lasts unless renewed, on backends with leases [default: the backend's]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "While COMMAND runs")]
+    pub(crate) lease: Option<Duration>,
+
     /// What to do to COMMAND when the lock is lost: `kill` (TERM, then KILL), `signal:SIG`, or `ignore`
-    #[arg(long, value_name = "ACTION", default_value = "kill")]
+    #[arg(long, value_name = "ACTION", default_value = "kill", help_heading = "While COMMAND runs")]
     pub(crate) on_lost: crate::run::loss::OnLost,
 
     /// Signal COMMAND this long before the hold ends [default: a sixth of the lease; without a lease, at most 5s]
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "While COMMAND runs")]
     pub(crate) grace: Option<Duration>,
 
     /// Get a fencing token (PILOTMAN_TOKEN) even if that costs an extra write
-    #[arg(long)]
+    #[arg(long, help_heading = "While COMMAND runs")]
     pub(crate) token: bool,
 
-    #[command(flatten)]
-    pub(crate) label_options: LabelOptions,
-
     /// Don't let COMMAND inherit the lock, so that its background processes can't keep the lock held
-    #[arg(long)]
+    #[arg(long, help_heading = "While COMMAND runs")]
     pub(crate) close: bool,
+
+    #[command(flatten, next_help_heading = "Output")]
+    pub(crate) verbosity: Verbosity,
 
     /// Write JSON events to file descriptor N. The last one shows whether COMMAND or pilotman set the exit status
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(1..))]
     pub(crate) status_fd: Option<i32>,
 
     #[command(flatten)]
-    pub(crate) verbosity: Verbosity,
-
-    /// The program and its arguments. They are passed unchanged, without a shell
-    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
-    pub(crate) command: Vec<OsString>,
+    pub(crate) label_options: LabelOptions,
 }
 
 #[cfg(unix)]
@@ -324,7 +349,7 @@ impl Elect {
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// The name of the lock
-    #[arg(allow_negative_numbers = true)]
+    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
     pub(crate) name: String,
 
     #[command(flatten)]
@@ -353,7 +378,7 @@ pub(crate) struct List {
 #[derive(Debug, Args)]
 pub(crate) struct Top {
     /// Show only these locks. This works even if the backend can't list its locks
-    #[arg(value_name = "NAME")]
+    #[arg(value_name = "NAME", allow_negative_numbers = true, value_parser = pair::name())]
     pub(crate) names: Vec<String>,
 
     #[command(flatten)]
@@ -384,7 +409,7 @@ pub(crate) struct Top {
 #[derive(Debug, Args)]
 pub(crate) struct Physical {
     /// The name of the lock
-    #[arg(allow_negative_numbers = true)]
+    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
     pub(crate) name: String,
 
     #[command(flatten)]
@@ -395,7 +420,7 @@ pub(crate) struct Physical {
 #[derive(Debug, Args)]
 pub(crate) struct Wait {
     /// The name of the lock
-    #[arg(allow_negative_numbers = true)]
+    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
     pub(crate) name: String,
 
     #[command(flatten)]
@@ -411,7 +436,7 @@ pub(crate) struct Wait {
 #[derive(Debug, Args)]
 pub(crate) struct Release {
     /// The name of the lock
-    #[arg(allow_negative_numbers = true)]
+    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
     pub(crate) name: String,
 
     #[command(flatten)]
@@ -424,6 +449,32 @@ pub(crate) struct Release {
     /// Don't ask for confirmation
     #[arg(short, long)]
     pub(crate) yes: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Prune {
+    /// Remove what was last used this long ago, such as 90d. It must be longer than the --at-least of every job, or
+    /// that job can run again too early
+    #[arg(long, value_name = "DURATION", value_parser = parse_age)]
+    pub(crate) older_than: Duration,
+
+    /// Only list what would be removed
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+
+    /// Don't ask for confirmation
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// Refuses a bare number. Elsewhere it means seconds, but here the user probably means days.
+fn parse_age(text: &str) -> Result<Duration, String> {
+    let age = parse_duration(text).map_err(|error| error.to_string())?;
+    if text.contains(char::is_alphabetic) { Ok(age) } else { Err(format!("add a unit, as in {}d", text.trim())) }
 }
 
 #[derive(Debug, Args)]
@@ -458,8 +509,6 @@ pub(crate) struct Man {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

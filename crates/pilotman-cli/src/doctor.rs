@@ -7,6 +7,7 @@ use crate::args::Doctor;
 use crate::backend::Backend;
 use crate::events::escape;
 use crate::exit::{Code, Ending, Failure};
+use crate::layout::{self, wrap};
 use crate::output::{print, print_json};
 
 pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, Failure> {
@@ -21,21 +22,23 @@ pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, F
         let all: Value = findings.iter().map(as_json).collect();
         print_json(&json!({ "backend": locks.backend_kind(), "worst": worst.as_str(), "findings": all }))?;
     } else {
-        print(&as_text(&findings, args.quiet))?;
+        print(&as_text(&findings, args.quiet, layout::columns()))?;
     }
     Ok(if worst >= Severity::Problem { Code::Misconfigured.into() } else { Ending::Success })
 }
 
-/// Formats each finding as a paragraph. Table rows would be too wide for a terminal.
-fn as_text(findings: &[Finding], quiet: bool) -> String {
-    let mut page = String::new();
-    for finding in findings {
+/// Formats each finding as a paragraph. The worst come last, so that they stay on the screen.
+fn as_text(findings: &[Finding], quiet: bool, columns: usize) -> String {
+    let (mut page, mut sorted) = (String::new(), Vec::from_iter(findings));
+    sorted.sort_by_key(|finding| finding.severity);
+    for finding in sorted {
         // `about` is the finding's short code, such as `eviction`.
         let Finding { severity, node, about, what: message, advice, .. } = finding;
         let node = node.as_ref().map(|node| escape(node) + "  ").unwrap_or_default();
-        page += &format!("{severity:<8} {node}{about}\n         {}\n", escape(message));
+        page += &format!("{severity:<8} {node}{about}\n");
+        page += &wrap("         ", &escape(message), 9, columns);
         if let Some(advice) = advice {
-            page += &format!("         -> {}\n", escape(advice));
+            page += &wrap("         -> ", &escape(advice), 12, columns);
         }
     }
     if !quiet {
@@ -77,13 +80,13 @@ mod tests {
             Finding::warning("clock", "it is late"),
             Finding::fine("version", "new"),
         ];
-        let page = as_text(&findings, false);
-        let first =
-            "problem  h:1  eviction\n         locks are evicted\n         -> use noeviction\nwarning  sentinel\n";
-        assert!(page.starts_with(first), "{page}");
-        assert!(page.ends_with("fine     version\n         new\n1 problem, 2 warnings\n"), "{page}");
+        let page = as_text(&findings, false, 80);
+        assert!(page.starts_with("fine     version\n         new\nwarning  sentinel\n"), "{page}");
+        let last =
+            "problem  h:1  eviction\n         locks are evicted\n         -> use noeviction\n1 problem, 2 warnings\n";
+        assert!(page.ends_with(last), "{page}");
         assert!(!page.contains('\u{1b}'), "{page}");
-        assert_eq!(as_text(&[], true), "");
-        assert_eq!(as_text(&findings[3..], false).lines().last(), Some("all is well"));
+        assert_eq!(as_text(&[], true, 80), "");
+        assert_eq!(as_text(&findings[3..], false, 80).lines().last(), Some("all is well"));
     }
 }

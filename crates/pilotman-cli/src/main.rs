@@ -18,11 +18,14 @@ mod exit;
 mod holder;
 mod kind;
 mod labels;
+mod layout;
 mod list;
 mod output;
 mod pages;
 mod panics;
 mod physical;
+mod prune;
+mod records;
 mod release;
 mod status;
 mod table;
@@ -76,6 +79,7 @@ fn dispatch(cli: Cli) -> Ending {
         Command::Top(args) => top::top(&args, backend),
         Command::Name(args) => physical::name(&args, backend),
         Command::Release(args) => release::release(&args, backend),
+        Command::Prune(args) => prune::prune(&args, backend),
         Command::Doctor(args) => doctor::doctor(&args, backend),
         Command::Backends(args) => backends::backends(&args),
         Command::Completions(args) => pages::completions(&args),

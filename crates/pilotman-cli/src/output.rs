@@ -1,6 +1,6 @@
-//! Writes to standard output, tolerating a closed pipe.
+//! Writes to standard output, tolerating a closed pipe, and asks the user.
 
-use std::io::{ErrorKind, Write, stdout};
+use std::io::{ErrorKind, IsTerminal, Write, stderr, stdin, stdout};
 
 use crate::exit::Failure;
 
@@ -26,4 +26,16 @@ pub(crate) fn try_print(text: &str) -> Result<bool, Failure> {
 /// Prints `value` as indented JSON.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<(), Failure> {
     print(&format!("{value:#}\n"))
+}
+
+/// Asks a question on the terminal. `action` completes "pass --yes to …" if there is no terminal.
+pub(crate) fn confirm(question: &str, action: &str) -> Result<bool, Failure> {
+    if !stdin().is_terminal() {
+        return Err(Failure::usage(format!("standard input is not a terminal; pass --yes to {action} without asking")));
+    }
+    let failed = |error| Failure::internal("can't ask for confirmation", error);
+    write!(stderr(), "{question} [y/N] ").map_err(failed)?;
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).map_err(failed)?;
+    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

@@ -1,6 +1,5 @@
 //! `pilotman release --force`: force-releases ("breaks") a lock.
 
-use std::io::{IsTerminal, Write, stderr, stdin};
 use std::num::NonZeroU32;
 
 use pilotman::Primitive;
@@ -11,7 +10,8 @@ use crate::backend::Backend;
 use crate::events::{describe_first_holders, describe_holders, printable, say};
 use crate::exit::{Code, Ending, Failure};
 use crate::holder::{actual_holders, owner};
-use crate::output::print;
+use crate::output::{confirm, print};
+use crate::physical;
 
 pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
     if !args.force {
@@ -35,6 +35,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         let shown = actual_holders(primitive, &reported);
         if shown.is_empty() {
             print(&not_held_message(&locks, &args.name, args.kind))?;
+            physical::hint(&locks, &args.name, args.kind).iter().for_each(|hint| say(hint));
             return Ok(Ending::Success);
         }
         if !args.yes {
@@ -45,7 +46,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             if locks.capabilities().force_release_ends_session {
                 say("breaking it ends the holder's database session, and all other locks of that session");
             }
-            if !confirm()? {
+            if !confirm("Break the lock?", "break the lock")? {
                 say("nothing was done");
                 return Ok(Code::NotAcquired.into());
             }
@@ -111,15 +112,4 @@ fn type_and_advice(primitive: Primitive) -> (&'static str, &'static str) {
 fn summary<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
     let lines: String = owners.map(|owner| format!("took '{name}' from {}\n", printable(owner))).collect();
     if lines.is_empty() { format!("'{name}' was already free\n") } else { lines }
-}
-
-fn confirm() -> Result<bool, Failure> {
-    if !stdin().is_terminal() {
-        return Err(Failure::usage("standard input is not a terminal; pass --yes to break the lock without asking"));
-    }
-    let failed = |error| Failure::internal("can't ask for confirmation", error);
-    write!(stderr(), "Break the lock? [y/N] ").map_err(failed)?;
-    let mut answer = String::new();
-    stdin().read_line(&mut answer).map_err(failed)?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

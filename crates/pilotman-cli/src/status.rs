@@ -1,11 +1,14 @@
-//! `pilotman status`: shows the holders of one lock.
+//! `pilotman status`: shows the holders of one lock, its leader and its last run.
+
+use pilotman::Primitive;
 
 use crate::args::Status;
 use crate::backend::Backend;
-use crate::events::escape;
+use crate::events::{escape, say};
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
-use crate::table;
+use crate::records::Records;
+use crate::{physical, table};
 
 /// Prints the holders. Succeeds whether the lock is held or not; scripts can read the `held` field of `--json`.
 pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, Failure> {
@@ -15,11 +18,20 @@ pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, F
     if !args.kind.physical {
         inspection.name.get_or_insert_with(|| args.name.clone());
     }
+    let is_mutex = args.kind.primitive() == Primitive::Mutex;
+    let records = if is_mutex { Records::read(&locks, &args.name, &inspection) } else { Records::default() };
     if args.json {
-        print_json(&table::json(&inspection))?;
+        let mut lock = table::json(&inspection);
+        records.add_to(&mut lock);
+        print_json(&lock)?;
     } else {
-        print(&table::render_locks(std::slice::from_ref(&inspection)))?;
+        print(&table::render_locks(&[(&inspection, records.lines())], table::Names::Logical))?;
         print(&format!("physical name: {}\n", escape(&inspection.physical)))?;
+    }
+    if inspection.holders.is_empty()
+        && let Some(hint) = physical::hint(&locks, &args.name, args.kind)
+    {
+        say(&hint);
     }
     Ok(Ending::Success)
 }

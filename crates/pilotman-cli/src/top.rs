@@ -1,20 +1,22 @@
 //! `pilotman top`: shows locks and their holders, live.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use pilotman::backend::Inspection;
+use pilotman::backend::{Holder, Inspection};
 use pilotman::blocking::Locks;
 use pilotman::{Error, ErrorKind, Primitive};
 use serde_json::{Value, json};
 
 use crate::args::{Kind, Top};
 use crate::backend::Backend;
-use crate::events::millis;
+use crate::events::{millis, say};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, try_print};
-use crate::table;
+use crate::records::Records;
+use crate::{physical, table};
 
 mod history;
 
@@ -24,11 +26,16 @@ mod draw;
 mod live;
 #[cfg(feature = "top")]
 mod screen;
+#[cfg(feature = "top")]
+mod shorten;
 
 use history::{LockHistory, Order};
 
 /// Faster polling would load the server for little gain.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many listed locks get their records read. Each costs up to three requests for every refresh.
+const MAX_LISTED_RECORDS: usize = 100;
 
 pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure> {
     let is_live = !args.once && !args.json;
@@ -49,7 +56,7 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
     let signals = is_live.then(screen::Signals::take).transpose()?;
     let backend = Backend::choose_and_warn(backend)?;
     let locks = backend.connect()?.with_name_mode(args.kind);
-    let query = Query { names: args.names.clone(), kind: args.kind };
+    let query = Query { names: args.names.clone(), kind: args.kind, may_show_free: args.all || is_live };
     query.check(&locks)?;
     #[cfg(feature = "top")]
     if let Some(signals) = signals {
@@ -59,12 +66,15 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
         true => print_json_snapshots(args, &locks, &query),
         false => {
             let mut history = LockHistory::default();
-            history.add(query.fetch(&locks)?, Instant::now());
+            history.add_snapshot(query.fetch(&locks)?, Instant::now());
             let shown = history.rows(Order::Waiting, args.all || query.has_names());
-            let inspections: Vec<_> = shown.into_iter().map(|lock| lock.inspection.clone()).collect();
-            if !inspections.is_empty() {
-                print(&table::render_locks(&inspections))?;
+            let rows: Vec<_> = shown.iter().map(|lock| (&lock.inspection, lock.record_lines())).collect();
+            if !rows.is_empty() {
+                print(&table::render_locks(&rows, table::Names::Logical))?;
             }
+            let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
+            let hint = |name| physical::hint(&locks, name, args.kind);
+            free.filter_map(|lock| hint(lock.inspection.name.as_deref()?)).for_each(|hint| say(&hint));
             Ok(Ending::Success)
         }
     }
@@ -76,6 +86,16 @@ struct Query {
     /// The locks to show. If this is empty, the query lists all locks.
     names: Vec<String>,
     kind: Kind,
+    /// Whether a listing needs the records of free locks too.
+    may_show_free: bool,
+}
+
+/// The answer to a query.
+#[derive(Debug)]
+struct Snapshot {
+    locks: Vec<Inspection>,
+    /// The records that were read, by physical name.
+    records: BTreeMap<String, Records>,
 }
 
 impl Query {
@@ -98,7 +118,33 @@ impl Query {
         Ok(())
     }
 
-    fn fetch(&self, locks: &Locks) -> Result<Vec<Inspection>, Error> {
+    fn fetch(&self, locks: &Locks) -> Result<Snapshot, Error> {
+        let found = self.inspect(locks)?;
+        let mutexes: Vec<(&str, &Inspection)> = match self.has_names() {
+            true if self.kind.primitive() != Primitive::Mutex => Vec::new(),
+            true => self.names.iter().map(String::as_str).zip(&found).collect(),
+            false => {
+                let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|primitive| primitive == "mutex");
+                let held = found.iter().filter(|lock| lock.holders.iter().any(is_mutex));
+                let free = found.iter().filter(|lock| self.may_show_free && lock.holders.is_empty());
+                let named = held.chain(free).filter_map(|lock| Some((lock.name.as_deref()?, lock)));
+                named.take(MAX_LISTED_RECORDS).collect()
+            }
+        };
+        let mut records = BTreeMap::new();
+        for (name, lock) in mutexes {
+            let read = Records::read(locks, name, lock);
+            // Each further request could take a whole timeout.
+            let is_outage = read.error.as_ref().is_some_and(Error::is_retryable);
+            records.insert(lock.physical.clone(), read);
+            if is_outage {
+                break;
+            }
+        }
+        Ok(Snapshot { locks: found, records })
+    }
+
+    fn inspect(&self, locks: &Locks) -> Result<Vec<Inspection>, Error> {
         if !self.has_names() {
             return locks.list();
         }
@@ -125,8 +171,8 @@ fn print_json_snapshots(args: &Top, locks: &Locks, query: &Query) -> Result<Endi
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut line = json!({ "time_unix": now.as_millis() as f64 / 1_000.0, "backend": locks.backend_kind() });
         match query.fetch(locks) {
-            Ok(inspections) => {
-                history.add(inspections, Instant::now());
+            Ok(snapshot) => {
+                history.add_snapshot(snapshot, Instant::now());
                 let rows = history.rows(Order::Waiting, args.all || query.has_names());
                 line["locks"] = rows.into_iter().map(|lock| lock_json(lock, &history)).collect();
             }
@@ -149,5 +195,8 @@ fn lock_json(lock: &history::Lock, history: &LockHistory) -> Value {
     let mut json = table::json(&lock.inspection);
     json["hand_offs_per_s"] = history.hand_offs_per_second(lock).into();
     json["losses"] = lock.losses.into();
+    if let Some(records) = &lock.records {
+        records.add_to(&mut json);
+    }
     json
 }

@@ -12,11 +12,12 @@ use ratatui::text::{Line, Text};
 use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
 use super::history::{Lock, LockHistory, Order};
+use super::shorten::{cut_end, cut_names};
 use crate::args::Top;
 use crate::duration::{format_compact, format_duration};
-use crate::events::{age, printable};
+use crate::events::{age, escape, printable};
 use crate::holder::owner;
-use crate::table;
+use crate::table::Names;
 
 /// The maximum number of holders listed per lock.
 const MAX_HOLDERS: usize = 4;
@@ -118,7 +119,8 @@ impl View {
         let mut rows = history.rows(self.order, self.shows_free);
         rows.retain(|lock| {
             let holders = &lock.inspection.holders;
-            matches_filter(table::name(&lock.inspection)) || holders.iter().any(|holder| matches_filter(&owner(holder)))
+            matches_filter(Names::Logical.of(&lock.inspection))
+                || holders.iter().any(|holder| matches_filter(&owner(holder)))
         });
         if self.is_reversed {
             rows.reverse();
@@ -225,12 +227,17 @@ impl View {
         };
         let columns: Vec<usize> = (0..COLUMNS.len()).filter(|column| has_content(*column)).collect();
 
-        let names: Vec<String> = rows.iter().map(|lock| printable(table::name(&lock.inspection))).collect();
-        let holders: Vec<Vec<String>> = rows.iter().map(|lock| holders(lock)).collect();
-        let widths = [
-            Constraint::Length(max_width(&names).clamp(4, (area.width / 3).max(4))),
-            Constraint::Max(holders.iter().map(|lines| max_width(lines)).max().unwrap_or(0).max(7)),
-        ];
+        let names: Vec<String> = rows.iter().map(|lock| Names::Logical.show(&lock.inspection)).collect();
+        let holders: Vec<Vec<String>> = rows.iter().map(|lock| [holders(lock), lock.record_lines()].concat()).collect();
+        // Names and holders share the room that the other columns and the gaps leave.
+        let room = area.width.saturating_sub(columns.iter().map(|column| COLUMNS[*column].1 + 1).sum::<u16>() + 1);
+        let widest_holder = holders.iter().map(|lines| max_width(lines)).max().unwrap_or(0).max(7);
+        let name_width = max_width(&names).min((room / 5 * 2).max(room.saturating_sub(widest_holder))).max(4);
+        let holder_width = widest_holder.min(room.saturating_sub(name_width));
+        let names = cut_names(&names, name_width.into());
+        let cut = |lines: &Vec<String>| Vec::from_iter(lines.iter().map(|line| cut_end(line, holder_width.into())));
+        let holders = holders.iter().map(cut);
+        let widths = [name_width, holder_width].map(Constraint::Length);
         let widths = widths.into_iter().chain(columns.iter().map(|column| Constraint::Length(COLUMNS[*column].1)));
 
         let align = |column: usize, text: Text<'static>| if column == 0 { text } else { text.right_aligned() };
@@ -340,11 +347,13 @@ fn column_cells(lock: &Lock, history: &LockHistory, snapshot_age: Duration) -> [
 fn details(lock: &Lock) -> Vec<Line<'static>> {
     let inspection = &lock.inspection;
     let token = inspection.token.map(|token| format!(", last token {token}")).unwrap_or_default();
-    let mut lines = vec![Line::from(format!("{}{token}", printable(&inspection.physical)))];
+    let mut lines = Vec::from_iter(inspection.name.as_deref().map(escape).map(Line::from));
+    lines.push(Line::from(format!("physical name: {}{token}", escape(&inspection.physical))));
     lines.extend(inspection.holders.iter().map(|holder| {
         let token = holder.token.map(|token| format!(", token {token}")).unwrap_or_default();
         let since = age(holder).map(|age| format!(", held for {}", format_duration(age))).unwrap_or_default();
         Line::from(format!("  {}{since}{token}", printable(&owner(holder))))
     }));
+    lines.extend(lock.record_lines().iter().map(|line| Line::from(format!("  {line}"))));
     lines
 }

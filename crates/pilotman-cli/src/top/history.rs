@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use pilotman::backend::{Holder, Inspection};
 
-use crate::table;
+use super::Snapshot;
+use crate::records::Records;
+use crate::table::Names;
 
 /// The sliding window for the hand-off rate.
 const WINDOW: Duration = Duration::from_secs(30);
@@ -38,6 +40,8 @@ pub(super) struct LockHistory {
 #[derive(Debug, Default)]
 pub(super) struct Lock {
     pub(super) inspection: Inspection,
+    /// `None` if the last snapshot didn't read them.
+    pub(super) records: Option<Records>,
     /// The number of leases that expired.
     pub(super) losses: u64,
     /// The longest remaining time seen for each holder, as an estimate of its lease.
@@ -51,7 +55,14 @@ impl LockHistory {
         self.last_answer
     }
 
-    pub(super) fn add(&mut self, inspections: Vec<Inspection>, now: Instant) {
+    pub(super) fn add_snapshot(&mut self, mut snapshot: Snapshot, now: Instant) {
+        self.add(snapshot.locks, now);
+        for (physical, lock) in &mut self.locks {
+            lock.records = snapshot.records.remove(physical);
+        }
+    }
+
+    fn add(&mut self, inspections: Vec<Inspection>, now: Instant) {
         let elapsed = self.last_answer.map(|last_answer| now.duration_since(last_answer));
         let mut unlisted = std::mem::take(&mut self.locks);
         for inspection in inspections {
@@ -82,7 +93,7 @@ impl LockHistory {
     /// Returns the locks to show. Without `all`, omits those without holders, waiters or losses.
     pub(super) fn rows(&self, order: Order, all: bool) -> Vec<&Lock> {
         let mut rows: Vec<&Lock> = self.locks.values().filter(|lock| all || lock.is_of_interest()).collect();
-        rows.sort_by_key(|lock| table::name(&lock.inspection));
+        rows.sort_by_key(|lock| Names::Logical.of(&lock.inspection));
         match order {
             Order::Waiting => rows.sort_by_key(|lock| Reverse((lock.inspection.waiters, lock.is_held()))),
             // Free locks come last.
@@ -125,6 +136,10 @@ impl Lock {
             self.hand_offs.pop_front();
         }
         self.estimated_leases = estimated_leases;
+    }
+
+    pub(super) fn record_lines(&self) -> Vec<String> {
+        self.records.as_ref().map(Records::lines).unwrap_or_default()
     }
 
     pub(super) fn is_held(&self) -> bool {

@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use crossterm::event::{self, Event, KeyEventKind};
 use pilotman::Error;
-use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
 
 use super::draw::{Action, Outage, View};
 use super::history::LockHistory;
 use super::screen::{Screen, Signals};
-use super::{Query, is_permanent};
+use super::{Query, Snapshot, is_permanent};
 use crate::args::Top;
 use crate::exit::{Ending, Failure};
 
@@ -38,7 +37,7 @@ pub(super) fn watch(
     let input = read_input()?;
     loop {
         match queries.take_answer()? {
-            Some(Ok(inspections)) => history.add(inspections, Instant::now()),
+            Some(Ok(snapshot)) => history.add_snapshot(snapshot, Instant::now()),
             Some(Err(error)) if history.last_answer().is_none() && is_permanent(&error) => return Err(error.into()),
             Some(Err(_)) | None => {}
         }
@@ -81,7 +80,7 @@ fn read_input() -> Result<mpsc::Receiver<io::Result<Event>>, Failure> {
 /// Runs one query at a time on a dedicated thread.
 struct QueryThread {
     requests: mpsc::Sender<()>,
-    answers: mpsc::Receiver<Result<Vec<Inspection>, Error>>,
+    answers: mpsc::Receiver<Result<Snapshot, Error>>,
     state: State,
     error: Option<Error>,
 }
@@ -118,7 +117,7 @@ impl QueryThread {
     }
 
     /// Returns the new answer, if any.
-    fn take_answer(&mut self) -> Result<Option<Result<Vec<Inspection>, Error>>, Failure> {
+    fn take_answer(&mut self) -> Result<Option<Result<Snapshot, Error>>, Failure> {
         match self.answers.try_recv() {
             Ok(answer) => {
                 self.state = State::Answered(Instant::now());

@@ -184,7 +184,8 @@ fn help_man_pages_and_docs_list_same_exit_statuses() {
     };
     let documented = words(include_str!("../../README.md"), "Exit status:\n", "```");
     for subcommand in [&[][..], &["run"], &["elect"]] {
-        for help in ["-h", "--help"] {
+        // `run -h` has no room for the table.
+        for help in ["-h", "--help"].into_iter().filter(|help| (subcommand, *help) != (&["run"], "-h")) {
             assert_eq!(words(&print(&[subcommand, &[help]].concat()), "Exit status:\n", "\n\n"), documented);
         }
         let page = print(&[&["man"], subcommand].concat()).replace(".TP", "").replace("\\-", "-").replace("\\(aq", "'");

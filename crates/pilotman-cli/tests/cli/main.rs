@@ -37,6 +37,10 @@ mod lost;
 mod mistakes;
 #[cfg(unix)]
 mod nested;
+#[cfg(all(target_os = "linux", feature = "os", feature = "postgres", feature = "redis"))]
+mod operator;
+#[cfg(all(target_os = "linux", feature = "mysql", feature = "postgres"))]
+mod prune;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
 #[cfg(all(unix, feature = "redis"))]

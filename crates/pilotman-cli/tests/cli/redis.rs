@@ -380,7 +380,7 @@ fn doctor_reports_problems_with_advice() {
     assert_eq!(code(&output), 78, "{output:?}");
     let text = out(&output);
     assert!(
-        text.starts_with(&format!("problem  {address}  eviction\n         maxmemory-policy is allkeys-lru")),
+        text.contains(&format!("\nproblem  {address}  eviction\n         maxmemory-policy is allkeys-lru")),
         "{text}"
     );
     assert!(text.contains("\n         -> set maxmemory-policy noeviction"), "{text}");

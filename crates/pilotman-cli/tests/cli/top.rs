@@ -201,6 +201,25 @@ fn file_locks_are_shown_at_any_terminal_size() {
 }
 
 #[test]
+fn long_names_stay_apart_and_show_their_leaders() {
+    let scratch = Scratch::new();
+    let elect = |region: &str| {
+        let name = format!("nightly-report:all-customers:with-attachments:{region}");
+        let command = ["elect", "--label", "deploy=blue-and-green-and-red", "--value", "10.0.0.5:80", &name];
+        Running::start(scratch.pilotman(&[&command[..], &["sh", "-c", "echo held; exec sleep 600"]].concat()), "held")
+    };
+    let _leaders = ["eu-west-1", "eu-west-2"].map(elect);
+    let screen = Screen::start(&scratch.url(), &[]);
+    screen.expect("two names with a marked cut", |text| {
+        let is_shown = |end| {
+            text.lines()
+                .any(|line| line.split(' ').next().unwrap().split_once('…').is_some_and(|cut| cut.1.ends_with(end)))
+        };
+        is_shown(":eu-west-1") && is_shown(":eu-west-2") && text.matches("leader: 10.0.0.5:80").count() == 2
+    });
+}
+
+#[test]
 fn untrusted_escape_sequences_never_reach_terminal() {
     let server = Node::start(&[]).unwrap();
     // Another program could write this value.
