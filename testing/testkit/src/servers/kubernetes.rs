@@ -143,7 +143,8 @@ impl Cluster {
         let text = format!(
             "apiVersion: v1\nkind: Config\ncurrent-context: test\n\
              contexts: [{{name: test, context: {{cluster: test, user: test}}}}]\n\
-             clusters: [{{name: test, cluster: {{server: \"https://127.0.0.1:{port}\", certificate-authority: {ca:?}}}}}]\n\
+             clusters: [{{name: test, cluster: {{server: \"https://127.0.0.1:{port}\", \
+             certificate-authority: {ca:?}}}}}]\n\
              users: [{{name: test, user: {{token: {token:?}}}}}]\n"
         );
         let path = self.directory.join(format!("kubeconfig-{}", crate::unique()));
@@ -217,6 +218,7 @@ fn spawn_api_server(program: &Path, cluster: &Cluster, etcd_port: u16) -> io::Re
     command.args(["--endpoint-reconciler-type=none", "--service-cluster-ip-range=127.1.0.0/24"]);
     command.arg("--tls-cert-file").arg(&files.server).arg("--tls-private-key-file").arg(&files.server_key);
     command.arg("--authorization-mode=RBAC").arg("--token-auth-file").arg(directory.join("tokens.csv"));
+    command.arg("--client-ca-file").arg(&files.ca);
     command.arg("--service-account-key-file").arg(&files.client);
     command.arg("--service-account-signing-key-file").arg(&files.client_key);
     command.arg(format!("--service-account-issuer=https://127.0.0.1:{port}"));

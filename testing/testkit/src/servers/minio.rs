@@ -110,7 +110,7 @@ fn signed_request(curl: &Path, port: u16, method: &str, path: &str, body: &str) 
     let user = format!("{KEY_ID}:{SECRET}");
     let mut options = vec!["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", &user];
     options.extend(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
-    if !body.is_empty() {
+    if method == "PUT" {
         options.extend(["--header", "Content-Type: text/plain", "--data-raw", body]);
     }
     curl::request(curl, method, &format!("http://127.0.0.1:{port}{path}"), &options)
