@@ -1,0 +1,109 @@
+//! Sends requests to the API server, and converts failures.
+
+use std::error::Error as _;
+use std::time::SystemTime;
+
+use http::{Method, Request};
+use kube::client::{AuthError, Body};
+use pilotman_core::backend::printable;
+use pilotman_core::{Error, Result};
+use serde_json::Value;
+
+/// How much of the server's message an error quotes.
+const MAX_MESSAGE_CHARS: usize = 500;
+
+/// A client and the namespace of its Leases.
+pub(crate) struct Api {
+    pub(crate) client: kube::Client,
+    pub(crate) namespace: String,
+}
+
+/// A response of the server. `kube::Api` would hide the `Date` header.
+pub(crate) struct Answer {
+    status: u16,
+    pub(crate) date: Option<SystemTime>,
+    body: Value,
+}
+
+impl Api {
+    /// Returns the path of the Leases.
+    pub(crate) fn leases(&self) -> String {
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
+    }
+
+    pub(crate) async fn send(&self, method: Method, path: String, body: Option<Value>) -> Result<Answer> {
+        let request = request(method, path, body)?.map(Body::from);
+        let (head, body) = self.client.send(request).await.map_err(failure)?.into_parts();
+        let body = body.collect_bytes().await.map_err(failure)?;
+        let date = head.headers.get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        // The error page of a proxy is not JSON.
+        Ok(Answer { status: head.status.as_u16(), date, body: serde_json::from_slice(&body).unwrap_or_default() })
+    }
+}
+
+pub(crate) fn request(method: Method, path: String, body: Option<Value>) -> Result<Request<Vec<u8>>> {
+    let request = Request::builder().method(method).uri(path).header("content-type", "application/json");
+    request
+        .body(body.map(|body| body.to_string().into_bytes()).unwrap_or_default())
+        .map_err(|error| Error::misconfigured("can't build a request for the API server").with_source(error))
+}
+
+impl Answer {
+    /// Whether the API server itself reports that the Lease doesn't exist.
+    pub(crate) fn is_absent(&self) -> bool {
+        self.status == 404 && self.body["details"]["kind"] == "leases"
+    }
+
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.status == 409 && self.body["kind"] == "Status"
+    }
+
+    /// Returns the server's time, which a read needs.
+    pub(crate) fn now(&self) -> Result<SystemTime> {
+        self.date.ok_or_else(|| {
+            Error::misconfigured("the API server's answer has no Date header").with_advice("let the proxy forward it")
+        })
+    }
+
+    /// Returns the body of a successful response.
+    pub(crate) fn into_body(self) -> Result<Value> {
+        if (200..300).contains(&self.status) {
+            return Ok(self.body);
+        }
+        let reason = printable(self.body["message"].as_str().unwrap_or("no reason given"), MAX_MESSAGE_CHARS);
+        let message = format!("the API server answered {}: {reason}", self.status);
+        let refused = |advice: &'static str| Error::misconfigured(message.clone()).with_advice(advice);
+        Err(match self.status {
+            401 => refused("renew the credentials in the kubeconfig, or check the pod's service account"),
+            403 => refused("grant the verb on leases with a Role; `pilotman doctor` lists the missing ones"),
+            404 if self.body["details"]["kind"] == "namespaces" => refused("create the namespace, or name another"),
+            400 | 413 | 422 => refused("check the cluster's admission policies"),
+            429 => Error::unavailable(message).no_effect(true),
+            _ => Error::unavailable(message),
+        })
+    }
+}
+
+/// Converts the error of a request that got no answer.
+pub(crate) fn failure(error: kube::Error) -> Error {
+    // The text of these errors quotes the plugin's environment and output, which may be secret.
+    if let kube::Error::Auth(AuthError::AuthExecRun { .. } | AuthError::AuthExecParse(_)) = &error {
+        return Error::unavailable("the credential plugin of the kubeconfig failed")
+            .with_advice("run `kubectl get leases` to see why")
+            .no_effect(true);
+    }
+    if let Some(cause) = pilotman_connect::tls_cause(&error) {
+        let error = pilotman_connect::tls_error(&"the API server", cause);
+        // The error can also end a connection that has carried the request.
+        return error.with_advice("check the server and the certificates in the kubeconfig").may_have_taken_effect();
+    }
+    let is_unsent = match &error {
+        kube::Error::Auth(_) => return Error::misconfigured("can't get the credentials").with_source(error),
+        kube::Error::Service(cause) => cause.downcast_ref().is_some_and(reqwest::Error::is_connect),
+        _ => false,
+    };
+    let reason = std::iter::successors(error.source(), |cause| (*cause).source()).last().map(ToString::to_string);
+    Error::unavailable(format!("can't reach the API server ({})", reason.unwrap_or_default()))
+        .with_source(error)
+        .no_effect(is_unsent)
+}

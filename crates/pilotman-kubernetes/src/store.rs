@@ -1,0 +1,162 @@
+//! Implements [`Store`] on the Leases of one namespace.
+
+use std::fmt;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use http::Method;
+use k8s_openapi::jiff::Timestamp;
+use kube::core::WatchEvent;
+use pilotman_core::backend::Finding;
+use pilotman_core::{Error, Name, Result};
+use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
+use serde_json::{Value, json};
+use tokio::sync::OnceCell;
+
+use crate::api::{self, Api, failure};
+use crate::lease::{self, Lease};
+use crate::{Kubernetes, connect, doctor, names};
+
+/// The time limit for reading the configuration, including a credential plugin.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// When the server ends a watch. Load balancers drop idle connections silently after a minute or more.
+const WATCH_SECONDS: u32 = 50;
+/// The status of a watch from a version that the server has forgotten.
+const GONE: u16 = 410;
+
+pub(crate) struct Leases {
+    options: Kubernetes,
+    api: OnceCell<Api>,
+}
+
+impl Leases {
+    pub(crate) fn new(options: Kubernetes) -> Self {
+        Self { options, api: OnceCell::new() }
+    }
+
+    async fn api(&self) -> Result<&Api> {
+        self.api.get_or_try_init(|| self.connect()).await
+    }
+
+    async fn connect(&self) -> Result<Api> {
+        let options = self.options.clone();
+        let build = move || options.client.clone().map_or_else(|| connect::client(connect::config(&options)?), Ok);
+        let client = tokio::time::timeout(SETUP_TIMEOUT, tokio::task::spawn_blocking(build))
+            .await
+            .map_err(|_| Error::unavailable("the credential plugin of the kubeconfig doesn't finish"))?
+            .map_err(|error| Error::misconfigured("can't create a Kubernetes client").with_source(error))??;
+        let namespace = self.namespace(client.default_namespace()).to_owned();
+        names::check_namespace(&namespace)?;
+        Ok(Api { client, namespace })
+    }
+
+    fn namespace<'a>(&'a self, default: &'a str) -> &'a str {
+        self.options.namespace.as_deref().unwrap_or(default.trim())
+    }
+}
+
+impl Store for Leases {
+    type Version = Lease;
+
+    const KIND: &'static str = "kubernetes";
+    const POLL: Option<(Duration, Duration)> = None;
+    const DEFAULT_LEASE: Duration = Duration::from_secs(15);
+    const DELETES: bool = true;
+    const PHYSICAL_NAMES: bool = true;
+
+    fn key(&self, name: &Name, family: Family) -> Result<String> {
+        names::lease_name(name, family)
+    }
+
+    fn identity(&self) -> Option<String> {
+        // The URL doesn't name the cluster, so this has to read the configuration.
+        let config = self.options.client.is_none().then(|| connect::config(&self.options))?.ok()?;
+        let server = &config.cluster_url;
+        let (host, port) = (server.host()?, server.port_u16().unwrap_or(443));
+        Some(format!("{host}:{port}{} {}", server.path(), self.namespace(&config.default_namespace)))
+    }
+
+    async fn ready(&self) -> Result<()> {
+        self.api().await.map(drop)
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<Lease>> {
+        let api = self.api().await?;
+        let answer = api.send(Method::GET, format!("{}/{key}", api.leases()), None).await?;
+        let now = answer.now();
+        let object = if answer.is_absent() { None } else { Some(Lease::new(answer.into_body()?)?.into_object()?) };
+        Ok(Snapshot { object, now: now? })
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, Lease>) -> Result<PutOutcome<Lease>> {
+        let api = self.api().await?;
+        let (method, path) = match put.expected {
+            Some(_) => (Method::PUT, format!("{}/{key}?fieldManager=pilotman", api.leases())),
+            None => (Method::POST, format!("{}?fieldManager=pilotman", api.leases())),
+        };
+        let answer = api.send(method, path, Some(lease::for_put(key, &put, Timestamp::now()))).await?;
+        if answer.is_conflict() || answer.is_absent() {
+            return Ok(PutOutcome::Conflict);
+        }
+        Ok(PutOutcome::Written { time: answer.date, version: Lease::new(answer.into_body()?)? })
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<Lease>)>> {
+        let api = self.api().await?;
+        let answer = api.send(Method::GET, api.leases(), None).await?;
+        let (now, list) = (answer.now(), answer.into_body()?);
+        let now = now?;
+        let items = list["items"].as_array().ok_or_else(|| Error::unavailable("the API server's answer is no list"))?;
+        // Leases that pilotman has never used, or can't use, belong to other programs.
+        let leases = items.iter().flat_map(|item| Lease::new(item.clone())).filter(|lease| lease.record().is_some());
+        let entry = |object: Object<Lease>| {
+            (object.version.metadata("name").to_owned(), Snapshot { object: Some(object), now })
+        };
+        Ok(leases.flat_map(Lease::into_object).map(entry).collect())
+    }
+
+    async fn changed(&self, key: &str, seen: &Lease) -> Result<Option<Object<Lease>>> {
+        let (api, seen) = (self.api().await?, seen.metadata("resourceVersion"));
+        let query = format!("watch=true&timeoutSeconds={WATCH_SECONDS}&fieldSelector=metadata.name%3D{key}");
+        // If the server has forgotten `seen`, start from its current state, which `0` selects.
+        for version in [seen, "0"] {
+            let path = format!("{}?{query}&resourceVersion={version}", api.leases());
+            let events = api.client.request_events::<Value>(api::request(Method::GET, path, None)?).await;
+            let mut events = pin!(events.map_err(failure)?);
+            loop {
+                match events.next().await.transpose().map_err(failure)? {
+                    Some(WatchEvent::Added(lease) | WatchEvent::Modified(lease)) => {
+                        if lease["metadata"]["resourceVersion"] != seen {
+                            return Lease::new(lease)?.into_object().map(Some);
+                        }
+                    }
+                    Some(WatchEvent::Error(status)) if status.code == GONE => break,
+                    _ => return Ok(None),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn delete(&self, key: &str, expected: &Lease) -> Result<bool> {
+        let api = self.api().await?;
+        let [uid, version] = ["uid", "resourceVersion"].map(|field| expected.metadata(field));
+        let options = json!({ "preconditions": { "uid": uid, "resourceVersion": version } });
+        let answer = api.send(Method::DELETE, format!("{}/{key}", api.leases()), Some(options)).await?;
+        if answer.is_conflict() || answer.is_absent() {
+            return Ok(false);
+        }
+        answer.into_body().map(|_| true)
+    }
+
+    async fn diagnose(&self) -> Result<Vec<Finding>> {
+        doctor::diagnose(self.api().await?).await
+    }
+}
+
+impl fmt::Debug for Leases {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.options.fmt(f)
+    }
+}

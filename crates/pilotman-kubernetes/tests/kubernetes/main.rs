@@ -1,0 +1,7 @@
+//! Tests the backend on kube-apiserver.
+#![cfg(target_os = "linux")]
+
+mod access;
+mod common;
+mod leases;
+mod requests;
