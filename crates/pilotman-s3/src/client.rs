@@ -1,0 +1,160 @@
+//! Builds the S3 client. Its transport captures the status and the time of each response, which `object_store` hides.
+
+use std::env;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, S3ConditionalPut};
+use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
+use object_store::{ClientOptions, Extensions, ObjectStore, RetryConfig, StaticCredentialProvider};
+use pilotman_connect::{Certificates, crypto_provider};
+use pilotman_core::{Error, Result};
+use reqwest::Url;
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::S3;
+use crate::failure::CREDENTIALS_ADVICE;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an unused connection stays open. This spans the renewals of the default lease.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Receives the status and the `Date` of the response to one request. It stays empty with a user's own store.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Reply(Arc<OnceLock<(u16, Option<SystemTime>)>>);
+
+impl Reply {
+    /// Returns the extensions for the request.
+    pub(crate) fn extensions(&self) -> Extensions {
+        let mut extensions = Extensions::new();
+        extensions.insert(self.clone());
+        extensions
+    }
+
+    pub(crate) fn status(&self) -> Option<u16> {
+        self.0.get().map(|(status, _)| *status)
+    }
+
+    pub(crate) fn date(&self) -> Option<SystemTime> {
+        self.0.get()?.1
+    }
+}
+
+/// Combines the options with the environment, and checks them. `object_store` would panic on an invalid URL or header.
+pub(crate) fn settings(bucket: &str, options: &S3) -> Result<AmazonS3Builder> {
+    let is_name = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if !is_name(bucket) || bucket.starts_with('.') {
+        return Err(Error::misconfigured("the name of the bucket is missing or invalid")
+            .with_advice("write the URL as in s3://my-bucket/prefix"));
+    }
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in env::vars_os() {
+        // Unlike `from_env`, this ignores an empty variable, and the line break at the end of a Kubernetes secret.
+        if let (Some(name), Some(value)) = (name.to_str(), value.to_str().map(str::trim))
+            && name.starts_with("AWS_")
+            && !value.is_empty()
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            builder = builder.with_config(key, value);
+        }
+    }
+    for (key, value) in [(Key::S3Endpoint, &options.endpoint), (Key::Region, &options.region)] {
+        if let Some(value) = value {
+            builder = builder.with_config(key, value);
+        }
+    }
+    if builder.get_config_value(&Key::Region).is_some_and(|region| !is_name(&region)) {
+        return Err(Error::misconfigured("the region is invalid").with_advice("write it as in eu-west-1"));
+    }
+    if let Some(endpoint) = endpoint(&builder)? {
+        builder = builder.with_config(Key::S3Endpoint, endpoint.as_str().trim_end_matches('/'));
+    }
+    let key_id = options.access_key.as_ref().map(|(id, _)| id.clone());
+    let headers = [key_id, builder.get_config_value(&Key::AccessKeyId), builder.get_config_value(&Key::Token)];
+    if headers.iter().flatten().any(|text| !text.bytes().all(|byte| byte.is_ascii_graphic())) {
+        return Err(Error::misconfigured("the id of the access key or the session token has an invalid character"));
+    }
+    if let Some((key_id, secret_key)) = options.access_key.clone() {
+        let credential = AwsCredential { key_id, secret_key, token: None };
+        builder = builder.with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
+    }
+    Ok(builder
+        .with_bucket_name(bucket)
+        .with_conditional_put(S3ConditionalPut::ETagMatch)
+        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() }))
+}
+
+/// Returns the URL of the server, or `None` for Amazon's.
+pub(crate) fn endpoint(settings: &AmazonS3Builder) -> Result<Option<Url>> {
+    let is_valid = |url: &Url| {
+        let has_login = !url.username().is_empty() || url.password().is_some();
+        matches!(url.scheme(), "http" | "https") && !has_login && url.query().or(url.fragment()).is_none()
+    };
+    let parse = |text: String| {
+        Url::parse(&text).ok().filter(is_valid).ok_or_else(|| {
+            Error::misconfigured("the endpoint is invalid").with_advice("write it as in https://minio.example:9000")
+        })
+    };
+    [Key::S3Endpoint, Key::Endpoint].iter().find_map(|key| settings.get_config_value(key)).map(parse).transpose()
+}
+
+/// Builds the client. `has_key` says whether the options contain an access key.
+pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<Arc<dyn ObjectStore>> {
+    let has = |key| settings.get_config_value(&key).is_some();
+    let has_key = has_key || has(Key::AccessKeyId);
+    let roles = [Key::WebIdentityTokenFile, Key::ContainerCredentialsRelativeUri, Key::ContainerCredentialsFullUri];
+    // `object_store` ignores this variable.
+    let avoids_metadata = env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
+    if avoids_metadata && !has_key && !roles.into_iter().any(has) {
+        return Err(Error::misconfigured("there are no AWS credentials").with_advice(CREDENTIALS_ADVICE));
+    }
+    let endpoint = endpoint(settings)?;
+    // Loading the system's authorities is slow, and fails in an image that has none.
+    let tls = if has_key && endpoint.as_ref().is_some_and(|url| url.scheme() == "http") {
+        ClientConfig::builder_with_provider(crypto_provider()?)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| Error::misconfigured("no TLS version is available").with_source(error))?
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth()
+    } else {
+        Certificates::default().https_config()?
+    };
+    let mut http = reqwest::Client::builder()
+        .user_agent(concat!("pilotman/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::none())
+        .retry(reqwest::retry::never())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(IDLE_TIMEOUT)
+        .tls_backend_preconfigured(tls);
+    if matches!(endpoint.as_ref().and_then(Url::host_str), Some("localhost" | "127.0.0.1" | "[::1]")) {
+        http = http.no_proxy();
+    }
+    // The URL of a proxy may contain a password.
+    let failed =
+        |error: reqwest::Error| Error::misconfigured("can't create an HTTP client").with_source(error.without_url());
+    let store = settings.clone().with_http_connector(Transport(http.build().map_err(failed)?)).build();
+    Ok(Arc::new(store.map_err(|error| Error::misconfigured("the AWS variables are invalid").with_source(error))?))
+}
+
+#[derive(Debug, Clone)]
+struct Transport(reqwest::Client);
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        let reply = request.extensions().get::<Reply>().cloned();
+        let response = self.0.call(request).await?;
+        if let Some(reply) = reply {
+            let date =
+                response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+            reply.0.get_or_init(|| (response.status().as_u16(), date));
+        }
+        Ok(response)
+    }
+}

@@ -1,0 +1,104 @@
+//! Classifies and converts the errors of `object_store`.
+
+use std::error::Error as StdError;
+
+use object_store::Error as Cause;
+use object_store::client::{HttpError, HttpErrorKind};
+use pilotman_core::Error;
+use pilotman_core::backend::printable;
+
+use crate::client::Reply;
+
+pub(crate) const CREDENTIALS_ADVICE: &str = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run with a role; \
+    for a profile, use `aws configure export-credentials --format env`";
+
+/// How much of the server's message an error quotes.
+const MAX_MESSAGE_CHARS: usize = 500;
+/// After a race, several connections in the pool can be closing at once.
+const MAX_RESENDS: usize = 8;
+
+/// Whether a read failed because the object doesn't exist. A missing bucket has the same status.
+pub(crate) fn is_absent(cause: &Cause) -> bool {
+    matches!(cause, Cause::NotFound { .. }) && !lacks_bucket(cause)
+}
+
+/// Whether a write lost to another one. S3 answers 412, or 409 if the two writes overlap.
+pub(crate) fn is_conflict(cause: &Cause) -> bool {
+    matches!(cause, Cause::Precondition { .. } | Cause::AlreadyExists { .. }) && !lacks_bucket(cause)
+}
+
+fn lacks_bucket(cause: &Cause) -> bool {
+    cause.to_string().contains("<Code>NoSuchBucket<")
+}
+
+fn sources(cause: &Cause) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(cause.source(), |cause| (*cause).source())
+}
+
+fn transport_failure(cause: &Cause) -> Option<HttpErrorKind> {
+    sources(cause).find_map(|cause| cause.downcast_ref::<HttpError>()).map(HttpError::kind)
+}
+
+/// Sends a request again if its connection breaks before the answer. MinIO closes the connection after a failed
+/// condition without saying so, and the client has often reused it by then.
+///
+/// A repeated put conflicts if the first one was applied. The protocol then finds its nonce in the object.
+pub(crate) async fn on_live_connection<T: Send, F>(send: impl Fn() -> F + Send) -> object_store::Result<T>
+where
+    F: Future<Output = object_store::Result<T>> + Send,
+{
+    use HttpErrorKind::{Connect, Interrupted, Request, Unknown};
+    let mut outcome = send().await;
+    for _ in 0..MAX_RESENDS {
+        if !matches!(outcome.as_ref().err().and_then(transport_failure), Some(Request | Interrupted | Unknown)) {
+            break;
+        }
+        match send().await {
+            // This error would claim that nothing was sent.
+            Err(cause) if transport_failure(&cause) == Some(Connect) => break,
+            next => outcome = next,
+        }
+    }
+    outcome
+}
+
+pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
+    if let Some(tls) = pilotman_connect::tls_cause(&cause) {
+        let error = pilotman_connect::tls_error(&"the object store", tls);
+        // The error can also end a connection that has carried the request.
+        return error.with_advice("check the endpoint; SSL_CERT_FILE names other authorities").may_have_taken_effect();
+    }
+    let text = cause.to_string();
+    if let Some(kind) = transport_failure(&cause) {
+        let reason = sources(&cause).last().map(ToString::to_string).unwrap_or_default();
+        let error = match text.contains("/latest/api/token") {
+            true => {
+                Error::unavailable("no AWS credentials are set, and the instance's metadata service doesn't answer")
+                    .with_advice(CREDENTIALS_ADVICE)
+            }
+            false => Error::unavailable(format!("can't reach the object store ({reason})")),
+        };
+        return error.with_source(cause).no_effect(kind == HttpErrorKind::Connect);
+    }
+    // The rest of an error document can quote the request, with its session token.
+    let element = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
+    let code = element("Code").unwrap_or_default();
+    let message = match element("Message") {
+        Some(message) => format!("the object store answered {code}: {}", message.trim_end_matches('.')),
+        None => format!("the object store failed: {}", text.split('<').next().unwrap_or_default()),
+    };
+    let message = printable(&message, MAX_MESSAGE_CHARS);
+    let refused = |advice: &'static str| Error::misconfigured(message.clone()).with_advice(advice);
+    match (&cause, reply.status()) {
+        _ if code == "NoSuchBucket" => refused("create the bucket"),
+        _ if code == "RequestTimeout" => Error::unavailable(message),
+        (Cause::PermissionDenied { .. } | Cause::Unauthenticated { .. }, _) => {
+            refused("check the credentials, and allow s3:GetObject, s3:PutObject and s3:ListBucket")
+        }
+        (Cause::NotImplemented { .. } | Cause::NotSupported { .. }, _) | (_, Some(501)) => {
+            refused("use a store that supports conditional writes")
+        }
+        (_, Some(300..=400)) => refused("check the region, the endpoint and the credentials"),
+        _ => Error::unavailable(message),
+    }
+}
