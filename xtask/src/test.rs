@@ -37,7 +37,7 @@ pub(crate) struct Options {
     /// Run only this backend's tests (can be repeated).
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
-    /// Run only the quick tier of Kubernetes and S3, and fail if their servers are missing. Installing needs micromamba.
+    /// Test only Kubernetes and S3, and fail if their servers are missing. Installing those needs micromamba.
     #[arg(long, conflicts_with_all = ["full", "backend"])]
     pub(crate) stores: bool,
 }

@@ -98,6 +98,18 @@ impl Builder {
         self.use_result(pilotman_azure::AzureBackend::new(azure))
     }
 
+    /// Uses Kubernetes Leases.
+    #[cfg(feature = "kubernetes")]
+    pub fn use_kubernetes(self, kubernetes: pilotman_kubernetes::Kubernetes) -> Self {
+        self.use_result(kubernetes.into_backend())
+    }
+
+    /// Uses objects in an S3 bucket.
+    #[cfg(feature = "s3")]
+    pub fn use_s3(self, s3: pilotman_s3::S3) -> Self {
+        self.use_result(s3.into_backend())
+    }
+
     /// Uses locks on SQL Server or Azure SQL.
     #[cfg(feature = "mssql")]
     pub fn use_mssql(self, mssql: pilotman_mssql::MsSql) -> Self {

@@ -18,6 +18,8 @@ pub use pilotman_core::{
 pub use pilotman_azure as azure;
 #[cfg(feature = "file")]
 pub use pilotman_file as file;
+#[cfg(feature = "kubernetes")]
+pub use pilotman_kubernetes as kubernetes;
 #[cfg(feature = "mssql")]
 pub use pilotman_mssql as mssql;
 #[cfg(feature = "mysql")]
@@ -30,6 +32,8 @@ pub use pilotman_os as os;
 pub use pilotman_postgres as postgres;
 #[cfg(feature = "redis")]
 pub use pilotman_redis as redis;
+#[cfg(feature = "s3")]
+pub use pilotman_s3 as s3;
 #[cfg(feature = "zookeeper")]
 pub use pilotman_zookeeper as zookeeper;
 

@@ -46,6 +46,7 @@ macro_rules! backend {
 const BACKENDS: &[BackendInfo] = &[
     backend!("azure", "azure", pilotman_azure::URL_FORMAT, ["azblob"], "azblob://locks?account=contoso&auth=entra"),
     backend!("file", "file", pilotman_file::URL_FORMAT, ["file"], "file:///var/lib/myjob/locks"),
+    backend!("kubernetes", "kubernetes", pilotman_kubernetes::URL_FORMAT, ["kubernetes"], "kubernetes://default"),
     backend!("memory", "memory", pilotman_core::memory::URL_FORMAT, ["memory"], "memory://"),
     backend!("mssql", "mssql", pilotman_mssql::URL_FORMAT, ["mssql", "sqlserver"], "mssql://app@127.0.0.1/shop"),
     backend!("mysql", "mysql", pilotman_mysql::URL_FORMAT, ["mysql", "mariadb"], "mysql://app@127.0.0.1/shop"),
@@ -82,6 +83,7 @@ const BACKENDS: &[BackendInfo] = &[
         ["redlock", "redlocks"],
         "redlock://10.0.0.1,10.0.0.2,10.0.0.3"
     ),
+    backend!("s3", "s3", pilotman_s3::URL_FORMAT, ["s3"], "s3://reports/locks?region=eu-west-1"),
     backend!(
         "zookeeper",
         "zookeeper",
@@ -91,10 +93,13 @@ const BACKENDS: &[BackendInfo] = &[
     ),
 ];
 
-/// Returns all backends, including those that this build lacks. It connects to nothing.
+/// Returns all backends, including those that this build lacks. `kubernetes` and `s3` are listed only if they are
+/// built. It connects to nothing.
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
-    BACKENDS.iter().map(|info| BackendInfo { capabilities: capabilities(info), ..info.clone() }).collect()
+    // Released programs enable the features of their time, and expect that no backend is missing.
+    let listed = BACKENDS.iter().filter(|info| info.built || !matches!(info.kind, "kubernetes" | "s3"));
+    listed.map(|info| BackendInfo { capabilities: capabilities(info), ..info.clone() }).collect()
 }
 
 /// Returns a backend address without surrounding spaces and quotes. A known scheme is converted to lower case.

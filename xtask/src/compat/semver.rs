@@ -85,6 +85,8 @@ fn document(manifest: &Path, target: &Path, output: &Path) -> Result<()> {
     let mut cargo = shell::cargo();
     cargo.args(["doc", "--quiet", "--locked", "--lib", "--no-deps", "--all-features", "--manifest-path"]).arg(manifest);
     cargo.args(libraries.iter().flat_map(|package| ["--package", &package.name])).arg("--target-dir").arg(target);
+    // Only a program selects this version, and none is built here.
+    cargo.env("K8S_OPENAPI_ENABLED_VERSION", "1.33");
     cargo.env("RUSTDOC", workspace::root().join("xtask/src/compat/rustdoc")).env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
     shell::run(&mut cargo)?;
 

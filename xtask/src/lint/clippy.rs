@@ -65,6 +65,8 @@ fn single_features(packages: &[Package]) -> Vec<Vec<String>> {
         // backend crate on its own.
         if backend_crate_argument(feature).is_some() {
             arguments.extend(all_backend_crate_arguments.iter().cloned());
+            // pilotman-kubernetes leaves this choice to the program.
+            arguments.extend(to_strings(&["--features", "k8s-openapi/earliest"]));
         }
         arguments
     };
