@@ -1,15 +1,13 @@
 //! Implements the engine's `Backend` trait for Azure Blob Storage.
 
 use std::fmt;
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome, Prepared,
-    RecordStore, Released, Renewal, operation_limit,
+    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome,
+    Prepared, RecordStore, Released, Renewal,
 };
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
@@ -19,11 +17,11 @@ use crate::blob::Blob;
 use crate::hold::{self, BlobLease, Lock, lease_id};
 use crate::in_flight::InFlight;
 use crate::options::AzureBlob;
-use crate::store::{Store, with_timeout, within};
+use crate::store::{Store, with_timeout};
 use crate::{doctor, inspect, tokens, watch};
 
-/// The maximum number of concurrent requests for one batch of holds. Each request uses its own connection.
-const MAX_CONCURRENT: usize = 64;
+/// The number of holds in one batch. The request for each uses its own connection.
+const BATCH_SIZE: usize = 64;
 /// The time limit for `check`, for inspecting or force-releasing one lock, and for one page of a list.
 pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for listing locks and for `diagnose`.
@@ -106,29 +104,10 @@ fn lease_of(hold: &Holding) -> Result<&BlobLease> {
     hold.state().ok_or_else(|| Error::new(pilotman_core::ErrorKind::Internal, "the hold has no lease state"))
 }
 
-/// Runs a batch of requests concurrently, within the time that the engine allows for all of them. Requests that don't
-/// finish in time fail, and the engine retries them.
-async fn run_batch<T>(
-    store: &Store,
-    lease: Option<Duration>,
-    mut requests: Vec<impl Future<Output = Result<T>> + Send>,
-) -> Vec<Result<T>> {
-    if requests.len() == 1
-        && let Some(one) = requests.pop()
-    {
-        return vec![one.await];
-    }
-    let limit = operation_limit(lease) * 3 / 4;
-    let unanswered = || Err(Error::unavailable(format!("the request did not finish within {limit:?}")));
-    let mut results: Vec<_> = requests.iter().map(|_| unanswered()).collect();
-    let numbered = requests.into_iter().enumerate().map(|(index, request)| async move { (index, request.await) });
-    let all = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT).for_each(|(index, done)| {
-        results[index] = done;
-        ready(())
-    });
-    // Keep the responses that arrived before the limit.
-    let _ = within(store.environment(), limit, all).await;
-    results
+/// Runs the requests of a batch concurrently. Those that time out don't cost the answers of the others.
+async fn run_batch<T>(requests: Vec<impl Future<Output = Result<T>> + Send>) -> Vec<Result<T>> {
+    let budget = Budget::current();
+    join_all(requests.into_iter().map(|request| budget.request(request))).await
 }
 
 impl Backend for AzureBackend {
@@ -143,6 +122,7 @@ impl Backend for AzureBackend {
         capabilities.fencing_scope = "Tokens keep increasing after a blob is deleted and after a failover to another \
                                       region, unless the service's clock goes back.";
         capabilities.waiting = Waiting::Poll;
+        capabilities.batch_size = Some(BATCH_SIZE);
         let default = self.store.options.lease;
         capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));
         capabilities.loss = true;
@@ -209,7 +189,6 @@ impl Backend for AzureBackend {
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        let lease = attempts.first().and_then(|attempt| attempt.spec.lease);
         let undo = |attempt: &'a Attempt| {
             let acquired_nothing = self.in_flight.take_refused(attempt);
             async move {
@@ -219,17 +198,15 @@ impl Backend for AzureBackend {
                 }
             }
         };
-        Box::pin(run_batch(&self.store, lease, attempts.iter().map(undo).collect()))
+        Box::pin(run_batch(attempts.iter().map(undo).collect()))
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        let lease = holds.first().and_then(|hold| hold.attempt.spec.lease);
-        Box::pin(run_batch(&self.store, lease, holds.iter().map(|hold| self.renew_one(hold)).collect()))
+        Box::pin(run_batch(holds.iter().map(|hold| self.renew_one(hold)).collect()))
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        let lease = holds.first().and_then(|hold| hold.attempt.spec.lease);
-        Box::pin(run_batch(&self.store, lease, holds.iter().map(|hold| self.release_one(hold)).collect()))
+        Box::pin(run_batch(holds.iter().map(|hold| self.release_one(hold)).collect()))
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {

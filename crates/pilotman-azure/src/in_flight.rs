@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::backend::{Attempt, AttemptId, Budget};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
@@ -55,7 +55,8 @@ impl InFlight {
         let request = lock.request(attempt.spec.lease, !matches!(previous_state, Some(AttemptState::Refused)));
         let (reply, reply_receiver) = oneshot::channel();
         let runtime = self.runtime.get_or_init(Handle::current);
-        runtime.spawn(run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end_sender));
+        let task = run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end_sender);
+        runtime.spawn(Budget::current().scope(Box::pin(task)));
         let answer = reply_receiver.await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").may_have_taken_effect())
         });

@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::Budget;
 use pilotman_core::clock::Sleep;
 
 use crate::failure;
@@ -36,7 +37,11 @@ where
     let (mut tries, mut pause, mut is_slow, mut has_lost_response) = (1, FIRST_PAUSE, false, false);
     loop {
         let sent_at = store.has_supplied_client().then(Instant::now);
+        let began = store.environment().map(|environment| environment.clock.now());
         let answer = request().await;
+        if let Some(began) = began.filter(|_| !answer.as_ref().is_err_and(failure::is_transient)) {
+            Budget::current().answered(began);
+        }
         is_slow |= sent_at.is_some_and(|sent_at| sent_at.elapsed() >= MIN_SDK_PAUSE);
         match (answer, store.environment()) {
             (Err(error), Some(environment)) if tries < MAX_TRIES && failure::is_transient(&error) => {

@@ -346,16 +346,14 @@ pub(crate) async fn within<T>(
 }
 
 /// Adds a timeout to operations that get none from the engine, such as inspecting locks. These may have to connect
-/// first, so the timeout is `limit` or `connect-timeout`, whichever is longer.
+/// first, so the timeout is the longest of `limit`, `connect-timeout` and the operation timeout.
 pub(crate) async fn with_timeout<T>(
     store: &Store,
     limit: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    let limit = limit.max(store.options.connect_timeout);
-    within(store.environment(), limit, work)
-        .await
-        .unwrap_or_else(|| Err(Error::unavailable(format!("the service did not respond within {limit:?}"))))
+    let Some(environment) = store.environment() else { return work.await };
+    environment.within(limit.max(store.options.connect_timeout).max(environment.operation_timeout()), work).await
 }
 
 /// Creates the SDK clients, and returns them with the container URL.

@@ -8,22 +8,21 @@ use pilotman_core::backend::Holding;
 use pilotman_core::clock::Sleep;
 
 use crate::hold::{self, Lock, lease_id};
-use crate::store::{Store, within};
+use crate::store::Store;
 
 /// How often to check a hold.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The time limit for one check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks a hold until it is lost or released.
 pub(crate) async fn watch_hold(store: Arc<Store>, lock: Lock, holding: Weak<Holding>) {
     let Some(environment) = store.environment() else { return };
     while let Some(id) = holding.upgrade().map(|holding| holding.attempt.id) {
         // Renewing an infinite lease changes nothing, and fails if the lease is lost.
-        match within(Some(environment), CHECK_TIMEOUT, hold::renew(&store, &lock.blob, &lease_id(id))).await {
-            Some(Ok(false)) => return environment.events.lost(id, LossReason::Gone),
-            Some(Err(error)) => tracing::debug!(%error, "can't check an infinite lease"),
-            Some(Ok(true)) | None => {}
+        let renewal = async { hold::renew(&store, &lock.blob, &lease_id(id)).await };
+        match environment.within(environment.operation_timeout(), renewal).await {
+            Ok(true) => {}
+            Ok(false) => return environment.events.lost(id, LossReason::Gone),
+            Err(error) => tracing::debug!(%error, "can't check an infinite lease"),
         }
         Sleep::new(environment.clock.clone(), CHECK_INTERVAL).await;
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{OPERATION_LIMIT, within};
+use pilotman_core::backend::within;
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Stop, Tokens};
@@ -83,7 +83,9 @@ impl MsSqlSession {
     }
 
     pub(crate) fn mark_lost_if_fatal<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
-        answer.inspect_err(|failure| self.is_lost |= failure.ends_session())
+        answer
+            .inspect(|_| self.connector.environment.note_answer())
+            .inspect_err(|failure| self.is_lost |= failure.ends_session())
     }
 
     /// Runs a statement, and returns its rows.
@@ -128,8 +130,9 @@ impl MsSqlSession {
     pub(crate) async fn cancel(&mut self) {
         let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
         let timed_out = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
-        let cancelled =
-            within(&environment.clock, OPERATION_LIMIT, self.client.cancel()).await.unwrap_or_else(timed_out);
+        let cancelled = within(&environment.clock, environment.operation_timeout(), self.client.cancel())
+            .await
+            .unwrap_or_else(timed_out);
         if let Err(failure) = cancelled {
             tracing::debug!(%failure, "can't cancel a wait; closing its session");
             self.mark_lost();

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -75,13 +74,12 @@ impl ControlConnection {
         const SQL: &str = "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST \
                            WHERE USER=(SELECT USER FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
         let connector = self.connector.clone();
-        let timeout_error = || Error::unavailable(format!("the server didn't answer within {OPERATION_LIMIT:?}"));
         let work = async move {
             let rows = self.rows(SQL).await?;
             log_out(self.conn).await;
             Ok(rows)
         };
-        let rows = connector.environment.within(OPERATION_LIMIT, work, timeout_error).await?;
+        let rows = connector.environment.request(work).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -103,8 +101,6 @@ impl ControlConnection {
     /// Sends `KILL QUERY` or `KILL CONNECTION` for a session. Returns whether the session existed.
     async fn kill(mut self, kill_kind: &str, identity: &Identity) -> Result<bool> {
         let connector = self.connector.clone();
-        let timeout_error =
-            || Error::unavailable(format!("the server didn't run KILL {kill_kind} within {OPERATION_LIMIT:?}"));
         let id = identity.id;
         let work = async move {
             let exists = self.exists(identity).await?;
@@ -114,7 +110,7 @@ impl ControlConnection {
             log_out(self.conn).await;
             Ok(exists)
         };
-        connector.environment.within(OPERATION_LIMIT, work, timeout_error).await
+        connector.environment.request(work).await
     }
 }
 

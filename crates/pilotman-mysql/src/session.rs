@@ -84,7 +84,9 @@ impl MySqlSession {
     }
 
     pub(crate) fn mark_lost_if_fatal<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
-        answer.inspect_err(|error| self.is_lost |= failure::ends_session(error))
+        answer
+            .inspect(|_| self.connector.environment.note_answer())
+            .inspect_err(|error| self.is_lost |= failure::ends_session(error))
     }
 
     /// Runs a statement, and returns its rows.

@@ -140,7 +140,9 @@ impl OracleSession {
     }
 
     pub(crate) fn mark_lost_if_unusable<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {
-        answer.inspect_err(|failure| self.is_lost |= !failure.is_session_usable())
+        answer
+            .inspect(|_| self.connector.environment.note_answer())
+            .inspect_err(|failure| self.is_lost |= !failure.is_session_usable())
     }
 
     /// Runs a PL/SQL block that should return at once. The timeout is enforced here, because a driver may time out late

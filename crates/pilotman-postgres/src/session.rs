@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Host, Stop};
@@ -88,7 +87,7 @@ impl PostgresSession {
 
     /// Runs statements, and returns all their rows.
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
-        self.connection.client.simple_query(sql).await
+        self.connection.client.simple_query(sql).await.inspect(|_| self.connector.environment.note_answer())
     }
 
     /// Runs statements, and returns the first column of the last row.
@@ -216,9 +215,7 @@ impl PostgresSession {
             return Err(Error::unsupported("the server sent no key for cancel requests"));
         };
         let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        let timeout =
-            || Error::unavailable(format!("the server didn't accept a cancel request within {OPERATION_LIMIT:?}"));
-        self.connector.environment.within(OPERATION_LIMIT, work, timeout).await
+        self.connector.environment.request(work).await
     }
 
     /// Converts an error, and runs `release` to undo anything that the server granted before the error.

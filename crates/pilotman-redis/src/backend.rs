@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec, operation_limit,
+    Attempt, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding,
+    Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
@@ -96,17 +96,19 @@ impl RedisBackend {
         }
     }
 
-    /// Applies a timeout to one exchange of a batch. The engine's timeout covers the whole batch, so without this one,
-    /// a single hung cluster node would make the engine discard the other nodes' replies.
-    async fn with_batch_timeout<T>(
-        &self,
-        lease: Option<Duration>,
-        work: impl Future<Output = Result<T>> + Send,
-    ) -> Result<T> {
-        // Time out before the engine does.
-        let limit = operation_limit(lease) * 3 / 4;
-        let limit = self.node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
-        waiting::within(&self.node, limit, work).await
+    /// Runs one exchange of a batch, so that a hung cluster node doesn't cost the replies of the others.
+    async fn in_batch<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let mut is_answered = false;
+        let exchange = async {
+            let answer = self.with_response_timeout(work).await;
+            is_answered = true;
+            answer
+        };
+        let answer = Budget::current().request(exchange).await;
+        if !is_answered {
+            self.node.check_after_timeout();
+        }
+        answer
     }
 
     async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
@@ -257,9 +259,7 @@ impl Backend for RedisBackend {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
             let lock = lock_of(attempt);
             let entry = lock.queue_entry(attempt, self.node.process());
-            self.with_batch_timeout(attempt.spec.lease, lock.release(&self.node, attempt.id, entry.as_ref()))
-                .await
-                .map(drop)
+            self.in_batch(lock.release(&self.node, attempt.id, entry.as_ref())).await.map(drop)
         })))
     }
 
@@ -274,10 +274,7 @@ impl Backend for RedisBackend {
             }
             let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH_SIZE)).collect();
             // Run the batches concurrently, so that they are pipelined on the connection.
-            let renewals = batches.iter().map(|&batch| {
-                let lease = batch.first().and_then(|(_, hold)| hold.attempt.spec.lease);
-                self.with_batch_timeout(lease, self.renew_batch(batch))
-            });
+            let renewals = batches.iter().map(|&batch| self.in_batch(self.renew_batch(batch)));
             let answers = join_all(renewals).await;
             let mut results: Vec<Result<Renewal>> = Vec::new();
             results.resize_with(holds.len(), || Err(unexpected_reply("a renewal", &Value::Nil)));
@@ -291,18 +288,7 @@ impl Backend for RedisBackend {
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        Box::pin(async move {
-            match holds {
-                [one] => vec![self.release_one(one).await],
-                many => {
-                    join_all(
-                        many.iter()
-                            .map(|hold| self.with_batch_timeout(hold.attempt.spec.lease, self.release_one(hold))),
-                    )
-                    .await
-                }
-            }
-        })
+        Box::pin(join_all(holds.iter().map(|hold| self.in_batch(self.release_one(hold)))))
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment};
+use pilotman_core::backend::{AttemptId, Budget, Environment, OPERATION_LIMIT, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
@@ -46,9 +46,6 @@ pub(crate) use survey::{Login, Primary, ServerConnection};
 
 /// The delay before retrying after a transient cluster error.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// How long to retry a request that a cluster refuses. It is below the longest request timeout, so that the caller
-/// learns the reason.
-const RETRY_LIMIT: Duration = Duration::from_millis(1500);
 
 /// The minimum interval between health checks. An idle server isn't checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -265,6 +262,11 @@ impl Node {
         }
     }
 
+    /// Returns the time limit for a request that belongs to no particular lock.
+    pub(crate) fn operation_timeout(&self) -> Duration {
+        self.environment.get().map_or(OPERATION_LIMIT, Environment::operation_timeout)
+    }
+
     pub(crate) fn now(&self) -> Time {
         self.environment.get().map_or(Time::ZERO, |environment| environment.clock.now())
     }
@@ -435,7 +437,8 @@ impl Node {
         };
         let mut repeated = false;
         let mut retries_left = 1;
-        let retry_until = self.spec.is_clustered().then(|| self.now().after(RETRY_LIMIT));
+        // Stop retrying before the timeout, so that the caller learns why a cluster refuses the request.
+        let retry_until = self.spec.is_clustered().then(|| self.now().after(before_timeout(self.operation_timeout())));
         loop {
             // If this is a retry, the earlier request may have been executed.
             let live =
@@ -453,6 +456,7 @@ impl Node {
             }
             let error = match result {
                 Ok(value) => {
+                    Budget::current().restart();
                     self.check_if_due(&live);
                     return Ok(Answer { value, repeated, live });
                 }

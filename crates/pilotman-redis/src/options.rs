@@ -290,8 +290,7 @@ impl RedisNode {
         self
     }
 
-    /// Sets the time limit for one reply. Default: a sixth of the lease, at most 2 s. A limit above the default has no
-    /// effect.
+    /// Sets the time limit for one reply. Default: the operation timeout. A longer limit has no effect.
     pub fn response_timeout(mut self, limit: Duration) -> Self {
         self.response_timeout = Some(limit);
         self

@@ -97,15 +97,15 @@ pilotman_core::url_options! {
     FOREIGN = "foreign";
     /// The time limit for connecting.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
-    /// How long the server may take to answer.
-    RESPONSE_TIMEOUT = "response-timeout", default "a sixth of the lease, 2 s at most";
+    /// A shorter time limit for this server's answers.
+    RESPONSE_TIMEOUT = "response-timeout", default "`operation-timeout`";
     /// The name in `CLIENT LIST`.
     CLIENT_NAME = "client-name", default "`pilotman`";
     /// How many replicas must acknowledge a lock before it counts.
     WAIT_REPLICAS = "wait-replicas", default "0";
     /// Requires the lock to be on disk, on the primary and on those replicas.
     WAIT_ON_DISK = "wait-on-disk", default "`false`";
-    /// How long to wait for replicas and disks: at most a sixth of the lease, and at most 2 s.
+    /// How long to wait for replicas and disks: at most `operation-timeout`.
     WAIT_TIMEOUT = "wait-timeout", default "1 s; 1.8 s for the disk";
     /// Accepted but ignored.
     NAMES = "names";

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use pilotman_core::backend::{self, Attempt, Grant, OPERATION_LIMIT, next_pause, operation_limit};
+use pilotman_core::backend::{self, Attempt, Budget, Grant, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
@@ -18,8 +18,8 @@ use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, grant_deadline};
 use crate::node::{Live, Node};
 use crate::process;
 
-/// The time limit for one request, unless a sixth of the lease is shorter.
-pub(crate) const REQUEST_TIMEOUT: Duration = OPERATION_LIMIT;
+/// How long a waiter repeats failing requests. The engine handles longer outages.
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// The delay from the end of the holder's lease to the first waiter's retry. Each later waiter adds [`WAITER_STAGGER`].
 pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(2);
 pub(crate) const WAITER_STAGGER: Duration = Duration::from_millis(20);
@@ -81,7 +81,8 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
         let request = send_request(node, lock, attempt, &entry);
         // If the server might already have our entry, also limit the time spent on reconnecting. After a timeout, the
         // reconnect continues in the background.
-        match if may_have_state { within(node, REQUEST_TIMEOUT, request).await } else { request.await } {
+        let limit = node.operation_timeout().max(attempt.spec.operation_timeout());
+        match if may_have_state { within(node, limit, request).await } else { request.await } {
             Ok((Reply::Granted { token, .. }, live)) => {
                 node.confirm(&live).await?;
                 return Ok(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() });
@@ -111,11 +112,11 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                     WakeReason::MustQuery => {}
                 }
             }
-            // Keep the queue entry across a quick restart or failover. The engine handles longer outages.
+            // Keep the queue entry across a quick restart or failover.
             Err(error) if error.is_retryable() => {
                 may_have_state |= !error.has_no_effect();
                 let (since, pause) = outage.unwrap_or((sent, RETRY_FIRST));
-                if clock.now().since(since) >= REQUEST_TIMEOUT {
+                if clock.now().since(since) >= RETRY_PERIOD {
                     return Err(error.no_effect(!may_have_state));
                 }
                 tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
@@ -147,15 +148,16 @@ async fn send_request(
 ) -> Result<(Reply, Arc<Live>)> {
     // Connecting has its own timeout.
     node.listen(lock.keys.slot, &lock.keys.channels).await?;
-    let limit = operation_limit(attempt.spec.lease);
+    let (sent, limit) = (node.now(), attempt.spec.operation_timeout());
     let limit = node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
     node.environment()?.events.asking(attempt.id);
-    within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await
+    let reply = within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await;
+    reply.inspect(|_| Budget::current().answered(sent))
 }
 
 /// Limits the time of an administrative request, including connecting.
 pub(crate) async fn with_admin_timeout<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(node, node.spec.connect_timeout.saturating_add(REQUEST_TIMEOUT), work).await
+    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work).await
 }
 
 /// Applies a timeout to one exchange with the server.

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, OPERATION_LIMIT};
+use pilotman_core::backend::{Attempt, AttemptId, Environment};
 use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
@@ -17,7 +17,7 @@ use crate::pool::Pool;
 use crate::session_handle::{HANG_THRESHOLD, Key};
 
 /// How long a session that was closed during a hung statement may keep its lock. Ending it needs another connection.
-const TERMINATION_TIME: Duration = OPERATION_LIMIT;
+const TERMINATION_TIME: Duration = Duration::from_secs(2);
 
 /// The attempts that may hold a lock without knowing it, or without having its token.
 pub(crate) struct PendingGrants<S: Session> {
@@ -65,12 +65,13 @@ impl<S: Session> PendingGrants<S> {
         self: &Arc<Self>,
         id: AttemptId,
         request: &S::Request,
-        clock: &Arc<dyn Clock>,
+        environment: &Environment,
     ) -> PendingGrant<S> {
+        let (clock, timeout) = (&environment.clock, environment.operation_timeout());
         let statement = if request.needs_token() { Statement::WithToken } else { Statement::LockOnly };
         let (began, mut entries) = (clock.now(), self.entries());
         // Keep a failure for as long as an attempt that overlapped it may still be waiting for its answer.
-        entries.retain(|entry| entry.held_until.is_none_or(|until| began < until.after(OPERATION_LIMIT)));
+        entries.retain(|entry| entry.held_until.is_none_or(|until| began < until.after(timeout)));
         entries.push(Entry { id, key: request.key().clone(), statement, held_until: None });
         PendingGrant { requests: self.clone(), clock: clock.clone(), id, statement, began, has_failed: None }
     }

@@ -38,6 +38,18 @@ impl EnvironmentCell {
         Ok(Sleep::new(self.get()?.clock.clone(), time))
     }
 
+    /// Reports an answer of the server. A session calls this if one of its operations sends several requests, so that
+    /// the operation timeout applies to each of them.
+    pub fn note_answer(&self) {
+        crate::session_handle::callers::note_answer(self.now());
+    }
+
+    /// Runs `work` within the operation timeout.
+    pub async fn request<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let environment = self.get()?;
+        environment.within(environment.operation_timeout(), work).await
+    }
+
     /// Runs `work` with a timeout. After `limit`, drops `work` and returns the error that `timeout_error` creates.
     pub async fn within<T>(
         &self,

@@ -1,14 +1,15 @@
 //! The session pool of a [`Locks`](pilotman_core::Locks): picks a session for each request, and opens new ones.
 
+use std::convert::Infallible;
 use std::error::Error as _;
 use std::fmt;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pilotman_connect::catch_connect_panic;
-use pilotman_core::backend::{AttemptId, next_pause};
+use pilotman_core::backend::{AttemptId, Budget, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 use tokio::runtime::Handle;
@@ -29,11 +30,14 @@ use crate::task::Task;
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The most broken sessions that [`Pool::max_tries`] allows for, even if `max_sessions` is practically unlimited.
 const MAX_BROKEN_SESSIONS: usize = 1024;
-/// How long a visit waits for a session without holds before it uses one with holds. The engine allows two seconds for
-/// reading or writing a record.
+/// How long a visit waits for a session without holds before it uses one with holds, unless the operation timeout is
+/// short.
 const SHARE_SESSION_AFTER: Duration = Duration::from_millis(500);
-/// How long a visit waits for any session that it can use.
+/// How long a visit waits for any session that it can use, unless the operation timeout is longer.
 const VISIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The most round trips that a login takes, with TLS and the settings of the session.
+const LOGIN_ROUND_TRIPS: u32 = 12;
 
 /// The source of [`Pool::full_error`]. Contains the number of sessions.
 #[derive(Debug)]
@@ -62,6 +66,8 @@ pub(crate) struct Pool<D: Driver> {
     /// Limits how many sessions wait for locks at the same time.
     pub(crate) waiting: Semaphore,
     pub(crate) connect_gate: ConnectGate,
+    /// How long the server took to answer the latest attempt, in nanoseconds.
+    round_trip: AtomicU64,
     pub(crate) closed: AtomicBool,
     /// Runs the sessions' tasks. Callers may use other runtimes, or none.
     runtime: OnceLock<Handle>,
@@ -111,6 +117,7 @@ impl<D: Driver> Pool<D> {
             options,
             environment: EnvironmentCell::default(),
             connect_gate: ConnectGate::default(),
+            round_trip: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             runtime: OnceLock::new(),
         }
@@ -260,8 +267,30 @@ impl<D: Driver> Pool<D> {
             let session = connected.inspect_err(|error| permit.record_failure(error))?;
             pool.add(session).map(|()| Opened::Added)
         });
-        task.await
-            .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
+        let opened = tokio::select! {
+            biased;
+            opened = task => opened,
+            never = self.allow_for_login() => match never {},
+        };
+        opened.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
+    }
+
+    /// Gives the caller time for the round trips of a login, which the drivers don't report.
+    async fn allow_for_login(&self) -> Infallible {
+        let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
+        for _ in 0..LOGIN_ROUND_TRIPS {
+            if let Ok(pause) = self.environment.sleep(round_trip) {
+                pause.await;
+                Budget::current().restart();
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Records the server's answer to an attempt that went out at `sent`.
+    pub(crate) fn note_round_trip(&self, sent: Time) {
+        self.round_trip.store(self.environment.now().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+        Budget::current().answered(sent);
     }
 
     /// Returns whether the session limit is reached.
@@ -291,9 +320,10 @@ impl<D: Driver> Pool<D> {
             heartbeat: self.options.heartbeat,
             idle: self.options.idle,
         };
+        let callers = handle.callers.clone();
         self.registry.handles().push(handle);
         // The task ends with its session, so its join handle is not needed.
-        let run = Box::pin(task.run());
+        let run = Box::pin(callers.serve(Box::pin(task.run())));
         drop(if self.driver.allows_inline() { self.spawn(allow_inline(run)) } else { self.spawn(run) });
         // If `close` ran after the check in `open_unless_full`, it missed this session.
         if self.closed.load(Ordering::Acquire) {
@@ -336,14 +366,15 @@ impl<D: Driver> Pool<D> {
     /// Returns a session for `Sessions::visit`, and whether that session is free of holds. A session without holds is
     /// preferred, because its failure loses no locks.
     pub(crate) async fn session_to_visit(self: &Arc<Self>) -> Result<(Arc<SessionHandle<D::Session>>, bool)> {
-        let deadline = self.environment.now().after(VISIT_SESSION_TIMEOUT);
+        let timeout = self.environment.get()?.operation_timeout();
+        let deadline = self.environment.now().after(VISIT_SESSION_TIMEOUT.max(timeout));
         // Skip a session that may be waiting for an upgrade: a visit would end the wait.
         let is_available = |handle: &Arc<SessionHandle<D::Session>>| {
             let state = handle.state();
             self.driver.shares_sessions() && !state.is_over() && !state.is_reserved() && !state.needs_own_session()
         };
         loop {
-            let error = match self.reserve(self.environment.sleep(SHARE_SESSION_AFTER)?).await {
+            let error = match self.reserve(self.environment.sleep(SHARE_SESSION_AFTER.min(timeout / 4))?).await {
                 Ok(reserved) => return Ok((reserved.transfer_to_task(), true)),
                 Err(error) if is_full_error(&error) => error,
                 Err(error) => return Err(error),

@@ -1,7 +1,9 @@
 //! The shared state of one session: its holds, whether it can be used, and its command queue.
 
+pub(crate) mod callers;
+
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use pilotman_core::backend::{AttemptId, BoxFuture, Released};
 use pilotman_core::clock::Time;
 use tokio::sync::{mpsc, oneshot};
 
+use self::callers::Callers;
 use crate::driver::{Attempted, Granted, Request, Session};
 
 /// A session that has spent this long on one command may be hung, and is used only as a last resort.
@@ -19,6 +22,7 @@ pub(crate) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 pub(crate) struct SessionHandle<S: Session> {
     commands: mpsc::UnboundedSender<Command<S>>,
     state: Mutex<State<S>>,
+    pub(crate) callers: Arc<Callers>,
 }
 
 /// A hold of the session.
@@ -86,7 +90,7 @@ impl<S: Session> SessionHandle<S> {
             pending: Vec::new(),
             command_started_at: None,
         };
-        Self { commands, state: Mutex::new(state) }
+        Self { commands, state: Mutex::new(state), callers: Arc::default() }
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State<S>> {

@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, BoxFuture, DirectBackend, Environment, Grant, Holding, Outcome, Released};
+use pilotman_core::backend::{
+    Attempt, BoxFuture, Budget, DirectBackend, Environment, Grant, Holding, Outcome, Released, before_timeout,
+};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
@@ -19,13 +20,6 @@ use crate::pool::Pool;
 use crate::registry::{AttemptDropGuard, SentAttempt};
 use crate::session_handle::{Command, SessionHandle};
 use crate::task::session_ended_error;
-
-/// A release returns within this time even if a session hangs. The engine's own timeout is a little longer.
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
-
-/// How long an attempt waits for a session if each hold needs its own and all are in use. The engine allows two seconds
-/// for the whole attempt.
-const POOL_FULL_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
@@ -154,8 +148,8 @@ impl<D: Driver> Sessions<D> {
         let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
         // If each hold needs its own session, a caller that waits for a lock also waits briefly for a free session.
-        let deadline =
-            clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { POOL_FULL_TIMEOUT });
+        let patience = before_timeout(attempt.spec.operation_timeout());
+        let deadline = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { patience });
         let (mut timeouts, mut opened, max_tries) = (0, 0, self.0.max_tries());
         loop {
             let freed = self.0.registry.freed.notified();
@@ -242,6 +236,12 @@ impl<D: Driver> Sessions<D> {
             })
             .await;
         drop_guard.disarm();
+        // A session refuses a conflicting attempt without a request, but a waiter rarely gets such an answer.
+        match reply {
+            SessionReply::Answer(Ok(Attempted::Granted(_))) => self.0.note_round_trip(begun),
+            SessionReply::Answer(Ok(Attempted::Contended)) if attempt.waits => self.0.note_round_trip(begun),
+            _ => {}
+        }
         if !matches!(reply, SessionReply::Answer(Ok(Attempted::Granted(_)))) {
             self.0.registry.attempts().remove(&id);
         }
@@ -264,6 +264,7 @@ impl<D: Driver> Sessions<D> {
     ) -> SessionReply<T> {
         let sent = SentAttempt { handle: handle.clone(), primitive: attempt.spec.target.primitive, is_dropped: false };
         self.0.registry.attempts().insert(attempt.id, sent);
+        let _caller = handle.callers.join();
         if !send(handle) {
             self.0.registry.attempts().remove(&attempt.id);
             return SessionReply::Gone;
@@ -289,10 +290,14 @@ impl<D: Driver> Sessions<D> {
         for attempt in attempts {
             let handle = self.0.registry.attempts().get(&attempt.id).map(|sent| sent.handle.clone());
             let (id, (reply, answer)) = (attempt.id, oneshot::channel());
-            answers.push(handle.filter(|handle| handle.send(Command::Abandon { id, reply })).map(|_| answer));
+            answers.push(
+                handle
+                    .filter(|handle| handle.send(Command::Abandon { id, reply }))
+                    .map(|handle| (answer, handle.callers.join())),
+            );
         }
         for (attempt, answer) in attempts.iter().zip(answers) {
-            if let Some(answer) = answer {
+            if let Some((answer, _caller)) = answer {
                 // If the session ended without a reply, its holds ended too.
                 let _ = answer.await;
             }
@@ -333,35 +338,24 @@ impl<D: Driver> Sessions<D> {
             let ids = positions.iter().map(|position| holds[*position].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
             if run_inline(|| handle.send(Command::Release { ids, reply })) {
-                pending.push((positions, answer));
+                pending.push((positions, answer, handle.callers.join()));
             }
         }
-        // One session that hangs must not delay the results of the others.
-        let clock = self.0.environment.get().ok().map(|environment| environment.clock.clone());
-        let mut timeout = pin!(clock.map(|clock| Sleep::new(clock, RELEASE_TIMEOUT)));
-        let mut has_timed_out = false;
-        for (positions, mut answer) in pending {
-            let answer = match timeout.as_mut().as_pin_mut() {
-                Some(timeout) if !has_timed_out => tokio::select! {
-                    biased;
-                    answer = &mut answer => Some(answer),
-                    () = timeout => {
-                        has_timed_out = true;
-                        None
-                    }
-                },
-                Some(_) => answer.try_recv().ok().map(Ok),
-                None => Some(answer.await),
-            };
-            let no_answer = || Err(Error::unavailable("the server hasn't answered the release yet"));
-            for (position, released) in positions.iter().zip(answer.map(Result::unwrap_or_default).unwrap_or_default())
-            {
-                results[*position] = Some(released);
+        let mut received = Vec::new();
+        let all = async {
+            for (_, answer, _) in &mut pending {
+                received.push(answer.await.unwrap_or_default());
             }
-            if has_timed_out {
-                for position in positions {
-                    results[position].get_or_insert_with(no_answer);
-                }
+            Ok(())
+        };
+        let timeout = Budget::current().request(all).await.err();
+        let mut received = received.into_iter();
+        for (positions, mut answer, _) in pending {
+            // One session that hangs must not cost the results of the others.
+            let answer = received.next().or_else(|| answer.try_recv().ok());
+            let mut answer = answer.map(Vec::into_iter);
+            for position in positions {
+                results[position] = answer.as_mut().map_or_else(|| timeout.clone().map(Err), Iterator::next);
             }
         }
         let mut attempts = self.0.registry.attempts();
@@ -385,7 +379,7 @@ impl<D: Driver> Sessions<D> {
     pub async fn mint(&self, hold: &Holding) -> Result<u64> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
-        let (reply, answer) = oneshot::channel();
+        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
         match handle.send(Command::Mint { id: hold.attempt.id, reply }) {
             true => answer.await.unwrap_or_else(|_| Err(gone())),
             false => Err(gone()),
@@ -434,7 +428,7 @@ impl<D: Driver> Sessions<D> {
     async fn request_upgrade(&self, hold: &Holding, waits: bool) -> Result<bool> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
-        let (reply, answer) = oneshot::channel();
+        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
         if !handle.send(Command::Upgrade { id: hold.attempt.id, waits, reply }) {
             return Err(gone());
         }
@@ -483,11 +477,12 @@ impl<D: Driver> Sessions<D> {
         let mut skipped = 0;
         loop {
             let (handle, is_idle) = self.0.session_to_visit().await?;
-            let (reply, answer) = oneshot::channel();
+            let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+            let budget = Budget::current();
             let command = Command::Visit(Box::new(move |session: &mut D::Session| {
                 Box::pin(async move {
                     let checked = if is_idle { session.check_idle().await } else { session.ping().await };
-                    let answer = match checked {
+                    let answer = match checked.inspect(|()| budget.restart()) {
                         Ok(()) => Ok(visit(session).await),
                         Err(error) => Err((visit, error)),
                     };

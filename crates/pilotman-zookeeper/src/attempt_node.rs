@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join;
-use pilotman_core::backend::{AttemptId, Holding, printable};
+use pilotman_core::backend::{AttemptId, Budget, Holding, printable};
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::{CreateMode, Error as DriverError, Stat};
 
@@ -99,7 +99,7 @@ impl AttemptNode {
     /// is already taken, which happens when the server has run out of sequence numbers.
     pub(crate) async fn create(self: &Arc<Self>) -> Result<Option<NewNode>> {
         let node = self.clone();
-        let created = tokio::spawn(async move {
+        let created = tokio::spawn(Budget::current().scope(async move {
             node.state.set_seen(node.session.now());
             let created = node.create_node().await;
             let new = created.as_ref().ok().and_then(Option::as_ref);
@@ -110,7 +110,7 @@ impl AttemptNode {
                 node.remove_or_warn().await;
             }
             created
-        });
+        }));
         created
             .await
             .unwrap_or_else(|_| Err(Error::unavailable("the runtime of the session has ended").may_have_taken_effect()))
@@ -129,7 +129,12 @@ impl AttemptNode {
             // Pipeline both requests; the server answers them in order.
             let created = client.create(&prefix, data.as_bytes(), &options);
             let listed = client.get_children(&lock.queue_path);
-            let error = match join(created, listed).await {
+            let sent = self.session.now();
+            let replies = join(created, listed).await;
+            if matches!(replies.0, Ok(_) | Err(DriverError::NoNode)) {
+                Budget::current().answered(sent);
+            }
+            let error = match replies {
                 (Ok((stat, number)), listed) => {
                     let path = format!("{prefix}{number}");
                     // A new parent that can't be listed would block the name for other clients, too. Delete its child,
@@ -281,7 +286,7 @@ impl AttemptNode {
     /// Fails with `NoNode` unless the node at `path` is still this one. The server can't make a deletion or a write
     /// depend on the owner, so this read must precede them.
     pub(crate) async fn check_own(&self, path: &str) -> std::result::Result<(), DriverError> {
-        match self.session.client.check_stat(path).await {
+        match failure::note_answer(self.session.client.check_stat(path).await) {
             Ok(Some(stat)) if self.state.is_same_node(&stat) => Ok(()),
             Ok(_) => Err(DriverError::NoNode),
             Err(DriverError::NoAuth) if self.state.loss() == Some(LossReason::Gone) => Err(DriverError::NoNode),

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Holder, Holding, Inspection, Outcome, Prepared, RecordStore,
-    Released, Renewal,
+    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Holder, Holding, Inspection, Outcome, Prepared,
+    RecordStore, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -61,6 +61,11 @@ impl fmt::Debug for ZooKeeperBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ZooKeeperBackend").field("sessions", &self.sessions).finish_non_exhaustive()
     }
+}
+
+/// Deletes a node. A timeout doesn't cost the answers for the other nodes of the batch.
+async fn remove_in_batch(node: &AttemptNode) -> Result<Deletion> {
+    Budget::current().request(node.remove()).await
 }
 
 impl Backend for ZooKeeperBackend {
@@ -140,7 +145,7 @@ impl Backend for ZooKeeperBackend {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
             // Start all deletions together, so that every node is marked for background cleanup even if one fails.
             let nodes = self.sessions.nodes_of(attempt.id);
-            for (node, removed) in nodes.iter().zip(join_all(nodes.iter().map(AttemptNode::remove)).await) {
+            for (node, removed) in nodes.iter().zip(join_all(nodes.iter().map(remove_in_batch)).await) {
                 removed?;
                 self.sessions.schedule_parent_cleanup(&node.state.lock);
             }
@@ -159,7 +164,7 @@ impl Backend for ZooKeeperBackend {
                 Err(reason) => return Ok(Released::Gone(reason)),
             };
             let known_loss = node.loss();
-            Ok(match node.remove().await? {
+            Ok(match remove_in_batch(&node).await? {
                 Deletion::Done => {
                     self.sessions.schedule_parent_cleanup(&node.state.lock);
                     Released::Free { others_wait: false }

@@ -1,8 +1,16 @@
 //! Classifies driver errors and converts them to pilotman errors.
 
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{Budget, printable};
 use pilotman_core::{Error, ErrorKind, LossReason};
 use zookeeper_client::Error as DriverError;
+
+/// Restarts the operation timeout if the server has answered, so that the next request of a chain gets all of it.
+pub(crate) fn note_answer<T>(reply: Result<T, DriverError>) -> Result<T, DriverError> {
+    if matches!(reply, Ok(_) | Err(DriverError::NoNode | DriverError::NodeExists)) {
+        Budget::current().restart();
+    }
+    reply
+}
 
 /// The error code for creating an ephemeral node in a *local session*, which is known to only one server of the
 /// ensemble.

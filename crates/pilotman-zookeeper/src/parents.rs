@@ -30,7 +30,7 @@ pub(crate) async fn create(
 ) -> Result<()> {
     let mut missing = vec![node_path];
     while let Some(next) = missing.last().copied() {
-        match client.create(next, if next == node_path { data } else { &[] }, options).await {
+        match failure::note_answer(client.create(next, if next == node_path { data } else { &[] }, options).await) {
             Ok(_) => {
                 created.push(next.to_owned());
                 missing.pop();
@@ -68,9 +68,9 @@ pub(crate) async fn undo(client: &Client, created: &[String]) {
 /// Deletes a childless node if it contains [`LOCK_MARKER`]. A node without the marker might be another program's flag
 /// or chroot, even if it is empty.
 async fn delete_if_empty(client: &Client, path: &str) -> std::result::Result<(), DriverError> {
-    match client.get_data(path).await? {
+    match failure::note_answer(client.get_data(path).await)? {
         (data, stat) if data == LOCK_MARKER && (stat.version, stat.num_children) == (0, 0) => {
-            client.delete(path, Some(0)).await
+            failure::note_answer(client.delete(path, Some(0)).await)
         }
         _ => Ok(()),
     }

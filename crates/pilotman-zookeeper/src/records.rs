@@ -57,7 +57,7 @@ impl ZooKeeperBackend {
     async fn touch(&self, client: &Client, node: &str) -> Result<i64> {
         let mut created = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
-            match client.set_data(node, b"", None).await {
+            match failure::note_answer(client.set_data(node, b"", None).await) {
                 Ok(stat) => return Ok(stat.mtime),
                 Err(DriverError::NoNode) => self.create_empty_node(client, node, &mut created).await?,
                 Err(error) => {
@@ -86,7 +86,7 @@ impl ZooKeeperBackend {
         let client = &session.client;
         // Without the sync, a lagging member would return the record of an earlier holder.
         let (synced, read) = join(client.sync(&node), client.get_data(&node)).await;
-        let (data, stat) = match synced.and(read) {
+        let (data, stat) = match failure::note_answer(synced.and(read)) {
             Ok(found) => found,
             Err(DriverError::NoNode) => return Ok(None),
             Err(error) => return Err(failure::map_request_error(error, &node).no_effect(true)),
@@ -113,7 +113,7 @@ impl ZooKeeperBackend {
         let client = &session.client;
         let mut created = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
-            let (data, stat) = match client.get_data(&node).await {
+            let (data, stat) = match failure::note_answer(client.get_data(&node).await) {
                 Ok(found) => found,
                 Err(DriverError::NoNode) => {
                     self.create_empty_node(client, &node, &mut created).await?;

@@ -2,8 +2,9 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Holding, Renewal, operation_limit};
+use pilotman_core::backend::{AttemptId, Holding, Renewal, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::Error as DriverError;
@@ -43,8 +44,10 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
             Err(error) => read_error = Some(failure::map_request_error(error, &first.state.lock.path)),
         }
     }
-    if let Some(start) = start.filter(|_| read_error.is_none() && missing.is_empty()) {
-        wait_until_extendable(&nodes, start).await;
+    if let Some((start, hold)) = start.zip(holds.first()).filter(|_| read_error.is_none() && missing.is_empty()) {
+        let spec = &hold.attempt.spec;
+        let timeout = spec.operation_timeout().min(spec.lease.unwrap_or(Duration::MAX) / 6);
+        wait_until_extendable(&nodes, start.after(before_timeout(timeout))).await;
     }
     let renew_node = |node: Result<AttemptNode, LossReason>| {
         let node = match node {
@@ -75,8 +78,8 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
 
 /// Waits for the next heartbeat if no lease can be extended yet: a lease can't outlast the session, and only a
 /// heartbeat extends the session. The engine would otherwise retry the renewal at once, in a busy loop. The wait ends
-/// well before the engine gives up on a renewal that began at `start`.
-async fn wait_until_extendable(nodes: &[Result<AttemptNode, LossReason>], start: Time) {
+/// at `end`, before the engine gives up on the renewal.
+async fn wait_until_extendable(nodes: &[Result<AttemptNode, LossReason>], end: Time) {
     let is_stalled = |node: &AttemptNode| {
         let is_fully_extended = |(lease, until)| node.session.valid_from(lease).after(lease) <= until;
         node.loss().is_none() && node.state.lease_and_expiry().is_some_and(is_fully_extended)
@@ -84,7 +87,6 @@ async fn wait_until_extendable(nodes: &[Result<AttemptNode, LossReason>], start:
     if let Some(node) = nodes.iter().flatten().next()
         && nodes.iter().flatten().all(is_stalled)
     {
-        let end = start.after(operation_limit(node.state.held_lease()) / 2);
         node.session.wait_for_heartbeat(end.since(node.session.now())).await;
     }
 }

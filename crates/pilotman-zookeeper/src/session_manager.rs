@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment, OPERATION_LIMIT, within};
+use futures_util::FutureExt;
+use pilotman_core::backend::{AttemptId, Budget, Environment, within};
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::attempt_node::AttemptNode;
@@ -175,7 +176,8 @@ impl SessionManager {
         self.closed.store(true, Ordering::Release);
         let Some(session) = self.current_session() else { return };
         let (clock, mut states) = (session.clock().clone(), session.client.state_watcher());
-        if within(&clock, OPERATION_LIMIT, self.parents.remove(&session.client, None)).await.is_none() {
+        let removal = self.parents.remove(&session.client, None).map(Ok);
+        if Budget::current().request(removal).await.is_err() {
             tracing::debug!("can't delete the empty nodes of locks: the servers don't answer");
         }
         self.forget(&session);

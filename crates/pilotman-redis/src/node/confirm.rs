@@ -20,7 +20,6 @@ use super::connector::Connector;
 use super::{exchange, health};
 use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
-use crate::waiting::REQUEST_TIMEOUT;
 
 /// The dummy key's time to live. Each confirmation resets it.
 const KEY_TTL_MILLIS: u64 = 24 * 60 * 60 * 1000;
@@ -45,6 +44,7 @@ pub(super) struct ConfirmRequest {
     /// The dummy key that is written before each `WAIT`.
     pub(super) key: String,
     pub(super) wanted: Confirm,
+    pub(super) operation_timeout: Duration,
 }
 
 impl Confirmer {
@@ -122,7 +122,7 @@ impl ConfirmRequest {
 
     /// Applies a timeout to an exchange. By the time it fires, the callers have already given up.
     async fn with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let limit = self.wanted.within.saturating_add(REQUEST_TIMEOUT);
+        let limit = self.wanted.within.saturating_add(self.operation_timeout);
         tokio::time::timeout(limit, work).await.map_err(|_| {
             Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server))
                 .may_have_taken_effect()

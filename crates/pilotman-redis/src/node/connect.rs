@@ -167,7 +167,8 @@ impl Node {
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
                 let key = format!("{}confirm", self.spec.key_format.internal_prefix());
-                Some(Confirmer::start(ConfirmRequest { connector, run_id: run_id.clone(), key, wanted }).await?)
+                let (run_id, operation_timeout) = (run_id.clone(), self.operation_timeout());
+                Some(Confirmer::start(ConfirmRequest { connector, run_id, key, wanted, operation_timeout }).await?)
             }
             None => None,
         };

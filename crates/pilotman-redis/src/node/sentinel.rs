@@ -16,7 +16,6 @@ use super::connector::Connector;
 use super::{Node, exchange};
 use crate::failure::{code, failed, is_login_rejected, unknown_service};
 use crate::options::Topology;
-use crate::waiting::REQUEST_TIMEOUT;
 
 /// The initial pause before subscribing to the next Sentinel. It doubles with each failure, up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -153,7 +152,7 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
             // connection might have gone silent.
             () = health_checked.notified() => {
                 let Some(node) = weak.upgrade() else { return Ok(()) };
-                let primary = with_timeout(&node.spec, REQUEST_TIMEOUT, query_primary(&node, &connection)).await?;
+                let primary = with_timeout(&node.spec, node.operation_timeout(), query_primary(&node, &connection)).await?;
                 if node.disconnect_unless_connected_to(&primary.to_string()) {
                     node.renew_all();
                     // Move on to the next Sentinel, in case this one is stale.

@@ -14,7 +14,7 @@ use crate::incident::IncidentKind;
 
 /// A connection that has delivered no reply for this long is probed.
 const SILENCE_LIMIT: Duration = Duration::from_millis(250);
-/// The time limit for the probe, on top of the network latency.
+/// The shortest time limit for the probe, on top of the network latency.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Tracks how long a reply has been outstanding on a connection.
@@ -77,7 +77,9 @@ impl Node {
         let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
             let ping = redis::cmd("PING");
-            match tokio::time::timeout(PROBE_TIMEOUT + 2 * live.silence.round_trip, live.send(0, &ping, None)).await {
+            // A long operation timeout means that the server may be slow.
+            let limit = PROBE_TIMEOUT.max(node.operation_timeout() / 8) + 2 * live.silence.round_trip;
+            match tokio::time::timeout(limit, live.send(0, &ping, None)).await {
                 Ok(Ok(_)) => live.silence.record_reply(),
                 Ok(Err(error)) if !error.is_timeout() => {
                     tracing::debug!(%error, server = live.server, "a silent connection has ended")

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use pilotman_core::Result;
-use pilotman_core::backend::operation_limit;
 use redis::Value;
 
 use super::hold::{QuorumHold, Round};
@@ -79,5 +78,5 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
         }
         Ok(())
     };
-    within(node, operation_limit(Some(duration)), work).await
+    within(node, attempt.spec.operation_timeout(), work).await
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, operation_limit};
+use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::{Primitive, Result, Target, Votes};
 use redis::Value;
@@ -191,7 +191,7 @@ pub(super) fn lease(attempt: &Attempt) -> Duration {
 /// Returns the timeout for the nodes' replies. It is shorter than the engine's timeout, so that the backend fails first
 /// and its error can include the votes.
 pub(super) fn request_limit(attempt: &Attempt) -> Duration {
-    operation_limit(Some(lease(attempt))) * 3 / 4
+    before_timeout(attempt.spec.operation_timeout())
 }
 
 /// Returns the parsed acquire reply and the node's time in microseconds. `proposal` is the token that the request

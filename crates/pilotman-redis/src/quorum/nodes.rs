@@ -31,8 +31,8 @@ mod membership;
 
 use membership::Action;
 
-/// How long `close` waits for background work.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `close` waits for background work if a node is down.
+const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The nodes of one backend.
 pub(super) struct Quorum {
@@ -384,7 +384,7 @@ impl Quorum {
         }
         // Don't wait long for a node that is down. Its leases expire.
         let is_all_connected = self.members.iter().all(|member| member.node.is_connected());
-        let timeout = if is_all_connected { CLOSE_TIMEOUT } else { CLOSE_TIMEOUT / 8 };
+        let timeout = if is_all_connected { self.members[0].node.operation_timeout() } else { DOWN_NODE_TIMEOUT };
         let idle = async {
             self.background.idle().await;
             Ok(())

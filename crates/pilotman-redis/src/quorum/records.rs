@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::{BoxFuture, NewRecord, OPERATION_LIMIT, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Result, Vote};
 
 use super::backend::RedlockBackend;
@@ -27,7 +27,8 @@ impl Quorum {
                 self.background
                     .run_and_wait(async move {
                         quorum.admit(index).await?;
-                        within(&quorum.members[index].node, OPERATION_LIMIT, reply).await
+                        let node = &quorum.members[index].node;
+                        within(node, node.operation_timeout(), reply).await
                     })
                     .map(move |answer| (index, answer))
             })

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::{Attempt, Released, operation_limit};
+use pilotman_core::backend::{Attempt, Released};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{LossReason, Result, Vote};
 use redis::Value;
@@ -93,7 +93,7 @@ impl QuorumRelease {
         let until = self.quorum.now().after(lease);
         let mut pause = FIRST_RETRY_PAUSE;
         while member.was_ever_admitted() && self.quorum.now() < until {
-            match within(&member.node, operation_limit(Some(lease)), self.send(index)).await {
+            match within(&member.node, self.attempt.spec.operation_timeout(), self.send(index)).await {
                 Err(error) if error.is_retryable() => tracing::debug!(%error, "a release failed on a node; retrying"),
                 _ => return,
             }

@@ -15,6 +15,7 @@ use crate::contention::PendingGrants;
 use crate::driver::{Attempted, Request, Session};
 use crate::registry::SessionDropGuard;
 use crate::session_handle::Command;
+use crate::session_handle::callers::note_answer;
 
 /// The minimum for `idle`: the time after which a session without holds is pinged or ended.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -73,6 +74,7 @@ impl State {
             answer = work => {
                 if answer.is_ok() {
                     self.last_reply_at = self.clock.now();
+                    note_answer(self.last_reply_at);
                 }
                 Step::Answered(answer)
             }
@@ -289,7 +291,8 @@ impl<S: Session> Task<S> {
         for (_, _, reply) in refused {
             let _ = reply.send(Ok(Attempted::Contended));
         }
-        let begin = |(id, request, _): &QueuedAttempt<S>| self.pending_grants.begin(*id, request, &state.clock);
+        let begin =
+            |(id, request, _): &QueuedAttempt<S>| self.pending_grants.begin(*id, request, &self.drop_guard.environment);
         let pending_grants: Vec<_> = batch.iter().map(begin).collect();
         let answers = match &requests[..] {
             [] => return None,

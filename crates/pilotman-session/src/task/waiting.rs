@@ -70,7 +70,7 @@ impl<S: Session> Task<S> {
         state.last_reply_at = state.clock.now();
         let answer = match answer {
             Ok(Some(granted)) => {
-                let pending_grant = self.pending_grants.begin(id, &request, &state.clock);
+                let pending_grant = self.pending_grants.begin(id, &request, &self.drop_guard.environment);
                 match state.run(self.session.complete_wait(&request, granted)).await {
                     Step::Answered(granted) => {
                         pending_grant.finish(granted.is_err(), self.session.is_usable());

@@ -6,7 +6,6 @@
 //! channels, and a subscription ends with its connection. An existing connection must not subscribe, but its run id is
 //! always known.
 
-use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{Error, Result};
 
 use super::Quorum;
@@ -22,7 +21,8 @@ impl Quorum {
         if member.is_distinct(live) {
             return Ok(());
         }
-        let found = Box::pin(within(&member.node, OPERATION_LIMIT, self.find_duplicate(index, live))).await;
+        let found =
+            Box::pin(within(&member.node, member.node.operation_timeout(), self.find_duplicate(index, live))).await;
         let Some(other) = found.map_err(|error| error.no_effect(true))? else {
             member.set_distinct(Some(live));
             return Ok(());

@@ -12,7 +12,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use redis::Value;
@@ -213,7 +212,7 @@ impl Quorum {
             let arguments = [&self.set, run_id, &longest, verb, nonce, expected, &offset, &margin];
             Ok((node.run(&MEMBERSHIP, slot, &[&key], &arguments).await?, sent))
         };
-        let (answer, sent) = within(node, OPERATION_LIMIT, work).await?;
+        let (answer, sent) = within(node, node.operation_timeout(), work).await?;
         let read = || {
             let Value::Array(parts) = &answer.value else { return None };
             let [status, quarantine, longest, seconds, micros, nonce, deviation, run_id] = &parts[..] else {
