@@ -107,6 +107,9 @@ impl<'a, S: Store> Contender<'a, S> {
             draft.record.remove_expired(draft.now);
             let look = if draft.record.admits(&self.id, attempt.spec.target.primitive) {
                 first_write.get_or_insert(draft.now);
+                if waits {
+                    lock.requests.environment().events.asking(attempt.id);
+                }
                 draft.record.remove(&self.id);
                 let token = draft.record.next_token(draft.store_time);
                 let hold = Entry { token, ..self.entry(draft) };

@@ -4,6 +4,7 @@
 //! what passes through, so that the engine behaves as it would with the defect. One build has them all.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use pilotman_core::backend::{
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Result, Target};
 
+use crate::STORE_SEEDS;
 use crate::history::Checker;
 use crate::world::{lock, ms};
 
@@ -58,11 +60,31 @@ pub enum Defect {
     ResignationBlocksSuccessors,
     /// A fence gate forgets the newest token.
     FenceForgets,
+    /// The writes of a store have no new nonce. This defect and the following ones are the switches of `build.rs`.
+    SameNonce,
+    /// A write whose outcome is unknown counts as applied, without a read.
+    FailedWriteCounts,
+    /// An error of the store counts as contention.
+    ErrorIsContention,
+    /// A takeover by the store's times has no margin.
+    NoClockMargin,
+    /// A takeover compares the store's time with a client's.
+    ClientClock,
+    /// An abandon writes only if the record shows the attempt.
+    AbandonOnlyReads,
+    /// The token of a local hand-off bypasses the lock's writes.
+    TokenNotWritten,
+    /// Tokens only count up, so they start again after a delete or a restore.
+    TokenIgnoresClock,
+    /// A waiter relies on its watch alone.
+    WatchWithoutTimer,
+    /// A dead waiter keeps its turn for ever.
+    ClaimNeverExpires,
 }
 
 impl Defect {
     /// All defects, each with the checker that must catch it.
-    pub const ALL: [(Self, Checker); 17] = [
+    pub const ALL: [(Self, Checker); 27] = [
         (Self::RenewalRecreatesHold, Checker::Overlap),
         (Self::DeadlineFromReply, Checker::Overlap),
         (Self::NoDriftMargin, Checker::Overlap),
@@ -80,7 +102,26 @@ impl Defect {
         (Self::JobSkipsOnOutage, Checker::Ticks),
         (Self::ResignationBlocksSuccessors, Checker::Leader),
         (Self::FenceForgets, Checker::Fence),
+        (Self::SameNonce, Checker::Overlap),
+        (Self::FailedWriteCounts, Checker::Overlap),
+        (Self::ErrorIsContention, Checker::Contention),
+        (Self::NoClockMargin, Checker::Overlap),
+        (Self::ClientClock, Checker::Overlap),
+        (Self::AbandonOnlyReads, Checker::Leftovers),
+        (Self::TokenNotWritten, Checker::Tokens),
+        (Self::TokenIgnoresClock, Checker::Tokens),
+        (Self::WatchWithoutTimer, Checker::Served),
+        (Self::ClaimNeverExpires, Checker::Served),
     ];
+
+    /// Returns the default seeds in which the defect has an effect.
+    pub fn seeds(self) -> Range<u64> {
+        if self.is_in_store_protocol() { STORE_SEEDS } else { 0..STORE_SEEDS.start }
+    }
+
+    pub(crate) fn is_in_store_protocol(self) -> bool {
+        self as usize >= Self::SameNonce as usize
+    }
 }
 
 /// Returns the backend and the clock for an engine with this defect.

@@ -1,4 +1,4 @@
-//! A seeded, deterministic simulator for the real engine, primitives, elections, jobs and session pool.
+//! A seeded, deterministic simulator for the real engine, primitives, elections, jobs, session pool and store protocol.
 //!
 //! Several processes use one simulated server, on one thread and on simulated time. The seed chooses the server, the
 //! workloads, the order of tasks, the drift of clocks, and the faults. The same seed gives the same [`history`], which
@@ -33,6 +33,7 @@ mod world;
 
 use std::cell::RefCell;
 use std::fmt;
+use std::ops::Range;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
@@ -42,7 +43,9 @@ use simulation::Simulation;
 use world::World;
 
 /// The tests run the seeds below this number.
-pub const DEFAULT_SEEDS: u64 = 1000;
+pub const DEFAULT_SEEDS: u64 = STORE_SEEDS.end;
+/// The default seeds that run the protocol of `pilotman-store`. So does every fourth thousand after them.
+const STORE_SEEDS: Range<u64> = 1000..1300;
 
 thread_local! {
     /// The last panic of this thread. The engine and Tokio catch panics, so only a hook sees them all.

@@ -12,7 +12,7 @@ const USAGE: &str = "\
 Usage: cargo xtask simulate [OPTIONS]
 
   --seed N        run this seed, and print its history
-  --seeds COUNT   run this many seeds (default: 1000)
+  --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
   --defect NAME   inject a deliberate defect";

@@ -1,5 +1,6 @@
 //! The network between the processes and the server. It loses, delays and repeats messages, and records each fault.
 
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use pilotman_core::{Error, Result};
 
 use crate::history::Fault;
 use crate::plan::{MESSAGE_FAULTS_END, Plan};
-use crate::world::{Timer, World, lock, ms};
+use crate::world::{Mailbox, Timer, World, lock, ms};
 
 /// The longest extra delay of a late or repeated message.
 const MAX_DELAY: Duration = ms(2000);
@@ -100,6 +101,41 @@ impl Link {
         Err(Error::unavailable("the server refused the connection").no_effect(true))
     }
 
+    /// Sends a request, for which the server runs `answer`, and returns the first reply. If the request or its reply is
+    /// lost, the call hangs or fails.
+    pub(crate) async fn call<T: fmt::Debug + Send + 'static>(
+        self: &Arc<Self>,
+        request: impl fmt::Debug + Clone + Send + 'static,
+        answer: impl Fn() -> T + Clone + Send + 'static,
+    ) -> Result<T> {
+        self.note(format_args!("sends {request:?}"));
+        self.check_accepted().await?;
+        let reply = Mailbox::new();
+        let on_loss = |link: &Link, reply: Arc<Mailbox<Result<T>>>| {
+            if link.world.chance(30) {
+                let error = Error::unavailable("the connection was reset");
+                link.deliver(link.world.up_to(ms(300)), move || reply.put(Err(error)));
+            }
+        };
+        let first = self.transit();
+        if first.is_none() {
+            on_loss(self, reply.clone());
+        }
+        for delay in first.into_iter().chain(self.repetition()) {
+            let (link, reply, request, answer) = (self.clone(), reply.clone(), request.clone(), answer.clone());
+            let arrive = move || {
+                let answer = answer();
+                link.note(format_args!("the server answers {request:?} with {answer:?}"));
+                match link.transit() {
+                    Some(delay) => link.deliver(delay, move || reply.put(Ok(answer))),
+                    None => on_loss(&link, reply),
+                }
+            };
+            self.world.after(delay, Timer::Outside(Box::new(arrive)));
+        }
+        reply.take().await
+    }
+
     /// Runs `action` in the process after `delay`, or when the process resumes.
     pub(crate) fn deliver(&self, delay: Duration, action: impl FnOnce() + Send + 'static) {
         self.world.after(delay, Timer::Message(self.process, Box::new(action)));
@@ -112,7 +148,7 @@ impl Link {
         }
     }
 
-    pub(crate) fn note(&self, note: std::fmt::Arguments<'_>) {
+    pub(crate) fn note(&self, note: fmt::Arguments<'_>) {
         self.world.note(Some(self.process), note);
     }
 }

@@ -62,7 +62,7 @@ impl Simulation {
     pub(crate) fn new(world: &Arc<World>, seed: u64, defect: Option<Defect>) -> Self {
         let plan = Arc::new(Plan::choose(world, seed));
         world.note(None, format_args!("{plan:?}"));
-        let service = services::choose(world, &plan);
+        let service = services::choose(world, &plan, seed, defect);
         let mut simulation = Self {
             world: world.clone(),
             network: Network::new(world, &plan),
@@ -168,8 +168,8 @@ impl Simulation {
         let clock = ProcessClock::drifting(world, index, self.plan.is_quiet);
         let backend = self.service.backend(self.network.link(index, clock.clone()));
         let (backend, clock) = match self.defect {
-            Some(defect) => defects::inject(defect, backend, clock),
-            None => (backend, clock),
+            Some(defect) if !defect.is_in_store_protocol() => defects::inject(defect, backend, clock),
+            _ => (backend, clock),
         };
         let random = Arc::new(SeededRandom::new(world.below(u64::MAX)));
         let program = Program {

@@ -16,6 +16,7 @@ use crate::plan::{Plan, WORK_END, Workload};
 use crate::world::{Timer, World, lock, ms};
 
 const PERMITS: u32 = 2;
+const SHORT_LEASE: Duration = ms(2000);
 /// The interval of a job. It covers the spread of the start times, even after a pause.
 const AT_LEAST: Duration = ms(6000);
 /// The longest hold. It outlasts a lease, and the time in which a loss must be reported.
@@ -172,7 +173,7 @@ impl Program {
         options.token = self.world.chance(70);
         options.retry_unreachable = self.world.chance(10);
         options.hold_at_most = self.world.chance(10).then_some(ms(1000));
-        options.lease = self.locks.capabilities().lease.filter(|_| self.world.chance(15)).map(|bounds| bounds.min);
+        options.lease = self.locks.capabilities().lease.filter(|_| self.world.chance(15)).map(|_| SHORT_LEASE);
         let locks = self.locks.with_options(options);
         if self.is_long_holder() {
             self.use_lock(&locks, workload).await;

@@ -20,7 +20,7 @@ use super::table::{Claim, Table};
 use crate::history::{Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::Plan;
-use crate::world::{Mailbox, Timer, World, lock, ms};
+use crate::world::{Mailbox, World, lock, ms};
 
 /// The default and longest lease.
 const LEASE: Duration = ms(3000);
@@ -193,41 +193,19 @@ impl fmt::Debug for LeaseBackend {
 }
 
 impl LeaseBackend {
-    /// Sends a request, and returns the first reply. If the request or its reply is lost, the call hangs or fails.
     async fn call<T: fmt::Debug + Send + 'static>(
         &self,
         request: impl fmt::Debug + Clone + Send + 'static,
         run: impl Fn(&mut Server) -> T + Clone + Send + 'static,
     ) -> Result<T> {
-        self.link.note(format_args!("sends {request:?}"));
-        self.link.check_accepted().await?;
-        let reply = Mailbox::new();
-        let on_loss = |link: &Link, reply: Arc<Mailbox<Result<T>>>| {
-            if link.world.chance(30) {
-                let error = Error::unavailable("the connection was reset");
-                link.deliver(link.world.up_to(ms(300)), move || reply.put(Err(error)));
-            }
+        let server = self.server.clone();
+        let answer = move || {
+            let mut server = lock(&server);
+            let now = server.world.now();
+            server.remove(|claim| claim.expires <= now);
+            run(&mut server)
         };
-        let first = self.link.transit();
-        if first.is_none() {
-            on_loss(&self.link, reply.clone());
-        }
-        for delay in first.into_iter().chain(self.link.repetition()) {
-            let (server, link, reply) = (self.server.clone(), self.link.clone(), reply.clone());
-            let (request, run) = (request.clone(), run.clone());
-            let arrive = move || {
-                let (mut server, now) = (lock(&server), link.world.now());
-                server.remove(|claim| claim.expires <= now);
-                let answer = run(&mut server);
-                link.note(format_args!("the server answers {request:?} with {answer:?}"));
-                match link.transit() {
-                    Some(delay) => link.deliver(delay, move || reply.put(Ok(answer))),
-                    None => on_loss(&link, reply),
-                }
-            };
-            self.link.world.after(delay, Timer::Outside(Box::new(arrive)));
-        }
-        reply.take().await
+        self.link.call(request, answer).await
     }
 
     /// Sends one request for several attempts, and returns one result for each.

@@ -3,12 +3,14 @@
 mod connection;
 mod leases;
 mod sessions;
+mod store;
 mod table;
 
 use std::sync::Arc;
 
 use pilotman_core::backend::Backend;
 
+use crate::Defect;
 use crate::history::Guarantees;
 use crate::network::Link;
 use crate::plan::Plan;
@@ -34,7 +36,10 @@ pub(crate) trait Service {
     fn disconnect(&self, process: usize, is_silent: bool);
 }
 
-pub(crate) fn choose(world: &Arc<World>, plan: &Plan) -> Box<dyn Service> {
+pub(crate) fn choose(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<Defect>) -> Box<dyn Service> {
+    if crate::STORE_SEEDS.start / 1000 == seed / 1000 % 4 {
+        return Box::new(store::StoreService::new(world, plan, defect));
+    }
     match world.chance(60) {
         true => Box::new(leases::LeaseService::new(world, plan)),
         false => Box::new(sessions::SessionService::new(world, plan)),

@@ -1,13 +1,13 @@
 //! The checkers catch each deliberate defect within the default seeds.
 
 use pilotman_simulator::history::Checker;
-use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run};
+use pilotman_simulator::{Defect, Run};
 
 use crate::seeds::assert_clean;
 
 /// Returns the default seeds with which `checker` catches `defect`.
 fn catches(defect: Defect, checker: Checker) -> impl Iterator<Item = u64> {
-    (0..DEFAULT_SEEDS).filter(move |seed| {
+    defect.seeds().filter(move |seed| {
         let report = Run { defect: Some(defect), ..Run::new(*seed) }.simulate();
         report.violations.iter().any(|violation| violation.checker == checker)
     })
@@ -30,11 +30,11 @@ fn each_defect_is_caught_by_its_checker() {
 #[test]
 #[ignore = "long: runs some thousand seeds"]
 fn one_seed_in_fifty_catches_each_defect() {
-    const WANTED: usize = DEFAULT_SEEDS as usize / 50;
     let is_rare = |&(defect, checker): &(Defect, Checker)| {
-        let seeds: Vec<_> = catches(defect, checker).take(WANTED).collect();
+        let wanted = defect.seeds().count() / 50;
+        let seeds: Vec<_> = catches(defect, checker).take(wanted).collect();
         println!("{checker:?} catches {defect:?} {} times up to seed {:?}", seeds.len(), seeds.last());
-        seeds.len() < WANTED
+        seeds.len() < wanted
     };
     let rare: Vec<_> = Defect::ALL.into_iter().filter(is_rare).collect();
     assert!(rare.is_empty(), "too few seeds catch {rare:?}");

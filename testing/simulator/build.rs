@@ -1,0 +1,57 @@
+//! Copies the source of `pilotman-store`, and puts a switch for each deliberate defect into the copy.
+//!
+//! The protocol's rules can't be broken from outside, and the published source should have no switches. With all
+//! switches off, the copy does what the crate does. If the text that a switch needs has changed, the build fails.
+
+use std::fmt::Write as _;
+use std::path::Path;
+use std::{env, fs, io};
+
+const SOURCE: &str = "../../crates/pilotman-store/src";
+
+/// A variant of `Defect`, the file and the expression that it changes, and what it computes instead.
+const SWITCHES: [(&str, &str, &str, &str); 10] = [
+    ("SameNonce", "requests", "self.environment().random.next()", "7"),
+    ("FailedWriteCounts", "lock", "failure = Some(error)", "return Ok(result)"),
+    (
+        "ErrorIsContention",
+        "acquire",
+        "Contender::new(self, attempt).look(None, false).await?",
+        "let Ok(look) = Contender::new(self, attempt).look(None, false).await else {
+            return Ok(Outcome::Contended { retry_after: None });
+        };
+        look",
+    ),
+    ("NoClockMargin", "record", "resolution + self.lease() / 10", "Duration::ZERO"),
+    ("ClientClock", "lock", "object.written.map(stamp)", "Some(requests.now().as_nanos() / 1000)"),
+    ("AbandonOnlyReads", "holds", "Decision::Write(())", "write_if(removed > 0, ())"),
+    ("TokenNotWritten", "holds", "minted.is_some()", "false"),
+    ("TokenIgnoresClock", "record", "self.token.saturating_add(1).max(now)", "self.token + 1"),
+    ("WatchWithoutTimer", "acquire", "until.since(now)", "Duration::from_secs(3600)"),
+    ("ClaimNeverExpires", "record", "claim.expires <= now", "false"),
+];
+
+fn main() -> io::Result<()> {
+    println!("cargo::rerun-if-changed={SOURCE}");
+    let out = Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).to_owned();
+    let mut root = String::new();
+    for line in fs::read_to_string(format!("{SOURCE}/lib.rs"))?.lines().filter(|line| !line.starts_with("#!")) {
+        if let Some(module) = line.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(';')) {
+            let path = out.join(format!("{module}.rs"));
+            fs::write(&path, with_switches(module, &fs::read_to_string(format!("{SOURCE}/{module}.rs"))?))?;
+            let _ = writeln!(root, "#[path = {path:?}]");
+        }
+        let _ = writeln!(root, "{line}");
+    }
+    fs::write(out.join("protocol.rs"), root)
+}
+
+fn with_switches(module: &str, source: &str) -> String {
+    let mut source = source.replace("crate::", "crate::services::store::protocol::");
+    for (defect, _, original, changed) in SWITCHES.into_iter().filter(|switch| switch.1 == module) {
+        assert_eq!(source.matches(original).count(), 1, "{module}.rs must contain `{original}` once, for {defect}");
+        let is_on = format!("crate::services::store::has_defect(crate::Defect::{defect})");
+        source = source.replace(original, &format!("(if {is_on} {{ {changed} }} else {{ {original} }})"));
+    }
+    source
+}

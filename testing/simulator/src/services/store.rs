@@ -1,0 +1,257 @@
+//! A store with conditional writes, under the protocol of `pilotman-store`. Its requests can be lost, late, repeated and
+//! reordered.
+//!
+//! The seed chooses between a store with watches and a clock of whole seconds, as on Kubernetes, and one that is polled
+//! and has an exact clock, as a table. A version is the text itself, as with an ETag that is a hash.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use pilotman_core::backend::Backend;
+use pilotman_core::{Error, Name, Result};
+use serde_json::Value;
+
+use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use super::Service;
+use crate::Defect;
+use crate::history::{Fault, Guarantees};
+use crate::network::Link;
+use crate::plan::Plan;
+use crate::world::{Mailbox, World, lock, ms};
+
+/// The source of `pilotman-store`, with the switches of `build.rs`.
+#[allow(dead_code, unreachable_pub, unused_imports, unused_parens, clippy::all, clippy::future_not_send)]
+mod protocol {
+    include!(concat!(env!("OUT_DIR"), "/protocol.rs"));
+}
+
+/// The default and longest lease.
+const LEASE: Duration = ms(3000);
+const LONGEST_POLL: Duration = ms(400);
+/// Tokens rise over lost data only if the store's clock has ticked, and no late message has an older time.
+const RESTORE_TIME: Duration = ms(3500);
+
+thread_local! {
+    static DEFECT: Cell<Option<Defect>> = const { Cell::new(None) };
+}
+
+fn has_defect(defect: Defect) -> bool {
+    DEFECT.get() == Some(defect)
+}
+
+type Version = Arc<str>;
+type Watcher = (String, Arc<Link>, Weak<Mailbox<Object<Version>>>);
+
+struct Server {
+    world: Arc<World>,
+    resolution: Duration,
+    objects: BTreeMap<String, Object<Version>>,
+    /// An earlier version of each key, in which the lock was free.
+    backup: BTreeMap<String, Object<Version>>,
+    /// The process and the time of each write, by nonce.
+    writes: BTreeMap<String, (usize, Duration)>,
+    watchers: Vec<Watcher>,
+    down_until: Duration,
+}
+
+impl Server {
+    fn time(&self) -> SystemTime {
+        let now = self.world.now();
+        UNIX_EPOCH + Duration::from_secs(1_800_000_000) + now
+            - Duration::from_nanos((now.as_nanos() % self.resolution.as_nanos()) as u64)
+    }
+
+    fn write(&mut self, key: &str, body: Version) {
+        let object = Object::new(body.to_string(), body, Some(self.time()));
+        if object.body.contains(r#""holds":[]}"#) && self.world.chance(30) {
+            self.backup.insert(key.to_owned(), object.clone());
+        }
+        for (_, link, changed) in self.watchers.extract_if(.., |(watched, ..)| watched == key) {
+            if let Some(changed) = changed.upgrade() {
+                let object = object.clone();
+                link.push(move || changed.put(object));
+            }
+        }
+        self.objects.insert(key.to_owned(), object);
+    }
+
+    fn put(&mut self, process: usize, key: &str, body: Version, expected: Option<&Version>) -> PutOutcome<Version> {
+        if self.objects.get(key).map(|object| &object.version) != expected {
+            return PutOutcome::Conflict;
+        }
+        let nonce = body.split(r#""nonce":""#).nth(1).and_then(|rest| rest.split('"').next());
+        self.writes.insert(nonce.expect("a record has a nonce").to_owned(), (process, self.world.now()));
+        self.write(key, body.clone());
+        PutOutcome::Written { version: body, time: Some(self.time()) }
+    }
+
+    fn records(&self) -> Vec<(String, Value)> {
+        let parse = |object: &Object<Version>| serde_json::from_str(&object.body).expect("a record is JSON");
+        self.objects.iter().map(|(key, object)| (key.clone(), parse(object))).collect()
+    }
+
+    /// Returns the process of a hold, and when its lease ends.
+    fn holder(&self, hold: &Value) -> (usize, Duration) {
+        let (process, renewed) = self.writes[hold["renewal"].as_str().expect("a hold has a renewal")];
+        (process, renewed + ms(hold["lease_ms"].as_u64().expect("a hold has a lease")))
+    }
+}
+
+fn holds(record: &Value) -> &[Value] {
+    record["holds"].as_array().expect("a record has holds")
+}
+
+pub(super) struct StoreService {
+    world: Arc<World>,
+    server: Arc<Mutex<Server>>,
+    watches: bool,
+    cleanup: Duration,
+}
+
+impl StoreService {
+    pub(super) fn new(world: &Arc<World>, plan: &Plan, defect: Option<Defect>) -> Self {
+        DEFECT.set(defect);
+        let watches = world.chance(50);
+        world.note(None, format_args!("store: watches = {watches}"));
+        let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
+        let (objects, backup, writes, watchers, down_until) = Default::default();
+        let server = Server { world: world.clone(), resolution, objects, backup, writes, watchers, down_until };
+        // A change can lose a few races.
+        Self { world: world.clone(), server: Arc::new(Mutex::new(server)), watches, cleanup: plan.cleanup() * 2 }
+    }
+}
+
+impl Service for StoreService {
+    fn guarantees(&self) -> Guarantees {
+        // A newcomer needs the margin to see that a lease is over. A dead waiter's claim can last 2 s longer.
+        let linger = LEASE + LEASE / 8 + lock(&self.server).resolution * 2 + ms(2000);
+        Guarantees {
+            lease: Some(LEASE),
+            loss_notice: LEASE / 3 + ms(20) + self.cleanup / 2,
+            linger,
+            cleanup: self.cleanup,
+            recovery: linger + self.cleanup + ms(3000),
+            reaction: ms(2),
+            may_run_out_of_sessions: false,
+            has_server_queue: false,
+        }
+    }
+
+    fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
+        let server = self.server.clone();
+        match self.watches {
+            true => Arc::new(StoreBackend::new(Client::<true> { server, link })),
+            false => Arc::new(StoreBackend::new(Client::<false> { server, link })),
+        }
+    }
+
+    fn holders(&self) -> Vec<(String, usize)> {
+        let (server, mut holders) = (lock(&self.server), Vec::new());
+        for (key, record) in server.records() {
+            let live = holds(&record).iter().map(|hold| server.holder(hold)).filter(|(_, end)| self.world.now() < *end);
+            holders.extend(live.map(|(process, _)| (key.clone(), process)));
+        }
+        holders
+    }
+
+    fn revoke(&self, process: usize) {
+        let mut server = lock(&self.server);
+        for (key, mut record) in server.records() {
+            let kept: Vec<_> = holds(&record).iter().filter(|hold| server.holder(hold).0 != process).cloned().collect();
+            if kept.len() < holds(&record).len() {
+                (record["holds"], record["nonce"]) = (kept.into(), self.world.new_id().to_string().into());
+                server.write(&key, record.to_string().into());
+                self.world.fault(Some(process), Fault::Revoked, Duration::ZERO);
+            }
+        }
+    }
+
+    /// Some restarts lose all keys, or bring back a backup.
+    fn restart(&self) {
+        let mut server = lock(&self.server);
+        if self.world.chance(70) {
+            server.objects = if self.world.chance(50) { server.backup.clone() } else { BTreeMap::new() };
+            server.down_until = self.world.now() + RESTORE_TIME;
+            self.world.fault(None, Fault::Unreachable, RESTORE_TIME);
+            self.world.fault(None, Fault::Revoked, Duration::ZERO);
+            self.world.fault(None, Fault::RecordsLost, Duration::ZERO);
+        }
+    }
+
+    fn disconnect(&self, _: usize, _: bool) {}
+}
+
+struct Client<const WATCHES: bool> {
+    server: Arc<Mutex<Server>>,
+    link: Arc<Link>,
+}
+
+impl<const WATCHES: bool> fmt::Debug for Client<WATCHES> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Client")
+    }
+}
+
+impl<const WATCHES: bool> Client<WATCHES> {
+    async fn call<T: fmt::Debug + Send + 'static>(
+        &self,
+        request: impl fmt::Debug + Clone + Send + 'static,
+        run: impl Fn(&mut Server) -> T + Clone + Send + 'static,
+    ) -> Result<T> {
+        let server = self.server.clone();
+        let answer = move || {
+            let mut server = lock(&server);
+            (server.world.now() >= server.down_until).then(|| run(&mut server))
+        };
+        self.link.call(request, answer).await?.ok_or_else(|| Error::unavailable("the store is being restored"))
+    }
+}
+
+impl<const WATCHES: bool> Store for Client<WATCHES> {
+    type Version = Version;
+    const KIND: &'static str = "store";
+    const CLOCK_RESOLUTION: Duration = if WATCHES { ms(1000) } else { Duration::from_micros(1) };
+    const POLL: Option<(Duration, Duration)> = if WATCHES { None } else { Some((ms(40), LONGEST_POLL)) };
+    const DEFAULT_LEASE: Duration = LEASE;
+
+    /// The workloads give different kinds of lock different names.
+    fn key(&self, name: &Name, _: Family) -> Result<String> {
+        Ok(name.as_str().to_owned())
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<Version>> {
+        let key = key.to_owned();
+        let request = ("get", key.clone());
+        self.call(request, move |server| Snapshot { object: server.objects.get(&key).cloned(), now: server.time() })
+            .await
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, Version>) -> Result<PutOutcome<Version>> {
+        let (key, body, expected) = (key.to_owned(), Version::from(put.body), put.expected.cloned());
+        let (request, process) = (("put", key.clone(), body.clone()), self.link.process);
+        self.call(request, move |server| server.put(process, &key, body.clone(), expected.as_ref())).await
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<Version>)>> {
+        Err(Error::unsupported("no workload lists locks"))
+    }
+
+    async fn changed(&self, key: &str, seen: &Version) -> Result<Option<Object<Version>>> {
+        let changed = Mailbox::new();
+        let (watcher, seen) = ((key.to_owned(), self.link.clone(), Arc::downgrade(&changed)), seen.clone());
+        let watch = move |server: &mut Server| match server.objects.get(&watcher.0) {
+            Some(object) if object.version == seen => {
+                server.watchers.push(watcher.clone());
+                None
+            }
+            current => Some(current.cloned()),
+        };
+        match self.call(("watch", key.to_owned()), watch).await? {
+            Some(current) => Ok(current),
+            None => Ok(Some(changed.take().await)),
+        }
+    }
+}
