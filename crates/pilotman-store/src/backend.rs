@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover,
-    Outcome, Prepared, RecordStore, Released, Renewal,
+    Attempt, AttemptId, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -197,6 +197,10 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(self.findings())
+    }
+
+    fn identity(&self, _: &str) -> Result<Identity> {
+        Ok(self.store().identity().map(Identity::of).unwrap_or_default())
     }
 
     fn records(&self) -> Option<&dyn RecordStore> {

@@ -155,7 +155,8 @@ impl Entry {
         holder.remaining = self.age(now).map(|age| self.lease().saturating_sub(age));
         if !self.is_foreign {
             holder.since = std::time::UNIX_EPOCH.checked_add(Duration::from_micros(self.since));
-            holder.token = Some(self.token);
+            (holder.token, holder.owner_id) = (Some(self.token), self.owner_id());
+            holder.set_process(&self.owner);
         }
         holder
     }

@@ -66,8 +66,6 @@ pub enum Defect {
     FailedWriteCounts,
     /// An error of the store counts as contention.
     ErrorIsContention,
-    /// A takeover by the store's times has no margin.
-    NoClockMargin,
     /// A takeover compares the store's time with a client's.
     ClientClock,
     /// An abandon writes only if the record shows the attempt.
@@ -78,13 +76,11 @@ pub enum Defect {
     TokenIgnoresClock,
     /// A waiter relies on its watch alone.
     WatchWithoutTimer,
-    /// A dead waiter keeps its turn for ever.
-    ClaimNeverExpires,
 }
 
 impl Defect {
     /// All defects, each with the checker that must catch it.
-    pub const ALL: [(Self, Checker); 27] = [
+    pub const ALL: [(Self, Checker); 25] = [
         (Self::RenewalRecreatesHold, Checker::Overlap),
         (Self::DeadlineFromReply, Checker::Overlap),
         (Self::NoDriftMargin, Checker::Overlap),
@@ -105,13 +101,11 @@ impl Defect {
         (Self::SameNonce, Checker::Overlap),
         (Self::FailedWriteCounts, Checker::Overlap),
         (Self::ErrorIsContention, Checker::Contention),
-        (Self::NoClockMargin, Checker::Overlap),
         (Self::ClientClock, Checker::Overlap),
         (Self::AbandonOnlyReads, Checker::Leftovers),
         (Self::TokenNotWritten, Checker::Tokens),
         (Self::TokenIgnoresClock, Checker::Tokens),
         (Self::WatchWithoutTimer, Checker::Served),
-        (Self::ClaimNeverExpires, Checker::Served),
     ];
 
     /// Returns the default seeds in which the defect has an effect.

@@ -101,11 +101,12 @@ impl Link {
         Err(Error::unavailable("the server refused the connection").no_effect(true))
     }
 
-    /// Sends a request, for which the server runs `answer`, and returns the first reply. If the request or its reply is
-    /// lost, the call hangs or fails.
+    /// Sends a request, for which the server runs `answer` after `work`, and returns the first reply. If the request or
+    /// its reply is lost, the call hangs or fails.
     pub(crate) async fn call<T: fmt::Debug + Send + 'static>(
         self: &Arc<Self>,
         request: impl fmt::Debug + Clone + Send + 'static,
+        work: Duration,
         answer: impl Fn() -> T + Clone + Send + 'static,
     ) -> Result<T> {
         self.note(format_args!("sends {request:?}"));
@@ -131,7 +132,7 @@ impl Link {
                     None => on_loss(&link, reply),
                 }
             };
-            self.world.after(delay, Timer::Outside(Box::new(arrive)));
+            self.world.after(delay + work, Timer::Outside(Box::new(arrive)));
         }
         reply.take().await
     }

@@ -78,6 +78,21 @@ async fn without_the_stores_stamps_only_a_wait_takes_over() {
 }
 
 #[tokio::test]
+async fn a_free_lock_is_kept_for_a_dead_waiter_only_briefly() {
+    let store = Memory::default();
+    let guard = store.locks().mutex("x").acquire().await.unwrap();
+    let claim =
+        r#"{"next":{"id":"a","mode":"mutex","owner":"dead","lease_ms":30000,"renewal":"1","since":1,"token":0},"#;
+    let body = store.server().objects["mutex/x"].body.replacen('{', claim, 1);
+    store.server().write("mutex/x", &body, None);
+    guard.release().await.unwrap();
+    for (seconds, is_free) in [(1, false), (4, true)] {
+        store.server().time = Duration::from_secs(seconds);
+        assert_eq!(store.locks().mutex("x").try_acquire().await.unwrap().is_some(), is_free, "after {seconds} s");
+    }
+}
+
+#[tokio::test]
 async fn a_key_that_is_not_a_lock_is_left_alone() {
     let store = Memory::default();
     store.server().write("mutex/x", "invoice,total", None);

@@ -205,7 +205,7 @@ impl LeaseBackend {
             server.remove(|claim| claim.expires <= now);
             run(&mut server)
         };
-        self.link.call(request, answer).await
+        self.link.call(request, Duration::ZERO, answer).await
     }
 
     /// Sends one request for several attempts, and returns one result for each.

@@ -108,6 +108,7 @@ pub(super) struct StoreService {
     world: Arc<World>,
     server: Arc<Mutex<Server>>,
     watches: bool,
+    commit: Duration,
     cleanup: Duration,
 }
 
@@ -119,8 +120,10 @@ impl StoreService {
         let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
         let (objects, backup, writes, watchers, down_until) = Default::default();
         let server = Server { world: world.clone(), resolution, objects, backup, writes, watchers, down_until };
+        let commit = if plan.is_quiet { Duration::ZERO } else { world.pick(&[Duration::ZERO, ms(120), ms(120)]) };
         // A change can lose a few races.
-        Self { world: world.clone(), server: Arc::new(Mutex::new(server)), watches, cleanup: plan.cleanup() * 2 }
+        let cleanup = plan.cleanup() * 2 + commit * 8;
+        Self { world: world.clone(), server: Arc::new(Mutex::new(server)), watches, commit, cleanup }
     }
 }
 
@@ -141,10 +144,10 @@ impl Service for StoreService {
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
-        let server = self.server.clone();
+        let (server, commit) = (self.server.clone(), self.commit);
         match self.watches {
-            true => Arc::new(StoreBackend::new(Client::<true> { server, link })),
-            false => Arc::new(StoreBackend::new(Client::<false> { server, link })),
+            true => Arc::new(StoreBackend::new(Client::<true> { server, link, commit })),
+            false => Arc::new(StoreBackend::new(Client::<false> { server, link, commit })),
         }
     }
 
@@ -187,6 +190,8 @@ impl Service for StoreService {
 struct Client<const WATCHES: bool> {
     server: Arc<Mutex<Server>>,
     link: Arc<Link>,
+    /// The longest time that the server needs for a write. Reads overtake it.
+    commit: Duration,
 }
 
 impl<const WATCHES: bool> fmt::Debug for Client<WATCHES> {
@@ -199,6 +204,7 @@ impl<const WATCHES: bool> Client<WATCHES> {
     async fn call<T: fmt::Debug + Send + 'static>(
         &self,
         request: impl fmt::Debug + Clone + Send + 'static,
+        work: Duration,
         run: impl Fn(&mut Server) -> T + Clone + Send + 'static,
     ) -> Result<T> {
         let server = self.server.clone();
@@ -206,7 +212,7 @@ impl<const WATCHES: bool> Client<WATCHES> {
             let mut server = lock(&server);
             (server.world.now() >= server.down_until).then(|| run(&mut server))
         };
-        self.link.call(request, answer).await?.ok_or_else(|| Error::unavailable("the store is being restored"))
+        self.link.call(request, work, answer).await?.ok_or_else(|| Error::unavailable("the store is being restored"))
     }
 }
 
@@ -225,14 +231,20 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
     async fn get(&self, key: &str) -> Result<Snapshot<Version>> {
         let key = key.to_owned();
         let request = ("get", key.clone());
-        self.call(request, move |server| Snapshot { object: server.objects.get(&key).cloned(), now: server.time() })
-            .await
+        self.call(request, Duration::ZERO, move |server| Snapshot {
+            object: server.objects.get(&key).cloned(),
+            now: server.time(),
+        })
+        .await
     }
 
     async fn put(&self, key: &str, put: Put<'_, Version>) -> Result<PutOutcome<Version>> {
         let (key, body, expected) = (key.to_owned(), Version::from(put.body), put.expected.cloned());
         let (request, process) = (("put", key.clone(), body.clone()), self.link.process);
-        self.call(request, move |server| server.put(process, &key, body.clone(), expected.as_ref())).await
+        self.call(request, self.link.world.up_to(self.commit), move |server| {
+            server.put(process, &key, body.clone(), expected.as_ref())
+        })
+        .await
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<Version>)>> {
@@ -249,7 +261,7 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
             }
             current => Some(current.cloned()),
         };
-        match self.call(("watch", key.to_owned()), watch).await? {
+        match self.call(("watch", key.to_owned()), Duration::ZERO, watch).await? {
             Some(current) => Ok(current),
             None => Ok(Some(changed.take().await)),
         }
