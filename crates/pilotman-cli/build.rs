@@ -1,4 +1,4 @@
-//! Sets linker flags that speed up startup on Linux with glibc. This crate's README describes the trade-off.
+//! Speeds up startup on Linux with glibc.
 
 use std::env;
 use std::path::Path;
@@ -18,9 +18,6 @@ fn main() {
     if is_customized || target != variable("HOST") || !target.ends_with("-linux-gnu") {
         return;
     }
-    // A position-independent executable must relocate the static data of every backend at startup. That causes a third
-    // of the page faults in a short run.
-    println!("cargo::rustc-link-arg-bins=-no-pie");
     // Linking the stack unwinder statically saves loading libgcc_s. `-static-libgcc` has no effect, because rustc links
     // libgcc_s explicitly.
     let found = Command::new("cc").arg("-print-file-name=libgcc_eh.a").output();

@@ -277,3 +277,12 @@ fn unrelated_files_next_to_physical_lock_keep_their_mode() {
     scratch.write("api.token", "00000000000000000007\n");
     assert_eq!((run("--token"), mode("api.token") & 0o1000), (0, 0o1000));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn command_is_position_independent() {
+    const ET_DYN: u16 = 3;
+    let mut header = [0; 18];
+    std::io::Read::read_exact(&mut std::fs::File::open(env!("CARGO_BIN_EXE_pilotman")).unwrap(), &mut header).unwrap();
+    assert_eq!(u16::from_ne_bytes([header[16], header[17]]), ET_DYN, "the addresses of its code are not randomized");
+}
