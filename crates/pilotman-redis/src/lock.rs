@@ -266,10 +266,10 @@ impl RedisLock {
         let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
         let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &initial_lease, &permits];
         // Omit unused arguments to save server time. The script can tell the modes apart, because the entry is empty
-        // for `Once` and absent for `First`.
+        // for an attempt that won't be followed by a wait, and absent for the first request of a wait.
         let arguments = match (self.kind, mode) {
-            (Kind::Mutex, AcquireMode::First) => &arguments[..4],
-            (Kind::Mutex, AcquireMode::Once) => &arguments[..5],
+            (Kind::Mutex, AcquireMode::Once) if !attempt.spec.options.will_wait => &arguments[..5],
+            (Kind::Mutex, AcquireMode::Once | AcquireMode::First) => &arguments[..4],
             (Kind::Mutex, AcquireMode::Queued(_)) => &arguments[..6],
             (Kind::Shared { .. }, _) => &arguments[..],
         };

@@ -139,7 +139,7 @@ impl Request {
         .into_iter()
         .chain(queue_arguments.iter().map(String::as_str))
         // The marker of an attempt that doesn't wait; see `scripts/quorum/acquire.lua`.
-        .chain(is_single.then_some(""))
+        .chain((*is_single && !attempt.spec.options.will_wait).then_some(""))
         .collect();
         if is_stopped.load(Ordering::Acquire) {
             return Err(Error::unavailable("the attempt ended before the node was ready").no_effect(true));
