@@ -9,6 +9,7 @@ use pilotman::parse_duration;
 
 use crate::exit;
 use crate::labels::LabelOptions;
+use crate::on_lost::OnLost;
 
 mod help;
 mod pair;
@@ -33,9 +34,7 @@ impl Cli {
     /// Parses a command line. Its first word is the program.
     pub(crate) fn read(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
-        #[cfg_attr(not(unix), expect(unused_mut, reason = "run is for Unix only"))]
         let mut cli = Self::parse_words(line.clone())?;
-        #[cfg(unix)]
         if let Command::Run(run) = &mut cli.command {
             run.find_command(&line).map_err(|message| {
                 let mut command = Self::command();
@@ -71,7 +70,6 @@ impl Cli {
 #[command(defer = true)]
 pub(crate) enum Command {
     /// Run COMMAND while holding the lock NAME
-    #[cfg(unix)]
     Run(Box<Run>),
     /// Run COMMAND while leading the election NAME
     ///
@@ -88,7 +86,6 @@ pub(crate) enum Command {
     /// Print the physical name of a lock: its file, key or row
     Name(Physical),
     /// Wait until a lock is free
-    #[cfg(unix)]
     Wait(Wait),
     /// Break a held lock
     Release(Release),
@@ -166,12 +163,10 @@ pub(crate) struct WaitOptions {
 }
 
 /// Parses one name of a comma-separated list. Trims the name, so that `a, b` means `a,b`.
-#[cfg(unix)]
 fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
     Ok(name.trim().to_owned())
 }
 
-#[cfg(unix)]
 #[derive(Debug, Args)]
 #[command(
     after_help = exit::table(),
@@ -234,7 +229,7 @@ pub(crate) struct Run {
 
     /// What to do to COMMAND when the lock is lost: `kill` (TERM, then KILL), `signal:SIG`, or `ignore`
     #[arg(long, value_name = "ACTION", default_value = "kill", help_heading = "While COMMAND runs")]
-    pub(crate) on_lost: crate::run::loss::OnLost,
+    pub(crate) on_lost: OnLost,
 
     /// Signal COMMAND this long before the hold ends [default: a sixth of the lease; without a lease, at most 5s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "While COMMAND runs")]
@@ -259,7 +254,6 @@ pub(crate) struct Run {
     pub(crate) label_options: LabelOptions,
 }
 
-#[cfg(unix)]
 impl Run {
     /// With `--all` there is no NAME, so clap has stored the command's first word in `name`. This moves that word to
     /// `command`. With `--all`, the command must also follow `--`, or clap would mistake its options for pilotman's.
@@ -319,7 +313,6 @@ pub(crate) struct Elect {
     pub(crate) command: Vec<OsString>,
 }
 
-#[cfg(unix)]
 impl Elect {
     /// Returns the equivalent `run` options. Background processes that outlive the command don't inherit the lock.
     pub(crate) fn as_run(&self) -> Run {
@@ -334,7 +327,7 @@ impl Elect {
             skip_if_held: false,
             at_least: None,
             retry_failed: false,
-            on_lost: crate::run::loss::OnLost::Kill,
+            on_lost: OnLost::Kill,
             grace: self.grace,
             token: true,
             close: true,
@@ -416,7 +409,6 @@ pub(crate) struct Physical {
     pub(crate) kind: Kind,
 }
 
-#[cfg(unix)]
 #[derive(Debug, Args)]
 pub(crate) struct Wait {
     /// The name of the lock
@@ -516,7 +508,6 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    #[cfg(unix)]
     fn run(line: &[&str]) -> Result<Run, clap::Error> {
         let line = ["pilotman", "run"].iter().chain(line);
         match Cli::read(line)?.command {
@@ -525,7 +516,6 @@ mod tests {
         }
     }
 
-    #[cfg(unix)]
     #[test]
     fn arguments_after_dashes_belong_to_job() {
         let run = run(&["-w", "2m", "x", "--", "prog", "-n", "--", "--json", ""]).unwrap();
@@ -534,7 +524,6 @@ mod tests {
         assert!(!run.wait_options.no_wait && !run.verbosity.json);
     }
 
-    #[cfg(unix)]
     #[test]
     fn flags_that_contradict_each_other_are_refused() {
         for line in [
@@ -564,7 +553,6 @@ mod tests {
         assert!(run(&["x", "--"]).is_err() && run(&["x"]).is_err(), "a command is needed");
     }
 
-    #[cfg(unix)]
     #[test]
     fn dashes_are_optional_after_a_name() {
         for line in [&["-n", "x", "prog", "-n", "--", "-v"][..], &["x", "-n", "prog", "-n", "--", "-v"]] {

@@ -94,15 +94,7 @@ impl Backend {
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
-        self.connect_with_retry_option(false)
-    }
-
-    /// Connects. With `retry_unreachable`, a waiter keeps waiting while the backend is unreachable.
-    pub(crate) fn connect_with_retry_option(&self, retry_unreachable: bool) -> Result<Connection, Failure> {
-        let locks = self.open()?;
-        let mut options = locks.default_options();
-        options.retry_unreachable = retry_unreachable;
-        Ok(Connection::from(pilotman::blocking::Locks::from(locks.with_options(options))))
+        self.open().map(|locks| Connection::from(pilotman::blocking::Locks::from(locks)))
     }
 
     /// Creates the locks, without any traffic.

@@ -7,24 +7,26 @@ use crate::backend::Backend;
 use crate::events::{printable, say};
 use crate::exit::{Ending, Failure};
 use crate::output::try_print;
+use crate::platform;
 
 /// Runs the command, or observes the leader.
 pub(crate) fn elect(args: Elect, backend: Option<String>) -> Ending {
     if args.observe {
         return observe(&args, backend).unwrap_or_else(crate::report);
     }
-    #[cfg(unix)]
-    return crate::run::run_elected(args, backend);
-    #[cfg(not(unix))]
-    crate::report(Failure::new(
-        crate::exit::Code::Misconfigured,
-        "running a command under a lock is not supported on this system",
-    ))
+    crate::run::run_elected(args, backend)
 }
 
 /// Prints each leader change, until standard output is closed or a signal arrives.
 fn observe(args: &Elect, backend: Option<String>) -> Result<Ending, Failure> {
     let locks = Backend::choose_and_warn(backend)?.connect()?;
+    // The leader may never change again, and then no failed write would show that the reader has gone.
+    let exit_when_unread = || {
+        if platform::wait_until_output_is_unread() {
+            platform::exit(Ending::Success);
+        }
+    };
+    std::thread::Builder::new().name("pilotman-output".into()).spawn(exit_when_unread).map_err(Failure::no_thread)?;
     let mut observer = locks.election(&args.name).observe();
     loop {
         let leader = match observer.next() {

@@ -12,12 +12,9 @@ use crate::duration::format_duration;
 use crate::exit::{Ending, Failure};
 use crate::holder::owner;
 
-#[cfg(unix)]
 mod reporter;
-#[cfg(unix)]
 mod sink;
 
-#[cfg(unix)]
 pub(crate) use reporter::Reporter;
 
 /// An event to report.
@@ -45,6 +42,8 @@ pub(crate) enum Event<'a> {
     Skipped(&'a LastRun),
     /// `pilotman wait` found the lock free.
     Free { waited: Duration },
+    /// The command has ended, and `elect --restart` campaigns again after `pause`.
+    Restarting { ending: Ending, pause: Duration },
     /// Something may not work as the user expects, but `pilotman` continues.
     Warning(&'a str),
     /// Something failed.
@@ -79,14 +78,12 @@ impl Event<'_> {
             Self::Free { waited } => ("free", json!({ "waited_ms": millis(*waited) })),
             Self::Warning(message) => ("warning", json!({ "message": message })),
             Self::Failed(failure) => ("error", json!({ "code": failure.code as u8, "message": failure.message })),
-            Self::Exit(ending) => {
-                let source = if ending.is_from_child() { "child" } else { "pilotman" };
-                let mut exit = json!({ "source": source, "code": ending.status() });
-                if let Ending::ChildSignal(signal) | Ending::Signal(signal) = ending {
-                    exit["signal"] = json!(signal);
-                }
-                ("exit", exit)
+            Self::Restarting { ending, pause } => {
+                let mut details = ending_json(*ending);
+                details["pause_ms"] = json!(millis(*pause));
+                ("restarting", details)
             }
+            Self::Exit(ending) => ("exit", ending_json(*ending)),
         };
         let mut object = json!({ "event": event, "name": name });
         if let (Value::Object(fields), Value::Object(details)) = (&mut object, details) {
@@ -94,6 +91,15 @@ impl Event<'_> {
         }
         object
     }
+}
+
+fn ending_json(ending: Ending) -> Value {
+    let source = if ending.is_from_child() { "child" } else { "pilotman" };
+    let mut details = json!({ "source": source, "code": ending.status() });
+    if let Ending::ChildSignal(signal) | Ending::Signal(signal) = ending {
+        details["signal"] = json!(signal);
+    }
+    details
 }
 
 /// Returns milliseconds with three decimals.

@@ -64,7 +64,6 @@ pub(crate) struct Failure {
     pub(crate) code: Code,
     pub(crate) message: String,
     /// The library's error, if the failure is one.
-    #[cfg_attr(not(unix), expect(dead_code))]
     pub(crate) cause: Option<Error>,
 }
 
@@ -107,8 +106,8 @@ impl From<Error> for Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Success,
-    /// The job's command (the child) exited with this status.
-    Child(u8),
+    /// The job's command (the child) exited with this status. On Windows it has 32 bits.
+    Child(u32),
     /// This signal ended the child.
     ChildSignal(i32),
     /// `pilotman` chose this status.
@@ -118,12 +117,13 @@ pub(crate) enum Ending {
 }
 
 impl Ending {
-    pub(crate) const fn status(self) -> u8 {
+    pub(crate) const fn status(self) -> u32 {
         match self {
             Self::Success => 0,
-            Self::Child(status) | Self::Own(status) => status,
+            Self::Child(status) => status,
+            Self::Own(status) => status as u32,
             // Signals are numbered 1..=64.
-            Self::ChildSignal(signal) | Self::Signal(signal) => (128 + signal) as u8,
+            Self::ChildSignal(signal) | Self::Signal(signal) => (128 + signal) as u32,
         }
     }
 

@@ -101,7 +101,7 @@ fn guardian(pid: u32) -> Option<Guardian> {
     }
     let look_up = || {
         let pid = pid.try_into().ok()?;
-        Some(Guardian { wrapper: crate::run::wrapper::wrapper_of_guardian(pid)?.to_string(), job: job_of(pid) })
+        Some(Guardian { wrapper: crate::platform::wrapper_of_guardian(pid)?.to_string(), job: job_of(pid) })
     };
     KNOWN.with_borrow_mut(|known| {
         if known.0.elapsed() > Duration::from_secs(1) {

@@ -1,9 +1,5 @@
 //! The `pilotman` command. See the README for its manual.
 
-#![cfg_attr(not(unix), allow(dead_code, reason = "most code serves run and wait, which need Unix"))]
-
-use std::process::ExitCode;
-
 use clap::error::ErrorKind;
 
 mod args;
@@ -20,29 +16,27 @@ mod kind;
 mod labels;
 mod layout;
 mod list;
+mod on_lost;
 mod output;
 mod pages;
 mod panics;
 mod physical;
+mod platform;
 mod prune;
 mod records;
 mod release;
+mod run;
 mod status;
 mod table;
 mod top;
-
-#[cfg(unix)]
-mod run;
-#[cfg(unix)]
 mod wait;
 
 use args::{Cli, Command};
 use exit::{Code, Ending, Failure};
 
-fn main() -> ExitCode {
+fn main() {
     panics::silence();
-    #[cfg(unix)]
-    run::signals::exit_on_signal_as_pid_1();
+    platform::init();
     let ending = panics::catch(|| match Cli::read(std::env::args_os()) {
         Ok(cli) => dispatch(cli),
         Err(error) => {
@@ -55,10 +49,7 @@ fn main() -> ExitCode {
         }
     });
     let ending = ending.unwrap_or_else(report);
-    #[cfg(unix)]
-    run::exit_process(ending);
-    #[cfg(not(unix))]
-    ExitCode::from(ending.status())
+    platform::exit(ending)
 }
 
 fn report(failure: Failure) -> Ending {
@@ -69,9 +60,7 @@ fn report(failure: Failure) -> Ending {
 fn dispatch(cli: Cli) -> Ending {
     let backend = cli.backend;
     let result = match cli.command {
-        #[cfg(unix)]
         Command::Run(args) => return run::run(*args, backend),
-        #[cfg(unix)]
         Command::Wait(args) => return wait::wait(args, backend),
         Command::Elect(args) => return elect::elect(*args, backend),
         Command::Status(args) => status::status(&args, backend),

@@ -1,6 +1,7 @@
 //! Writes events to standard error (as text or JSON) and to the status descriptor (`--status-fd`), without blocking on
 //! a slow reader.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
@@ -27,8 +28,10 @@ pub(crate) struct Reporter {
     on_terminal: bool,
     skip_if_held: bool,
     stderr_sink: Sink,
-    /// The status descriptor (`--status-fd`), if the user gave one and its reader is still there.
+    /// The status descriptor (`--status-fd`), if the user gave one.
     status: Option<Sink>,
+    /// Whether the user was told that the reader of that descriptor is gone.
+    is_status_closed: Cell<bool>,
 }
 
 impl Reporter {
@@ -37,7 +40,15 @@ impl Reporter {
         let status = status.map(|status| Sink::new(status, name.clone(), dropped_events_notice));
         let notice = if verbosity.json { dropped_events_notice } else { dropped_messages_notice };
         let stderr_sink = Sink::new(stderr(), name.clone(), notice);
-        Self { name, verbosity, on_terminal: stderr().is_terminal(), skip_if_held: false, stderr_sink, status }
+        Self {
+            name,
+            verbosity,
+            on_terminal: stderr().is_terminal(),
+            skip_if_held: false,
+            stderr_sink,
+            status,
+            is_status_closed: Cell::new(false),
+        }
     }
 
     /// Sets whether a lock held by others is reported as "skipped" rather than "could not acquire". The JSON event
@@ -52,23 +63,23 @@ impl Reporter {
     }
 
     /// Prints a message if `-v` is given.
-    pub(crate) fn explain(&mut self, message: impl FnOnce() -> String) {
+    pub(crate) fn explain(&self, message: impl FnOnce() -> String) {
         if self.verbosity.verbose {
             self.say(&message());
         }
     }
 
-    pub(crate) fn warn(&mut self, message: &str) {
+    pub(crate) fn warn(&self, message: &str) {
         self.report(&Event::Warning(message));
     }
 
-    pub(crate) fn report(&mut self, event: &Event<'_>) {
+    pub(crate) fn report(&self, event: &Event<'_>) {
         if self.verbosity.json || self.status.is_some() {
             let line = format!("{}\n", event.json(&self.name));
-            if let Some(status) = &mut self.status {
+            if let Some(status) = &self.status {
                 status.send(line.clone());
             }
-            self.drop_status_sink_if_closed();
+            self.warn_if_status_is_closed();
             if self.verbosity.json {
                 self.stderr_sink.send(line);
             }
@@ -86,7 +97,7 @@ impl Reporter {
     }
 
     /// Reports how the process ends, and waits for the last lines. Drops them if the reader stalls.
-    pub(crate) fn finish(mut self, result: Result<Ending, Failure>) -> Ending {
+    pub(crate) fn finish(self, result: Result<Ending, Failure>) -> Ending {
         let ending = result.unwrap_or_else(|failure| {
             self.report(&Event::Failed(&failure));
             failure.code.into()
@@ -98,7 +109,7 @@ impl Reporter {
         }
         // No event may follow `exit`.
         if !self.verbosity.json {
-            self.drop_status_sink_if_closed();
+            self.warn_if_status_is_closed();
         }
         self.flush(FINISH_TIMEOUT.saturating_sub(start.elapsed()));
         ending
@@ -112,14 +123,13 @@ impl Reporter {
     }
 
     /// Warns once if the reader of the status descriptor is gone. The job continues.
-    fn drop_status_sink_if_closed(&mut self) {
-        if self.status.as_ref().is_some_and(Sink::is_closed) {
-            self.status = None;
+    fn warn_if_status_is_closed(&self) {
+        if self.status.as_ref().is_some_and(Sink::is_closed) && !self.is_status_closed.replace(true) {
             self.warn("can't write to the status descriptor any more");
         }
     }
 
-    fn say(&mut self, message: &str) {
+    fn say(&self, message: &str) {
         self.stderr_sink.send(format!("pilotman: {message}\n"));
     }
 
@@ -164,6 +174,14 @@ impl Reporter {
             }
             Event::Skipped(last) if !quiet => Some(format!("skipped '{name}': {}", printable(&last.to_string()))),
             Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", format_duration(*waited))),
+            Event::Restarting { ending, pause } if !quiet => {
+                let how = match ending {
+                    Ending::ChildSignal(signal) => format!("was terminated by signal {signal}"),
+                    Ending::Child(status) => format!("exited with status {status}"),
+                    _ => "lost its lock".into(),
+                };
+                Some(format!("the command {how}; campaigning again in {}", format_duration(*pause)))
+            }
             Event::Warning(message) if !quiet => Some(format!("warning: {message}")),
             Event::Failed(failure) => Some(failure.message.clone()),
             Event::Exit(ending) if verbose => match ending {

@@ -3,12 +3,14 @@
 //! A write blocks if a pipe is full or a terminal is stopped. `O_NONBLOCK` would prevent that, but would affect every
 //! process that shares the descriptor. So the caller only queues lines, and a dedicated thread writes them.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use crate::platform::Output;
 
 /// The maximum number of bytes buffered for a slow reader.
 const CAPACITY: usize = 64 * 1024;
@@ -20,18 +22,14 @@ pub(crate) type DropNotice = fn(name: &str, dropped: u64) -> String;
 #[derive(Debug)]
 pub(crate) struct Sink {
     queue: Arc<Queue>,
-    /// Whether the thread is running. `None` before the first line. Without a thread, lines are written directly.
-    has_thread: Option<bool>,
+    /// Whether the thread is running. Unset before the first line. Without a thread, lines are written directly.
+    has_thread: OnceCell<bool>,
 }
-
-/// A descriptor that the sink writes to. The sink doesn't duplicate it, so it still works at the limit on open files.
-pub(crate) trait Target: AsFd + std::fmt::Debug + Send + Sync + 'static {}
-
-impl<T: AsFd + std::fmt::Debug + Send + Sync + 'static> Target for T {}
 
 #[derive(Debug)]
 struct Queue {
-    target: Box<dyn Target>,
+    /// Not a duplicate, so that the sink still works at the limit on open files.
+    target: Box<dyn Output>,
     state: Mutex<State>,
     changed: Condvar,
     /// The lock's name, for the line that reports dropped lines.
@@ -51,15 +49,15 @@ struct State {
 }
 
 impl Sink {
-    pub(crate) fn new(target: impl Target, name: String, notice: DropNotice) -> Self {
+    pub(crate) fn new(target: impl Output, name: String, notice: DropNotice) -> Self {
         let queue = Queue { target: Box::new(target), state: Mutex::default(), changed: Condvar::new(), name, notice };
-        Self { queue: Arc::new(queue), has_thread: None }
+        Self { queue: Arc::new(queue), has_thread: OnceCell::new() }
     }
 
     /// Queues `line`, which ends with a line feed. Drops the whole line if the buffer is full.
-    pub(crate) fn send(&mut self, line: String) {
-        if !*self.has_thread.get_or_insert_with(|| self.queue.start_writer()) {
-            return write_if_ready(self.queue.target.as_fd(), &line);
+    pub(crate) fn send(&self, line: String) {
+        if !*self.has_thread.get_or_init(|| self.queue.start_writer()) {
+            return write_if_ready(&*self.queue.target, &line);
         }
         let mut state = self.queue.lock();
         if state.closed {
@@ -116,7 +114,7 @@ impl Queue {
     fn write_lines(&self) {
         loop {
             let line = self.next();
-            if write_whole(self.target.as_fd(), line.as_bytes()).is_err() {
+            if write_whole(&*self.target, line.as_bytes()).is_err() {
                 return self.close();
             }
             let mut state = self.lock();
@@ -143,24 +141,20 @@ impl Queue {
 }
 
 /// Writes as much of a line as can be written without blocking.
-fn write_if_ready(target: BorrowedFd<'_>, line: &str) {
-    use rustix::event::{PollFd, PollFlags, Timespec, poll};
-
+fn write_if_ready(target: &dyn Output, line: &str) {
     /// A writable pipe accepts this many bytes at once.
     const PIPE_CHUNK_BYTES: usize = 4096;
-    let zero_timeout = Timespec { tv_sec: 0, tv_nsec: 0 };
     for piece in line.as_bytes().chunks(PIPE_CHUNK_BYTES) {
-        let ready = poll(&mut [PollFd::new(&target, PollFlags::OUT)], Some(&zero_timeout));
         // A stalled reader misses the rest.
-        if !matches!(ready, Ok(1..)) || rustix::io::write(target, piece) != Ok(piece.len()) {
+        if !target.is_ready() || target.write(piece).ok() != Some(piece.len()) {
             return;
         }
     }
 }
 
-fn write_whole(target: BorrowedFd<'_>, mut line: &[u8]) -> std::io::Result<()> {
+fn write_whole(target: &dyn Output, mut line: &[u8]) -> std::io::Result<()> {
     while !line.is_empty() {
-        match rustix::io::write(target, line).map_err(std::io::Error::from) {
+        match target.write(line) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(written) => line = &line[written..],
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -186,7 +180,7 @@ mod tests {
 
     #[test]
     fn full_buffer_drops_whole_lines_and_counts_them() {
-        let (mut reader, mut sink) = pipe();
+        let (mut reader, sink) = pipe();
         let line = "y".repeat(999) + "\n";
         for _ in 0..1_000 {
             sink.send(line.clone());
@@ -203,7 +197,7 @@ mod tests {
 
     #[test]
     fn sink_closes_when_reader_is_gone() {
-        let (reader, mut sink) = pipe();
+        let (reader, sink) = pipe();
         drop(reader);
         sink.send("x\n".into());
         assert!(sink.flush(Duration::from_secs(30)) && sink.is_closed());

@@ -1,355 +1,233 @@
-//! Acquires the lock. With a local backend, the first attempt usually runs on the main thread. All other attempts run
-//! on a worker thread, so that signals and the timeout still work if a server hangs.
+//! The first phase: one attempt, which shows whether the backend answers and the lock is held, and then the wait.
 
-use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::io;
+use std::time::Duration;
 
-use nix::sys::signal::Signal;
-use pilotman::backend::Inspection;
-use pilotman::blocking::{CancelToken, Locks};
+use pilotman::backend::{Inspection, SHORT_OUTAGE};
+use pilotman::clock::Time;
+use pilotman::{Error, ErrorKind};
 
-use super::campaign::Campaign;
-use super::clock::Moment;
-use super::hold::{Hold, unreleased_reason};
-use super::interrupt::{CANCEL_TIMEOUT, Completion, Interrupts};
+use super::client::{Client, Stop, interruptible};
+use super::hold::Hold;
 use super::lock_request::LockRequest;
-use super::nested::NestedLimit;
-use super::signals::Signals;
-use super::waiting::{Report, Waiting, is_outage, retries_unreachable};
-use super::wrapper::Wrapper;
-use crate::args::WaitOptions;
-use crate::backend::Backend;
-use crate::connection::{Connection, is_local, run_with_timeout};
-use crate::events::{Event, Reporter};
-use crate::exit::{Code, Ending, Failure};
+use super::nested::OuterHolds;
+use super::plan::WaitPlan;
+use crate::events::Event;
+use crate::exit::{Code, Failure};
+use crate::holder::{conflicts_with_holders, holders_of_lock};
+use crate::platform::now;
 
-/// How long a non-waiting call (`-n`) may take to read the URL's password and certificate files. It equals the default
-/// connect timeout.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Extra time for the backend to respond after the wait limit. The backend enforces that limit too, so a backend that
-/// is still silent after the extra time counts as hung.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(50);
-
-/// The same for a local backend. On a busy machine, the kernel can take more than 50 ms to list its file locks. A local
-/// backend closes at once, so it can use the time that closing a connection would take.
-const LOCAL_ANSWER_TIMEOUT: Duration = Duration::from_millis(150);
-
-/// How long after the wait limit a failed `--all` may wait for the release of the locks that it had acquired. It must
-/// stay below the 250 ms by which `pilotman` may exceed `-w`.
-const ROLLBACK_OVERRUN: Duration = Duration::from_millis(200);
+/// The pause between attempts on an unreachable backend, and the longest pause between two queries of `wait`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a query for the holders may delay the wait or the exit.
-pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The maximum age of a list of holders that a message presents as current.
 const MAX_HOLDERS_AGE: Duration = Duration::from_millis(500);
 
-/// How long to wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WaitLimit {
-    /// One attempt.
-    Zero,
-    For(Duration),
-    Endless,
-}
-
-impl From<WaitOptions> for WaitLimit {
-    fn from(args: WaitOptions) -> Self {
-        match args.wait {
-            _ if args.no_wait => Self::Zero,
-            Some(Duration::ZERO) => Self::Zero,
-            Some(wait) => Self::For(wait),
-            None => Self::Endless,
+/// Acquires the locks. Returns [`Hold::Nothing`] if the request only waits, and has found the lock free.
+pub(crate) async fn acquire(client: &Client<'_>, request: &LockRequest, wait: WaitPlan) -> Result<Hold, Stop> {
+    // A job that holds the lock may itself be waiting for this process.
+    let nested = OuterHolds::from_env().wait_limit(request, &client.locks, &client.backend)?;
+    let wait = nested.map_or(wait, |nested| wait.at_most(nested.wait));
+    // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
+    // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
+    let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
+    let mut acquire = Acquire { client, request, wait, deadline, holders: None, outage: None };
+    let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquire.run())).await?;
+    let silence = match answer {
+        Some(Ok(Some(hold))) => return Ok(hold),
+        Some(Ok(None)) => None,
+        Some(Err(error)) if is_unavailable(&error) && !client.capabilities.local && now() >= wait.end() => {
+            Some(error.into())
         }
-    }
-}
-
-impl WaitLimit {
-    /// Returns when a wait that began at `start` ends. A single attempt has no deadline.
-    pub(super) fn deadline(self, start: Moment) -> Option<Moment> {
-        match self {
-            Self::For(limit) => start.checked_add(limit),
-            Self::Zero | Self::Endless => None,
+        Some(Err(error)) => return Err(error.into()),
+        None => {
+            let message = format!("the {} backend did not answer before the timeout", client.locks.backend_kind());
+            Some(Failure::new(Code::Unavailable, message))
         }
-    }
-
-    fn at_most(self, limit: Option<Duration>) -> Self {
-        match (self, limit) {
-            (Self::Zero, _) | (_, Some(Duration::ZERO)) => Self::Zero,
-            (Self::For(own), Some(limit)) => Self::For(own.min(limit)),
-            (Self::Endless, Some(limit)) => Self::For(limit),
-            (own, None) => own,
-        }
-    }
-}
-
-/// Opens the backend. For a server, a worker thread does this, because parsing the URL reads password and certificate
-/// files, which may hang. The inner `Err` says how `pilotman` ends if a signal interrupts the call.
-pub(crate) fn open(
-    backend: &Backend,
-    wait_options: WaitOptions,
-    signals: &Signals,
-    wrapper: &Wrapper,
-) -> Result<Result<Connection, Ending>, Failure> {
-    let retry_unreachable = wait_options.retry_unreachable;
-    if backend.is_local() {
-        return backend.connect_with_retry_option(retry_unreachable).map(Ok);
-    }
-    let limit = match WaitLimit::from(wait_options) {
-        WaitLimit::For(limit) => limit.saturating_add(ANSWER_TIMEOUT),
-        // `--skip-if-held --retry-unreachable` sets both flags: it doesn't wait for the lock, but it waits for the
-        // backend without a time limit.
-        WaitLimit::Zero if !(wait_options.no_wait && retry_unreachable) => OPEN_TIMEOUT,
-        WaitLimit::Zero | WaitLimit::Endless => Duration::MAX,
     };
-    let (backend, deadline) = (backend.clone(), Moment::now().checked_add(limit));
-    match Interrupts::new(signals, wrapper)
-        .run(deadline, move || backend.connect_with_retry_option(retry_unreachable))?
-    {
-        Completion::Done(locks) => Ok(Ok(locks)),
-        Completion::Interrupted(signal, _) => Ok(Err(Ending::Signal(signal as i32))),
-        Completion::TimedOut => Err(Failure::new(
-            Code::Unavailable,
-            "timed out opening the backend; check that its password and certificate files can be read",
-        )),
+    // A wait that runs out during an outage counts as contention only if the server has reported a holder.
+    if let Some(failure) = silence.filter(|_| !client.is_contended.get()) {
+        return Err(acquire.outage.unwrap_or(failure).into());
     }
+    let holders = acquire.current_holders().await.map(Box::new);
+    nested.inspect(|nested| client.reporter.warn(nested.warning));
+    let waited = wait.limit.map_or(Duration::ZERO, |_| now().since(wait.start));
+    Err(Stop::NotAcquired { waited, holders, ending: wait.conflict })
 }
 
-/// The result of an acquire.
-#[derive(Debug)]
-enum AcquireResult {
-    Held(Hold),
-    /// Others held the lock until the wait limit. Contains the holders, if known.
-    TimedOut(Option<Inspection>),
-    /// This signal ended the wait. Nothing is held.
-    Interrupted(Signal),
-}
-
-/// The context of an acquire.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Acquire<'a> {
-    pub(crate) locks: &'a Connection,
-    pub(crate) wait_options: WaitOptions,
-    /// Whether a call that doesn't wait for the lock still waits for the end of a quarantine.
-    pub(crate) waits_out_quarantine: bool,
-    /// When the wait began. The time spent opening the backend counts as part of the wait.
-    pub(crate) start: Moment,
-    pub(crate) signals: &'a Signals,
-    pub(crate) wrapper: &'a Wrapper,
-    /// Caps the wait if this process runs inside a job that holds the lock, since that job is itself waiting for this
-    /// process.
-    pub(crate) nested_limit: Option<NestedLimit>,
-    /// The candidate that waits, in an election.
-    pub(crate) campaign: Option<&'a Campaign>,
-}
-
-impl Acquire<'_> {
-    /// Acquires the lock. The inner `Err` says how `pilotman` ends if the wait times out or a signal interrupts it.
-    pub(crate) fn run(self, request: &LockRequest, reporter: &mut Reporter) -> Result<Result<Hold, Ending>, Failure> {
-        let start = self.start;
-        let limit = WaitLimit::from(self.wait_options).at_most(self.nested_limit.map(|limit| limit.wait));
-        let result = self.acquire(request, start, limit, reporter);
-        let waited = if limit == WaitLimit::Zero { Duration::ZERO } else { start.elapsed() };
-        if request.locks().len() > 1 && !matches!(result, Ok(AcquireResult::Held(_))) {
-            self.await_rollback(limit, reporter);
-        }
-        Ok(match result? {
-            AcquireResult::Held(hold) => Ok(hold),
-            AcquireResult::Interrupted(signal) => Err(Ending::Signal(signal as i32)),
-            AcquireResult::TimedOut(inspection) => {
-                if let Some(limit) = self.nested_limit {
-                    reporter.warn(limit.warning);
-                }
-                reporter.report(&Event::NotAcquired { waited, inspection: inspection.as_ref() });
-                Err(Ending::Own(self.wait_options.conflict_exit_code.unwrap_or(Code::NotAcquired as u8)))
-            }
-        })
-    }
-
-    /// Closes the locks after a failed `--all`, and reports if some that it had acquired might still be held.
-    fn await_rollback(self, limit: WaitLimit, reporter: &mut Reporter) {
-        let locks = self.locks;
-        if let Some(end) = limit.deadline(self.start).and_then(|until| until.checked_add(ROLLBACK_OVERRUN)) {
-            locks.limit_cleanup_time(end.remaining());
-        }
-        locks.close_patiently();
-        if locks.as_async().unconfirmed_releases() > 0 {
-            let lease = locks.capabilities().lease.and_then(|bounds| locks.default_options().lease.or(bounds.default));
-            let reason = unreleased_reason(None, lease, locks);
-            reporter.report(&Event::Unreleased { held: self.start.elapsed(), reason: &reason });
-        }
-    }
-
-    fn acquire(
-        self,
-        request: &LockRequest,
-        start: Moment,
-        limit: WaitLimit,
-        reporter: &mut Reporter,
-    ) -> Result<AcquireResult, Failure> {
-        let queries_holders = reporter.shows_holders();
-        let mut is_contended = false;
-        // On `os`, an attempt blocks while another process resets the lock table, which could outlast the wait.
-        if is_local(self.locks) && (limit == WaitLimit::Zero || !self.locks.capabilities().may_block) {
-            match request.try_once(self.locks) {
-                Ok(Some(hold)) => return Ok(AcquireResult::Held(hold)),
-                Ok(None) => is_contended = true,
-                Err(error) if retries_unreachable(self.locks) && is_outage(&error) => {}
-                Err(error) => return Err(error.into()),
-            }
-            if is_contended && limit == WaitLimit::Zero {
-                return Ok(AcquireResult::TimedOut(queries_holders.then(|| request.inspect(self.locks)).flatten()));
-            }
-        }
-        let cancel = CancelToken::new();
-        let (sender, reports) = mpsc::channel();
-        let waiting = Waiting {
-            locks: Locks::clone(self.locks),
-            request: request.with_cancel(&cancel),
-            limit,
-            start,
-            queries_holders,
-            retries_until_answered: self.wait_options.no_wait && self.wait_options.retry_unreachable,
-            waits_out_quarantine: self.waits_out_quarantine,
-            sender,
-        };
-        let worker = thread::Builder::new()
-            .name("pilotman-wait".into())
-            .spawn(move || waiting.run(is_contended))
-            .map_err(Failure::no_thread)?;
-        let until = limit.deadline(start);
-        let mut progress = Progress { is_contended, holders: None, outage: None };
-        let result = self.await_result(request, &reports, &cancel, until, &mut progress, reporter)?;
-        if is_local(self.locks) && matches!(result, AcquireResult::Held(_)) {
-            // Until it has ended, the thread counts against the process limit, which could keep the job from starting.
-            let _ = worker.join();
-        }
-        Ok(result)
-    }
-
-    fn await_result(
-        self,
-        request: &LockRequest,
-        reports: &mpsc::Receiver<Report>,
-        cancel: &CancelToken,
-        until: Option<Moment>,
-        progress: &mut Progress,
-        reporter: &mut Reporter,
-    ) -> Result<AcquireResult, Failure> {
-        let answer_timeout = if is_local(self.locks) { LOCAL_ANSWER_TIMEOUT } else { ANSWER_TIMEOUT };
-        let answer_deadline = until.and_then(|until| until.checked_add(answer_timeout));
-        let mut interrupts = Interrupts::new(self.signals, self.wrapper);
-        loop {
-            match interrupts.try_recv(reports) {
-                Ok(Report::Contended(inspection)) => {
-                    reporter.report(&Event::Waiting {
-                        backend: self.locks.backend_kind(),
-                        inspection: inspection.as_ref(),
-                    });
-                    if let Some(campaign) = self.campaign {
-                        campaign.note_success();
-                    }
-                    progress.is_contended = true;
-                    progress.holders = inspection.map(|inspection| (inspection, Moment::now()));
-                    continue;
-                }
-                Ok(Report::Unreachable(failure)) => {
-                    reporter.report(&Event::Unreachable(&failure));
-                    progress.outage = Some(failure);
-                    continue;
-                }
-                Ok(Report::End(Ok(Some(hold)))) => return Ok(AcquireResult::Held(hold)),
-                // The first query has outlasted the wait. Its answer is current, and a second one would end too late.
-                Ok(Report::End(Ok(None)))
-                    if progress.holders.as_ref().zip(until).is_some_and(|((_, seen), until)| *seen >= until) =>
-                {
-                    return Ok(AcquireResult::TimedOut(progress.recent_holders()));
-                }
-                Ok(Report::End(Ok(None))) => {
-                    // Query the holders again, because they may have changed during the wait.
-                    let limit = answer_deadline.map_or(INSPECT_TIMEOUT, Moment::remaining);
-                    let current = reporter.shows_holders().then(|| inspect(request, self.locks, limit)).flatten();
-                    return Ok(AcquireResult::TimedOut(current.or_else(|| progress.recent_holders())));
-                }
-                // The wait ran out during an outage. If the server reported a holder earlier, treat this as contention.
-                Ok(Report::End(Err(failure)))
-                    if failure.code == Code::Unavailable
-                        && !is_local(self.locks)
-                        && until.is_some_and(|until| until.remaining().is_zero()) =>
-                {
-                    return progress.result_after_silence(failure);
-                }
-                Ok(Report::End(Err(failure))) => return Err(failure),
-                Err(TryRecvError::Disconnected) => {
-                    return Err(Failure::internal("can't wait for the lock", "the waiting thread has panicked"));
-                }
-                Err(TryRecvError::Empty) => {}
-            }
-            let time_left = answer_deadline.map(Moment::remaining);
-            if time_left == Some(Duration::ZERO) {
-                cancel.cancel();
-                return progress.result_after_silence(self.no_answer_failure());
-            }
-            let Some(signal) = interrupts.wait(time_left)? else { continue };
-            cancel.cancel();
-            let cancelled = Moment::now();
-            await_cancellation(reports);
-            self.locks.shorten_cleanup_time(cancelled.elapsed());
-            return Ok(AcquireResult::Interrupted(signal));
-        }
-    }
-
-    fn no_answer_failure(self) -> Failure {
-        let backend = self.locks.backend_kind();
-        Failure::new(Code::Unavailable, format!("the {backend} backend did not answer before the timeout"))
-    }
-}
-
-/// The backend's responses so far.
-#[derive(Debug)]
-struct Progress {
-    /// Whether the backend has reported contention.
-    is_contended: bool,
+struct Acquire<'a> {
+    client: &'a Client<'a>,
+    request: &'a LockRequest,
+    wait: WaitPlan,
+    deadline: Time,
     /// The holders at the start of the wait, and when they were reported.
-    holders: Option<(Inspection, Moment)>,
-    /// The most recent failure to reach the backend.
+    holders: Option<(Inspection, Time)>,
+    /// The first failure to reach the backend.
     outage: Option<Failure>,
 }
 
-impl Progress {
-    /// Ends a wait that reached its limit while the backend was unresponsive.
-    fn result_after_silence(&mut self, failure: Failure) -> Result<AcquireResult, Failure> {
-        if self.is_contended {
-            return Ok(AcquireResult::TimedOut(self.recent_holders()));
+impl Acquire<'_> {
+    async fn run(&mut self) -> Result<Option<Hold>, Error> {
+        let Client { main_loop, reporter, locks, .. } = self.client;
+        loop {
+            let error = match self.attempt(Duration::ZERO).await {
+                Ok(None) if self.wait.limit.is_some() => break,
+                Err(error) if now() < retry_deadline(&error, self.wait) => error,
+                result => return result,
+            };
+            let until = retry_deadline(&error, self.wait);
+            if self.outage.is_none() {
+                reporter.report(&Event::Unreachable(self.outage.insert(error.into())));
+            }
+            main_loop.sleep(until.min(now().after(RETRY_INTERVAL))).await;
         }
-        Err(self.outage.take().unwrap_or(failure))
+        self.client.is_contended.set(true);
+        let inspection = self.query_holders().await;
+        reporter.report(&Event::Waiting { backend: locks.backend_kind(), inspection: inspection.as_ref() });
+        self.holders = inspection.map(|inspection| (inspection, now()));
+        self.wait_for_lock().await
     }
 
-    /// Returns the holders from the start of the wait, unless that list is older than [`MAX_HOLDERS_AGE`].
-    fn recent_holders(&mut self) -> Option<Inspection> {
-        self.holders.take().filter(|(_, seen)| seen.elapsed() <= MAX_HOLDERS_AGE).map(|(inspection, _)| inspection)
+    /// The library does the waiting. The loop is for `wait`, which polls, and for an `--all` that starts over.
+    async fn wait_for_lock(&self) -> Result<Option<Hold>, Error> {
+        let (end, mut pause, mut outage_began) = (self.wait.end(), RETRY_INTERVAL / 32, None);
+        loop {
+            // Zero would mean a single attempt, which may block.
+            let left = if end == Time::NEVER { Duration::MAX } else { end.since(now()).max(Duration::from_nanos(1)) };
+            let outage = match self.attempt(left).await {
+                Ok(None) => None,
+                // One lock was lost during the wait for another, and all have been released.
+                Err(error) if error.kind() == ErrorKind::Lost && self.request.is_all => None,
+                Err(error) if is_outage(&error) && self.request.only_waits_until_free => Some(error),
+                result => return result,
+            };
+            outage_began = outage.as_ref().map(|_| outage_began.unwrap_or_else(now));
+            let is_long_outage = outage_began.is_some_and(|began| now().since(began) >= SHORT_OUTAGE);
+            if now() >= end || is_long_outage && !self.wait.retries_unreachable {
+                return outage.map_or(Ok(None), Err);
+            }
+            self.client.main_loop.sleep(end.min(now().after(pause))).await;
+            pause = (pause * 2).min(RETRY_INTERVAL);
+        }
+    }
+
+    async fn attempt(&self, limit: Duration) -> Result<Option<Hold>, Error> {
+        let Self { client, request, .. } = self;
+        if let ([name], true) = (&request.names[..], request.only_waits_until_free && client.capabilities.inspect) {
+            match client.inspect(name, request.primitive).await {
+                Ok(found) if conflicts_with_holders(request.primitive, &found.holders) => return Ok(None),
+                Ok(_) => return Ok(Some(Hold::Nothing)),
+                Err(error) if hides_holders(&error, client.capabilities.local) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        request.acquire(&client.locks, limit).await
+    }
+
+    /// Returns the holders of the first lock that is held, for a message.
+    async fn query_holders(&self) -> Option<Inspection> {
+        let Self { client, request, .. } = self;
+        let query = async {
+            for name in &request.names {
+                // The attempt itself reports an unreachable backend.
+                let Ok(mut inspection) = client.inspect(name, request.primitive).await else { continue };
+                inspection.holders = holders_of_lock(request.primitive, inspection.holders);
+                if !request.is_all || !inspection.holders.is_empty() {
+                    return Some(inspection);
+                }
+            }
+            None
+        };
+        // A local query only uses the processor, so a busy machine must not cut it short.
+        let patience = if client.capabilities.local { MAX_HOLDERS_AGE } else { INSPECT_TIMEOUT };
+        let deadline = client.allow_for_distance(now().after(patience)).min(self.deadline);
+        if client.reporter.shows_holders() { client.main_loop.within(deadline, query).await? } else { None }
+    }
+
+    /// Returns the holders at the end of the wait, which may differ from those at its start.
+    async fn current_holders(&mut self) -> Option<Inspection> {
+        match self.holders.take() {
+            // The first query has outlasted the wait, and a second one would end too late.
+            Some((holders, seen)) if seen >= self.wait.end() => Some(holders),
+            earlier => self.query_holders().await.or_else(|| {
+                earlier.filter(|(_, seen)| now().since(*seen) <= MAX_HOLDERS_AGE).map(|(holders, _)| holders)
+            }),
+        }
     }
 }
 
-/// Queries the holders, for a message.
-pub(super) fn inspect(request: &LockRequest, locks: &Locks, limit: Duration) -> Option<Inspection> {
-    if is_local(locks) {
-        return request.inspect(locks);
+/// Returns until when to repeat a first attempt that has failed with `error`.
+fn retry_deadline(error: &Error, wait: WaitPlan) -> Time {
+    let is_passing = error.is_quarantine() || wait.retries_unreachable && is_outage(error);
+    // Enough nodes of a quorum have voted, but no client is known to have won.
+    let is_split_vote = error.kind() == ErrorKind::NoQuorum
+        && error.votes().is_some_and(|votes| votes.granted() + votes.conflicted() >= votes.needed);
+    match wait.limit {
+        Some(_) if is_passing || is_split_vote => wait.end(),
+        None if is_passing && wait.outlasts_outages => Time::NEVER,
+        _ => Time::ZERO,
     }
-    let (request, locks) = (request.clone(), locks.clone());
-    run_with_timeout(limit, move || request.inspect(&locks)).flatten()
 }
 
-/// Waits for a cancelled wait to clean up. Releases a hold that was granted in the meantime.
-fn await_cancellation(reports: &mpsc::Receiver<Report>) {
-    let until = Instant::now() + CANCEL_TIMEOUT;
-    loop {
-        match reports.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            Ok(Report::Contended(_) | Report::Unreachable(_)) => {}
-            // Dropping a hold releases it in the background, and closing the connection waits for that.
-            Ok(Report::End(_)) | Err(RecvTimeoutError::Disconnected | RecvTimeoutError::Timeout) => return,
+fn is_unavailable(error: &Error) -> bool {
+    Code::of(error.kind()) == Code::Unavailable
+}
+
+fn is_outage(error: &Error) -> bool {
+    is_unavailable(error) && error.is_retryable()
+}
+
+/// Returns whether a query for the holders failed because the backend can't show them, or not to this user.
+fn hides_holders(error: &Error, is_local: bool) -> bool {
+    let io_error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    match error.kind() {
+        ErrorKind::Unsupported => true,
+        // A server's refusal has no kind of its own. Other errors of this kind, such as a wrong password, fail the
+        // acquire too.
+        ErrorKind::Misconfigured => {
+            !is_local || io_error.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::WaitOptions;
+
+    #[test]
+    fn outage_is_retried_only_on_request_and_within_the_wait() {
+        let second = Duration::from_secs(1);
+        for (retry_unreachable, wait, skip_if_held, expected) in [
+            (false, None, false, Time::ZERO),
+            (false, None, true, Time::ZERO),
+            (true, None, false, Time::NEVER),
+            (true, None, true, Time::NEVER),
+            (true, Some(second), true, Time::ZERO.after(second)),
+            (true, Some(Duration::ZERO), true, Time::ZERO),
+        ] {
+            let options = WaitOptions { retry_unreachable, wait, ..WaitOptions::default() };
+            let plan = WaitPlan::new(options, skip_if_held, Time::ZERO);
+            assert_eq!(retry_deadline(&Error::unavailable("down"), plan), expected, "{plan:?}");
+            assert_eq!(retry_deadline(&Error::misconfigured("wrong password"), plan), Time::ZERO);
+        }
+    }
+
+    #[test]
+    fn wait_takes_the_lock_only_if_the_holders_are_hidden() {
+        let file_error = |kind| Error::misconfigured("can't open").with_source(io::Error::from(kind));
+        for (error, is_hidden) in [
+            (Error::unsupported("no such view"), true),
+            (file_error(io::ErrorKind::PermissionDenied), true),
+            (file_error(io::ErrorKind::IsADirectory), false),
+            (Error::unavailable("bad disk").retryable(false), false),
+            (Error::new(ErrorKind::Internal, "invalid response"), false),
+        ] {
+            assert_eq!(hides_holders(&error, true), is_hidden, "{error}");
         }
     }
 }

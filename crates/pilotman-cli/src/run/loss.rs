@@ -1,11 +1,11 @@
 //! Decides when to signal and kill the job's command (the child) as its hold ends. This is a pure state machine: the
 //! caller supplies the times and performs the actions.
 
-use std::str::FromStr;
 use std::time::Duration;
 
-use nix::sys::signal::Signal;
 use pilotman::LossReason;
+
+use crate::on_lost::OnLost;
 
 /// How long the child has to exit after it is signalled, if there is neither `--grace` nor a lease.
 const DEFAULT_GRACE: Duration = Duration::from_secs(5);
@@ -13,44 +13,11 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// Allows for the delay between the clock readings of one snapshot.
 const SNAPSHOT_TOLERANCE: Duration = Duration::from_millis(250);
 
-/// What to do to the child when the lock is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnLost {
-    Kill,
-    Signal(Signal),
-    Ignore,
-}
-
-impl FromStr for OnLost {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "kill" => Ok(Self::Kill),
-            "ignore" => Ok(Self::Ignore),
-            _ => match text.strip_prefix("signal:") {
-                Some(signal) => parse_signal(signal).map(Self::Signal).ok_or("no such signal".into()),
-                None => Err("expected kill, ignore, or signal:SIG such as signal:HUP".into()),
-            },
-        }
-    }
-}
-
-/// Parses `HUP`, `SIGHUP`, `hup` or `1`.
-fn parse_signal(text: &str) -> Option<Signal> {
-    if let Ok(number) = text.parse::<i32>() {
-        return Signal::try_from(number).ok();
-    }
-    let name = text.to_ascii_uppercase();
-    let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
-    name.parse().ok()
-}
-
 /// Returns the grace period: the time between signalling the child and the end of the hold.
 ///
 /// The default is a sixth of the lease or of the hold limit `at_most`, whichever is shorter. Unless it comes from the
 /// lease, it is at most [`DEFAULT_GRACE`].
-pub(crate) fn grace(requested: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
+pub(super) fn grace(requested: Option<Duration>, lease: Option<Duration>, at_most: Option<Duration>) -> Duration {
     requested.unwrap_or_else(|| {
         let shortest = lease.into_iter().chain(at_most).min();
         shortest.map_or(DEFAULT_GRACE, |shortest| {
@@ -61,22 +28,22 @@ pub(crate) fn grace(requested: Option<Duration>, lease: Option<Duration>, at_mos
 
 /// The state of the hold at one moment.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct HoldSnapshot {
+pub(super) struct HoldSnapshot {
     /// The time since the acquire.
-    pub(crate) held: Duration,
+    pub(super) held: Duration,
     /// The time left on the lease, if there is one. A loss doesn't change it.
-    pub(crate) remaining: Option<Duration>,
+    pub(super) remaining: Option<Duration>,
     /// Whether a renewal has failed.
-    pub(crate) is_at_risk: bool,
+    pub(super) is_at_risk: bool,
     /// Set once the backend or the engine reports a loss.
-    pub(crate) lost: Option<LossReason>,
+    pub(super) lost: Option<LossReason>,
 }
 
 /// The supervisor's next step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
-    /// Send `signal`, if there is one, to the child's process group. `reason` is why the hold ends.
-    Notify { signal: Option<Signal>, reason: LossReason },
+pub(super) enum Action {
+    /// Take the action of `--on-lost`, because the hold ends for this reason.
+    Notify(LossReason),
     /// Kill the child's group.
     Kill,
     /// Release the lock. The child continues without it.
@@ -96,7 +63,7 @@ enum Stage {
 
 /// Tracks one hold and decides when to signal or kill the child.
 #[derive(Debug)]
-pub(crate) struct Watchdog {
+pub(super) struct Watchdog {
     on_lost: OnLost,
     grace: Duration,
     /// The hold limit (`--hold-at-most`).
@@ -107,7 +74,7 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(crate) fn new(on_lost: OnLost, grace: Duration, at_most: Option<Duration>) -> Self {
+    pub(super) fn new(on_lost: OnLost, grace: Duration, at_most: Option<Duration>) -> Self {
         // A child that gets no signal needs no time to react, so it can use the whole hold.
         let grace = if on_lost == OnLost::Ignore { Duration::ZERO } else { grace };
         Self { on_lost, grace, at_most, limit_tolerance: Duration::ZERO, stage: Stage::Holding }
@@ -115,13 +82,13 @@ impl Watchdog {
 
     /// Allows for a hold limit in the URL. The library caps the time left on a lease at that limit, and counts from
     /// the grant of the first lock. That grant was at most `waited` ago. Pass `None` if the URL sets no limit.
-    pub(crate) fn with_url_limit_after(self, waited: Option<Duration>) -> Self {
+    pub(super) fn with_url_limit_after(self, waited: Option<Duration>) -> Self {
         Self { limit_tolerance: waited.map_or(Duration::ZERO, |waited| waited + SNAPSHOT_TOLERANCE), ..self }
     }
 
     /// Returns the action that is due. Call this method again after each action, and at the latest after the delay that
     /// [`Self::next_action_in`] returns.
-    pub(crate) fn step(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
+    pub(super) fn step(&mut self, snapshot: &HoldSnapshot) -> Option<Action> {
         match self.stage {
             Stage::Holding => self.step_holding(snapshot),
             Stage::Notified { kill_at } => self.step_notified(snapshot, kill_at),
@@ -134,17 +101,12 @@ impl Watchdog {
         if snapshot.lost.is_none() && time_left > self.grace {
             return None;
         }
-        let signal = match self.on_lost {
-            OnLost::Kill => Some(Signal::SIGTERM),
-            OnLost::Signal(signal) => Some(signal),
-            OnLost::Ignore => None,
-        };
         let kill_at = (self.on_lost == OnLost::Kill).then(|| {
             let margin = if snapshot.lost.is_some() { Duration::ZERO } else { self.kill_margin() };
             snapshot.held + time_left.min(self.grace).saturating_sub(margin)
         });
         self.stage = Stage::Notified { kill_at };
-        Some(Action::Notify { signal, reason })
+        Some(Action::Notify(reason))
     }
 
     fn step_notified(&mut self, snapshot: &HoldSnapshot, kill_at: Option<Duration>) -> Option<Action> {
@@ -189,7 +151,7 @@ impl Watchdog {
 
     /// Returns how long the guardians of nested jobs may still live, or `None` if the hold has no deadline. They run no
     /// work, so they can use half of the kill margin. After a loss, they get no more time than the child.
-    pub(crate) fn time_left_for_guardians(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
+    pub(super) fn time_left_for_guardians(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
         if snapshot.lost.is_some() {
             return Some(self.next_action_in(snapshot).unwrap_or_default());
         }
@@ -197,7 +159,7 @@ impl Watchdog {
     }
 
     /// Returns the time until the next action, if the state doesn't change.
-    pub(crate) fn next_action_in(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
+    pub(super) fn next_action_in(&self, snapshot: &HoldSnapshot) -> Option<Duration> {
         match self.stage {
             Stage::Holding => self.time_left(snapshot).map(|(time_left, _)| time_left.saturating_sub(self.grace)),
             Stage::Notified { kill_at: Some(kill_at) } => Some(kill_at.saturating_sub(snapshot.held)),
@@ -223,22 +185,6 @@ mod tests {
         HoldSnapshot { held: ms(held), remaining: remaining.map(ms), is_at_risk: false, lost: Some(LossReason::Gone) }
     }
 
-    fn notify_action(signal: Signal, reason: LossReason) -> Option<Action> {
-        Some(Action::Notify { signal: Some(signal), reason })
-    }
-
-    #[test]
-    fn on_lost_values_are_parsed() {
-        assert_eq!("kill".parse(), Ok(OnLost::Kill));
-        assert_eq!("ignore".parse(), Ok(OnLost::Ignore));
-        for text in ["signal:HUP", "signal:SIGHUP", "signal:hup", "signal:1"] {
-            assert_eq!(text.parse(), Ok(OnLost::Signal(Signal::SIGHUP)), "{text}");
-        }
-        for text in ["", "signal:", "signal:0", "signal:99", "signal:WEEP", "HUP"] {
-            assert!(text.parse::<OnLost>().is_err(), "{text}");
-        }
-    }
-
     #[test]
     fn default_grace_scales_with_lease_and_hold_limit() {
         assert_eq!(grace(None, None, None), DEFAULT_GRACE);
@@ -259,7 +205,7 @@ mod tests {
     #[test]
     fn sigterm_starts_grace_period_and_sigkill_precedes_expiry() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(watchdog.step(&lease(25_000, 5_000)), notify_action(Signal::SIGTERM, LossReason::Expired));
+        assert_eq!(watchdog.step(&lease(25_000, 5_000)), Some(Action::Notify(LossReason::Expired)));
         assert_eq!(watchdog.step(&lease(25_100, 4_900)), None);
         assert_eq!(watchdog.next_action_in(&lease(25_100, 4_900)), Some(ms(4_650)));
         assert_eq!(watchdog.step(&lease(29_749, 251)), None);
@@ -279,7 +225,7 @@ mod tests {
         ] {
             let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), Some(ms(limit))).with_url_limit_after(waited);
             let snapshot = HoldSnapshot { is_at_risk, ..lease(25_000, 5_000) };
-            assert_eq!(watchdog.step(&snapshot), notify_action(Signal::SIGTERM, reason), "{limit} {waited:?}");
+            assert_eq!(watchdog.step(&snapshot), Some(Action::Notify(reason)), "{limit} {waited:?}");
         }
     }
 
@@ -293,7 +239,7 @@ mod tests {
     #[test]
     fn reported_loss_kills_child_when_grace_or_lease_ends() {
         let mut watchdog = Watchdog::new(OnLost::Kill, ms(5_000), None);
-        assert_eq!(watchdog.step(&lost(100, None)), notify_action(Signal::SIGTERM, LossReason::Gone));
+        assert_eq!(watchdog.step(&lost(100, None)), Some(Action::Notify(LossReason::Gone)));
         assert_eq!(watchdog.next_action_in(&lost(100, None)), Some(ms(5_000)));
         assert_eq!(watchdog.step(&lost(5_100, None)), Some(Action::Kill));
 
@@ -333,7 +279,7 @@ mod tests {
         let held_for = |held| HoldSnapshot { held: ms(held), ..HoldSnapshot::default() };
         assert_eq!(watchdog.step(&held_for(499)), None);
         assert_eq!(watchdog.next_action_in(&held_for(499)), Some(ms(1)));
-        assert_eq!(watchdog.step(&held_for(500)), notify_action(Signal::SIGTERM, LossReason::HoldLimit));
+        assert_eq!(watchdog.step(&held_for(500)), Some(Action::Notify(LossReason::HoldLimit)));
         assert_eq!(watchdog.step(&held_for(574)), None);
         assert_eq!(watchdog.step(&held_for(575)), Some(Action::Kill));
     }
@@ -345,21 +291,22 @@ mod tests {
         assert_eq!(watchdog.step(&lease(2_999, 9_000)), None);
         assert_eq!(watchdog.next_action_in(&lease(2_999, 9_000)), Some(ms(1)));
         let at_limit = lease(3_000, 9_000);
-        assert_eq!(watchdog.step(&at_limit), Some(Action::Notify { signal: None, reason: LossReason::HoldLimit }));
+        assert_eq!(watchdog.step(&at_limit), Some(Action::Notify(LossReason::HoldLimit)));
         assert_eq!(watchdog.step(&at_limit), Some(Action::Release));
     }
 
+    #[cfg(unix)]
     #[test]
     fn job_that_is_not_killed_continues_without_lock() {
         let held_for = |held| HoldSnapshot { held: ms(held), ..HoldSnapshot::default() };
-        let mut watchdog = Watchdog::new(OnLost::Signal(Signal::SIGUSR1), ms(100), Some(ms(600)));
-        assert_eq!(watchdog.step(&held_for(500)), notify_action(Signal::SIGUSR1, LossReason::HoldLimit));
+        let mut watchdog = Watchdog::new(OnLost::Signal(crate::platform::Signal::SIGUSR1), ms(100), Some(ms(600)));
+        assert_eq!(watchdog.step(&held_for(500)), Some(Action::Notify(LossReason::HoldLimit)));
         assert_eq!(watchdog.step(&held_for(599)), None);
         assert_eq!(watchdog.step(&held_for(600)), Some(Action::Release));
         assert_eq!(watchdog.step(&held_for(700)), None);
 
         let mut watchdog = Watchdog::new(OnLost::Ignore, ms(100), None);
-        assert_eq!(watchdog.step(&lost(5, None)), Some(Action::Notify { signal: None, reason: LossReason::Gone }));
+        assert_eq!(watchdog.step(&lost(5, None)), Some(Action::Notify(LossReason::Gone)));
         assert_eq!((watchdog.step(&lost(9_000, None)), watchdog.next_action_in(&lost(9_000, None))), (None, None));
     }
 }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use pilotman::{Locks, Primitive, Result};
 
 use super::lock_request::LockRequest;
-use super::tree;
 use crate::backend::Backend;
 use crate::exit::Failure;
+use crate::platform;
 
 mod hashes;
 
@@ -69,8 +69,7 @@ impl OuterHolds {
         let inherited = LazyCell::new(hashes::inherited);
         let mut all: Vec<OuterHold> = variable.split(' ').filter_map(parse).collect();
         all.retain_mut(|held| {
-            held.has_ended =
-                !i32::try_from(held.guardian).is_ok_and(|pid| tree::is_descendant_of(nix::unistd::Pid::from_raw(pid)));
+            held.has_ended = !platform::is_descendant_of(held.guardian);
             !held.has_ended || inherited.contains(&held.lock)
         });
         Self(all)

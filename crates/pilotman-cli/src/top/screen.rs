@@ -61,7 +61,7 @@ impl Signals {
             let Ok(signal) = exit_signals.wait() else { return };
             let _ = sender.send(signal as i32);
             std::thread::sleep(EXIT_TIMEOUT);
-            crate::run::exit_process(crate::exit::Ending::Signal(signal as i32));
+            crate::platform::exit(crate::exit::Ending::Signal(signal as i32));
         };
         let thread = std::thread::Builder::new().name("pilotman-signals".into()).spawn(wait);
         thread.map(|_| Self(signals)).map_err(Failure::no_thread)

@@ -1,6 +1,7 @@
 //! Tests several processes that compete for one lock.
 
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -113,4 +114,68 @@ fn second_job_waits_and_then_runs() {
     assert_eq!(kinds(&events), ["waiting", "acquired", "released", "exit"]);
     let owner = events[0]["holders"][0]["owner"].as_str().unwrap();
     assert!(owner.contains("pid") && owner.contains("sh"), "{owner}");
+}
+
+/// Three loops of jobs keep the lock busy, and must leave its free turns to a program that polls. Luck could give that
+/// poller one attempt, but not five in a row.
+fn assert_poller_gets_a_turn(url: &str) {
+    let (job_url, is_done) = (with_option(url, "leave-free=50%"), AtomicBool::new(false));
+    let mutex = pilotman::blocking::Locks::connect(url).unwrap().mutex("n");
+    let scratch = Scratch::new();
+    let run_jobs = |log: &str| {
+        while !is_done.load(Ordering::Relaxed) {
+            let output = scratch.run(&["--backend", &job_url, "run", "n", "sh", "-c", "sleep 0.2; echo >>$0", log]);
+            assert_eq!(code(&output), 0, "{output:?}");
+        }
+    };
+    let successes = thread::scope(|scope| {
+        let loops = ["a", "b", "c"];
+        for log in loops {
+            scope.spawn(move || run_jobs(log));
+        }
+        let (start, mut in_a_row) = (Instant::now(), 0);
+        while in_a_row < 5 && start.elapsed() < TEST_TIMEOUT {
+            thread::sleep(Duration::from_millis(100));
+            let has_lock = loops.iter().all(|log| scratch.path(log).exists())
+                && matches!(mutex.try_acquire().map(|guard| guard.map(|guard| guard.release())), Ok(Some(Ok(_))));
+            in_a_row = if has_lock { in_a_row + 1 } else { 0 };
+        }
+        is_done.store(true, Ordering::Relaxed);
+        in_a_row
+    });
+    assert_eq!(successes, 5, "the poller starved");
+}
+
+#[test]
+fn poller_gets_a_turn_on_files() {
+    let locks = Scratch::new();
+    assert_poller_gets_a_turn(&locks.url());
+}
+
+#[cfg(feature = "redis")]
+#[test]
+fn poller_gets_a_turn_on_redis() {
+    let server = pilotman_testkit::servers::shared("redis").unwrap();
+    assert_poller_gets_a_turn(&format!("{}?prefix=poller-{}:", server.url(), std::process::id()));
+}
+
+/// A job that took the free turn would run before the one that has waited.
+#[cfg(feature = "redis")]
+#[test]
+fn new_job_leaves_the_free_turn_alone_on_a_quorum() {
+    let nodes = [(); 3].map(|()| pilotman_testkit::servers::redis::Node::start(&[]).unwrap());
+    let hosts = nodes.each_ref().map(|node| format!("127.0.0.1:{}", node.port())).join(",");
+    let (scratch, url) = (Scratch::new(), format!("redlock://{hosts}?leave-free=90%"));
+    let job = |script| scratch.pilotman(&["--backend", &url, "run", "n", "sh", "-c", script]);
+    let mut holder = job("echo held; read -r _");
+    holder.stdin(Stdio::piped());
+    let mut holder = Running::start(holder, "held");
+    let mut waiter = job("echo waiter >>order").spawn().unwrap();
+    until("the wait", || out(&scratch.run(&["--backend", &url, "status", "--json", "n"])).contains(r#""waiters": 1"#));
+    // The release begins a turn if the hold has lasted longer than a period.
+    thread::sleep(Duration::from_millis(1_300));
+    drop(holder.wrapper.stdin.take());
+    holder.finish();
+    assert!(job("echo newcomer >>order").status().unwrap().success() && waiter.wait().unwrap().success());
+    assert_eq!(scratch.read("order"), "waiter\nnewcomer\n");
 }

@@ -179,3 +179,26 @@ fn candidate_ends_if_its_command_can_no_longer_start() {
     until("the exit", || candidate.try_wait().unwrap().is_some());
     assert_eq!(candidate.wait().unwrap().code(), Some(127));
 }
+
+#[test]
+fn crashing_service_is_reported_and_restarted_ever_more_slowly() {
+    let scratch = Scratch::new();
+    let start = |options: &[&str], name: &str| {
+        let job = [name, "--", "sh", "-c", "echo leads; exit 3"];
+        let mut command = scratch.pilotman(&[&["elect", "--restart"], options, &job].concat());
+        command.stderr(std::fs::File::create(scratch.path(name)).unwrap());
+        Running::start(command, "leads")
+    };
+    let _candidates = [start(&[], "text"), start(&["--json"], "json")];
+    until("the message", || scratch.read("text").contains("the command exited with status 3; campaigning again in 1"));
+    let restarts = || {
+        let text = scratch.read("json");
+        let mut all = events(text.rsplit_once('\n').map_or("", |(whole_lines, _)| whole_lines));
+        all.retain(|event| event["event"] == "restarting");
+        all
+    };
+    until("a longer pause", || restarts().iter().any(|event| event["pause_ms"].as_f64() >= Some(2_000.0)));
+    let first = &restarts()[0];
+    assert_eq!((&first["code"], &first["source"]), (&3.into(), &"child".into()));
+    assert!((1_000.0..1_250.0).contains(&first["pause_ms"].as_f64().unwrap()), "{first}");
+}

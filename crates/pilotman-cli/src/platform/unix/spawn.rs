@@ -7,8 +7,7 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::unistd::Pid;
-
-use super::clock::Moment;
+use pilotman::clock::Time;
 
 /// An environment in the form that `exec` takes.
 pub(super) type Variables = *const *const c_char;
@@ -17,7 +16,7 @@ pub(super) type Variables = *const *const c_char;
 #[derive(Debug, Clone, Copy)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the standard library waits for `exec` without limit"))]
 pub(super) struct StartLimit<'a> {
-    pub(super) deadline: Option<Moment>,
+    pub(super) deadline: Time,
     /// The socket that the wrapper closes when it dies.
     pub(super) wrapper: Option<BorrowedFd<'a>>,
 }
@@ -40,7 +39,7 @@ impl StartLimit<'_> {
         let mut ends =
             [pipe, self.wrapper.unwrap_or(pipe)].map(|end| PollFd::from_borrowed_fd(end, PollFlags::empty()));
         loop {
-            let timeout = self.deadline.and_then(|deadline| deadline.remaining().try_into().ok());
+            let timeout = self.deadline.since(crate::platform::common::now()).try_into().ok();
             match poll(&mut ends, timeout.as_ref()) {
                 Ok(_) if ends[0].revents().is_empty() => return Err(Aborted::LimitReached),
                 Ok(_) => return Ok(()),

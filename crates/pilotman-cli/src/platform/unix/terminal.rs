@@ -26,17 +26,16 @@ use std::os::unix::fs::FileTypeExt;
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
-use nix::unistd::{Pid, getpgrp, getpid, setpgid, setsid, tcgetpgrp, tcsetpgrp};
+use nix::unistd::{Pid, getpgid, getpgrp, getpid, setpgid, setsid, tcgetpgrp, tcsetpgrp};
 
-use super::wrapper::{Wrapper, lender_of};
-use super::{signals, tree};
+use super::{procfs, signals};
 use crate::exit::{Code, Failure};
 
 /// The signals that the kernel sends to a background group when one of its members uses the terminal.
 pub(super) const ACCESS_SIGNALS: [Signal; 2] = [Signal::SIGTTIN, Signal::SIGTTOU];
 
 #[derive(Debug)]
-pub(crate) struct Terminal {
+pub(super) struct Terminal {
     /// The wrapper's group, which the shell put in the foreground.
     group: Pid,
     tty: Option<File>,
@@ -48,13 +47,14 @@ pub(crate) struct Terminal {
 }
 
 impl Terminal {
-    pub(crate) fn new(wrapper: &Wrapper) -> Self {
-        let mut terminal = Self { group: wrapper.group(), tty: None, eager: false, lent: false, modes: None };
+    pub(super) fn new(wrapper: Pid, group: Pid) -> Self {
+        let mut terminal = Self { group, tty: None, eager: false, lent: false, modes: None };
         terminal.eager = stdin().is_terminal()
-            && wrapper.leads_group()
+            && wrapper == group
             && !is_pipe_or_socket(stdout())
             && !is_pipe_or_socket(stderr())
-            && terminal.wrapper_has_foreground();
+            && terminal.exists()
+            && terminal.foreground() == Some(group);
         if terminal.eager {
             terminal.remember_modes();
             terminal.lent = true;
@@ -64,7 +64,7 @@ impl Terminal {
 
     /// Returns an async-signal-safe function for the child to call. If `eager` is set, that function puts the child in
     /// the foreground. Otherwise it makes sure that the child can ask for the foreground.
-    pub(crate) fn take_in_child(&self) -> std::io::Result<impl Fn() + Send + Sync + use<>> {
+    pub(super) fn take_in_child(&self) -> std::io::Result<impl Fn() + Send + Sync + use<>> {
         // Bash ignores these signals in `$(…)`. The child's reads would then fail instead of stopping it.
         let needs_signals =
             !self.eager && ACCESS_SIGNALS.into_iter().any(signals::is_ignored) && is_in_foreground(self.group);
@@ -86,7 +86,7 @@ impl Terminal {
 
     /// Lends the foreground to the child's group, if the wrapper's group has it or has lent it to another group.
     /// Returns whether the child's group has it now.
-    pub(crate) fn lend(&mut self, child: Pid) -> bool {
+    pub(super) fn lend(&mut self, child: Pid) -> bool {
         if !self.exists() || !self.foreground().is_some_and(|holder| holder == child || acts_for(holder, self.group)) {
             return false;
         }
@@ -108,14 +108,14 @@ impl Terminal {
     }
 
     /// Returns whether the foreground is lent to the child.
-    pub(crate) fn is_lent(&self) -> bool {
+    pub(super) fn is_lent(&self) -> bool {
         // The wrapper, the shell or another job may have taken it since.
-        self.lent && self.foreground().is_none_or(|holder| holder != self.group && !tree::is_outside_job(holder))
+        self.lent && self.foreground().is_none_or(|holder| holder != self.group && !procfs::is_outside_job(holder))
     }
 
     /// Moves this process to a new session, which orphans the child's group. The kernel then fails the child's uses of
     /// the terminal with `EIO`, instead of stopping it. Returns whether that worked.
-    pub(crate) fn orphan(&mut self, child: Pid) -> bool {
+    pub(super) fn orphan(&mut self, child: Pid) -> bool {
         // A group's leader can't start a session, so join another group first.
         let is_orphaned = self.exists() && setpgid(getpid(), child).is_ok() && setsid().is_ok();
         if !is_orphaned {
@@ -125,7 +125,7 @@ impl Terminal {
     }
 
     /// Returns whether this process has a controlling terminal. Most jobs have none.
-    pub(crate) fn exists(&mut self) -> bool {
+    pub(super) fn exists(&mut self) -> bool {
         if self.tty.is_none() {
             self.tty = open();
         }
@@ -133,7 +133,7 @@ impl Terminal {
     }
 
     /// Takes the foreground back, unless another group, such as the shell, has taken it.
-    pub(crate) fn take_back(&mut self, child: Pid) {
+    pub(super) fn take_back(&mut self, child: Pid) {
         let Some(tty) = self.tty.as_ref().filter(|_| self.lent) else { return };
         self.lent = false;
         if let Ok(foreground) = tcgetpgrp(tty)
@@ -146,20 +146,14 @@ impl Terminal {
 
     /// Takes the foreground back if the child's own group has it. Once the child is reaped, other jobs can't tell that
     /// the foreground was lent.
-    pub(crate) fn take_back_before_reaping(&mut self, child: Pid) {
+    pub(super) fn take_back_before_reaping(&mut self, child: Pid) {
         if self.foreground() == Some(child) {
             self.take_back(child);
         }
     }
 
-    /// Takes the foreground back from a child that could not be started.
-    pub(crate) fn take_back_after_failed_start(&mut self) {
-        // No process group has id 0, so the terminal is taken back only if its foreground group is gone.
-        self.take_back(Pid::from_raw(0));
-    }
-
     /// Restores the terminal's settings, because a killed child can't restore them itself.
-    pub(crate) fn restore_modes(&self) {
+    pub(super) fn restore_modes(&self) {
         if let (Some(tty), Some(modes)) = (&self.tty, &self.modes)
             && self.foreground() == Some(self.group)
         {
@@ -169,14 +163,10 @@ impl Terminal {
     }
 
     /// Lends the foreground again when a suspended job resumes, if the child should have it.
-    pub(crate) fn lend_again(&mut self, child: Pid, had_foreground: bool) {
+    pub(super) fn lend_again(&mut self, child: Pid, had_foreground: bool) {
         if self.eager || had_foreground {
             self.lend(child);
         }
-    }
-
-    fn wrapper_has_foreground(&mut self) -> bool {
-        self.exists() && self.foreground() == Some(self.group)
     }
 
     fn foreground(&self) -> Option<Pid> {
@@ -207,7 +197,8 @@ fn is_gone(group: Pid) -> bool {
 fn acts_for(holder: Pid, group: Pid) -> bool {
     /// Limits the search, because processes can join groups in a way that forms a cycle.
     const MAX_NESTING: usize = 64;
-    std::iter::successors(Some(holder), |job| lender_of(*job)).take(MAX_NESTING).any(|lender| lender == group)
+    let lender_of = |job: &Pid| getpgid(Some(procfs::wrapper_of_guardian(procfs::parent_of(*job)?.as_raw())?)).ok();
+    std::iter::successors(Some(holder), lender_of).take(MAX_NESTING).any(|lender| lender == group)
 }
 
 /// Returns whether `group` has the foreground or has lent it.
@@ -232,7 +223,7 @@ fn reclaim_if(may_take_from: impl FnOnce(Pid) -> bool) -> bool {
 
 /// Adds advice to a failure to open the backend, if the likely cause is that a secret couldn't be read from the
 /// terminal. The guardian runs in the background, so such a read fails with `EIO`.
-pub(super) fn advise_pipe(mut failure: Failure) -> Failure {
+pub(crate) fn advise_on_secret(mut failure: Failure) -> Failure {
     let is_refused_read = failure.message.contains(&std::io::Error::from(Errno::EIO).to_string());
     if failure.code == Code::Misconfigured && is_refused_read && File::open("/dev/tty").is_ok() {
         failure.message.push_str("; this command can't read a secret from the terminal, so pipe it in or use a file");

@@ -3,68 +3,47 @@
 use std::env;
 use std::ffi::OsStr;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-use nix::fcntl::{AT_FDCWD, AtFlags};
-use nix::unistd::{AccessFlags, access, faccessat};
 
 use crate::events::printable;
 use crate::exit::{Code, Failure};
+use crate::platform;
 
 /// Resolves `program` to an executable file, searching `PATH` like `execvp`.
-pub(crate) fn resolve(program: &OsStr) -> Result<PathBuf, Failure> {
-    // If `PATH` is unset, use the C library's default.
-    let path = env::var_os("PATH").unwrap_or_else(|| "/bin:/usr/bin".into());
-    find(program, &path)
+pub(super) fn resolve(program: &OsStr) -> Result<PathBuf, Failure> {
+    find(program, &env::var_os("PATH").unwrap_or_else(|| platform::DEFAULT_PATH.into()))
 }
 
 fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
     if program.is_empty() {
         return Err(Failure::new(Code::NotFound, "the command is empty"));
     }
-    if program.as_bytes().contains(&b'/') {
-        return match probe(Path::new(program)) {
-            ProbeResult::Executable => Ok(program.into()),
-            ProbeResult::NotExecutable(why) => Err(not_executable(program, &why)),
-            ProbeResult::Missing => Err(not_found(program)),
+    let places: Vec<PathBuf> = match program.to_string_lossy().contains(std::path::is_separator) {
+        true => vec![program.into()],
+        // An empty entry means the working directory on Unix. On Windows it is a stray semicolon.
+        false => env::split_paths(path)
+            .filter(|directory| cfg!(unix) || !directory.as_os_str().is_empty())
+            .map(|directory| Path::new(".").join(directory).join(program))
+            .collect(),
+    };
+    let mut refusal = None;
+    for file in places.into_iter().flat_map(platform::executable_names) {
+        let check = match file.metadata() {
+            Ok(meta) if meta.is_dir() => Err("it is a directory".into()),
+            Ok(_) => platform::check_executable(&file),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+            Err(error) => Err(error.to_string()),
         };
-    }
-    let mut not_executable_reason = None;
-    for directory in env::split_paths(path) {
-        let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { &directory };
-        let candidate = directory.join(program);
-        match probe(&candidate) {
-            ProbeResult::Executable => return Ok(candidate),
-            ProbeResult::NotExecutable(why) => not_executable_reason = Some(why),
-            ProbeResult::Missing => {}
+        match check {
+            Ok(()) => return Ok(file),
+            Err(why) => refusal = Some(why),
         }
     }
-    Err(not_executable_reason.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
-}
-
-enum ProbeResult {
-    Executable,
-    NotExecutable(String),
-    Missing,
-}
-
-fn probe(path: &Path) -> ProbeResult {
-    match path.metadata() {
-        Ok(meta) if meta.is_dir() => ProbeResult::NotExecutable("it is a directory".into()),
-        // Only this check counts capabilities, as `exec` does. Old container runtimes refuse it, so try `access` too.
-        Ok(_) if faccessat(AT_FDCWD, path, AccessFlags::X_OK, AtFlags::AT_EACCESS).is_ok() => ProbeResult::Executable,
-        Ok(_) => match access(path, AccessFlags::X_OK) {
-            Ok(()) => ProbeResult::Executable,
-            Err(error) => ProbeResult::NotExecutable(error.desc().into()),
-        },
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => ProbeResult::Missing,
-        Err(error) => ProbeResult::NotExecutable(error.to_string()),
-    }
+    Err(refusal.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
 }
 
 /// Turns a failed start of `program` into a message and a status.
-pub(crate) fn spawn_failure(program: &OsStr, error: &std::io::Error) -> Failure {
+pub(super) fn spawn_failure(program: &OsStr, error: &std::io::Error) -> Failure {
     match error.kind() {
         // The file existed a moment ago. Its interpreter is missing, or it was just removed.
         ErrorKind::NotFound => Failure::new(
@@ -80,8 +59,9 @@ pub(crate) fn spawn_failure(program: &OsStr, error: &std::io::Error) -> Failure 
 }
 
 fn not_found(program: &OsStr) -> Failure {
-    let looks_like_command_line = program.as_bytes().iter().any(u8::is_ascii_whitespace);
-    let advice = if looks_like_command_line { "; use sh -c to run a shell command line" } else { "" };
+    let looks_like_command_line = program.as_encoded_bytes().iter().any(u8::is_ascii_whitespace);
+    let shell = if cfg!(windows) { "cmd /c" } else { "sh -c" };
+    let advice = if looks_like_command_line { &format!("; use {shell} to run a shell command line") } else { "" };
     Failure::new(Code::NotFound, format!("'{}' was not found{advice}", printable_name(program)))
 }
 
@@ -93,7 +73,7 @@ fn printable_name(program: &OsStr) -> String {
     printable(&program.to_string_lossy())
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 

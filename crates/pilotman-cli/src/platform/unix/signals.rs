@@ -1,20 +1,15 @@
 //! Delivers signals to the main thread as events, without handlers.
 
-use std::time::Duration;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, kill, raise};
 use nix::unistd::Pid;
 
-use super::wrapper::Wrapper;
-use crate::exit::Failure;
-
-mod source;
-
-use source::Source;
+use crate::exit::{Ending, Failure};
 
 /// The terminating signals that are forwarded to the job.
-const TERMINATING: [Signal; 9] = [
+pub(super) const TERMINATING: [Signal; 9] = [
     Signal::SIGTERM,
     Signal::SIGINT,
     Signal::SIGHUP,
@@ -36,7 +31,7 @@ const SUPPRESSED: [Signal; 2] = [Signal::SIGTTOU, Signal::SIGXFSZ];
 
 /// The blocked signals that this process handles.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BlockedSignals {
+pub(super) struct BlockedSignals {
     /// The mask at startup, which the child inherits.
     original: SigSet,
     watched: SigSet,
@@ -47,7 +42,7 @@ impl BlockedSignals {
     /// Blocks the signals. Call it before starting any thread, so that all threads block them.
     ///
     /// A signal that was ignored at startup (`nohup`) stays ignored, here and in the child.
-    pub(crate) fn take() -> Result<Self, Failure> {
+    pub(super) fn take() -> Result<Self, Failure> {
         let sigchld_was_ignored = is_ignored(Signal::SIGCHLD);
         if sigchld_was_ignored {
             // Otherwise the kernel would reap the child and discard its status.
@@ -62,20 +57,20 @@ impl BlockedSignals {
     }
 
     /// Blocks and watches `signals` too, unless they are ignored.
-    pub(crate) fn watch(&mut self, signals: impl IntoIterator<Item = Signal>) {
+    pub(super) fn watch(&mut self, signals: impl IntoIterator<Item = Signal>) {
         self.watched.extend(signals.into_iter().filter(|signal| !is_ignored(*signal)));
         // This fails only for invalid arguments.
         let _ = self.watched.thread_block();
     }
 
     /// Waits for the next signal.
-    pub(crate) fn wait(&self) -> Result<Signal, Errno> {
+    pub(super) fn wait(&self) -> Result<Signal, Errno> {
         self.watched.wait()
     }
 
     /// Uses `signal` to stop this process, or its whole group if `whole_group` is set. Returns `true` once the process
     /// continues. Returns `false` at once if the group is orphaned: no shell could continue it, so it isn't stopped.
-    pub(crate) fn stop_by(&self, signal: Signal, whole_group: bool) -> Result<bool, Errno> {
+    pub(super) fn stop_by(&self, signal: Signal, whole_group: bool) -> Result<bool, Errno> {
         // Send the signal while it is blocked, so that the process stops exactly at the `thread_unblock` call.
         let signals = SigSet::from(signal);
         signals.thread_block()?;
@@ -90,77 +85,106 @@ impl BlockedSignals {
         }
         has_stopped
     }
+
+    /// Restores the original signal state in the child. Async-signal-safe.
+    pub(super) fn restore(&self) -> Result<(), Errno> {
+        if self.sigchld_was_ignored {
+            set_disposition(Signal::SIGCHLD, SigHandler::SigIgn)?;
+        }
+        // The Rust runtime sets SIGPIPE to be ignored, which the child would inherit.
+        set_disposition(Signal::SIGPIPE, SigHandler::SigDfl)?;
+        self.original.thread_set_mask()
+    }
 }
 
-/// An event for the main thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Notice {
-    Signal(Signal),
-    /// The wrapper has resumed after a requested stop. `stopped` is `false` if the stop had no effect, because the
-    /// wrapper's process group is orphaned.
-    Resumed {
-        stopped: bool,
-    },
-    /// The wrapper was killed.
-    WrapperDied,
-}
-
-/// The signals of this process, read one by one.
+/// A descriptor from which the watched signals are read one by one.
 #[derive(Debug)]
-pub(crate) struct Signals {
-    blocked: BlockedSignals,
-    source: Source,
+pub(super) struct SignalReader(
+    #[cfg(target_os = "linux")] nix::sys::signalfd::SignalFd,
+    #[cfg(not(target_os = "linux"))] std::os::unix::net::UnixStream,
+);
+
+#[cfg(target_os = "linux")]
+impl SignalReader {
+    pub(super) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
+        use nix::sys::signalfd::{SfdFlags, SignalFd};
+
+        let signals = SignalFd::with_flags(&blocked.watched, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK);
+        signals.map(Self).map_err(|error| Failure::system("can't create a signalfd", error))
+    }
+
+    pub(super) fn read(&self) -> Result<Option<Signal>, Errno> {
+        self.0.read_signal()?.map(|info| Signal::try_from(info.ssi_signo as i32)).transpose()
+    }
 }
 
-impl Signals {
-    pub(crate) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
-        let source =
-            Source::new(&blocked.watched).map_err(|error| Failure::system("can't create a signalfd", error))?;
-        Ok(Self { blocked, source })
+/// Other systems have no such descriptor, so a thread copies the signals to a socket.
+#[cfg(not(target_os = "linux"))]
+impl SignalReader {
+    pub(super) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
+        let start = || {
+            let (reader, writer) = std::os::unix::net::UnixStream::pair()?;
+            reader.set_nonblocking(true)?;
+            let copy =
+                move || while blocked.wait().is_ok_and(|got| rustix::io::write(&writer, &[got as u8]).is_ok()) {};
+            std::thread::Builder::new().name("pilotman-signals".into()).spawn(copy).map(|_| Self(reader))
+        };
+        start().map_err(|error: std::io::Error| Failure::system("can't handle signals", error))
     }
 
-    /// Returns whether `signal` asks a process to end.
-    pub(crate) fn is_terminating(signal: Signal) -> bool {
-        TERMINATING.contains(&signal)
-    }
-
-    /// Waits up to `limit` for a signal or a notice from the wrapper.
-    pub(crate) fn next(&self, wrapper: &Wrapper, limit: Option<Duration>) -> Result<Option<Notice>, Failure> {
-        self.source.next(&self.blocked.watched, wrapper, limit).map_err(failed)
-    }
-
-    /// Returns an async-signal-safe function that restores the original signal state in the child.
-    pub(crate) fn restore_in_child(&self) -> impl Fn() -> Result<(), Errno> + Send + Sync + use<> {
-        let BlockedSignals { original, sigchld_was_ignored, .. } = self.blocked;
-        move || {
-            if sigchld_was_ignored {
-                set_disposition(Signal::SIGCHLD, SigHandler::SigIgn)?;
-            }
-            // The Rust runtime sets SIGPIPE to be ignored, which the child would inherit.
-            set_disposition(Signal::SIGPIPE, SigHandler::SigDfl)?;
-            original.thread_set_mask()
+    pub(super) fn read(&self) -> Result<Option<Signal>, Errno> {
+        let mut number = [0];
+        match nix::unistd::read(&self.0, &mut number) {
+            Err(Errno::EAGAIN) => Ok(None),
+            read => read.and_then(|_| Signal::try_from(i32::from(number[0]))).map(Some),
         }
     }
 }
 
-/// Wakes the main thread by sending `SIGCHLD` to this process.
-pub(crate) fn wake_main_thread() {
+impl AsFd for SignalReader {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// Wakes the main thread from any thread.
+pub(crate) fn wake() {
     // A process can always signal itself.
     let _ = kill(Pid::this(), Signal::SIGCHLD);
 }
 
-/// Terminates this process with `signal`, so that its parent sees the signal. This function returns only if the signal
-/// has no effect, as for PID 1.
-pub(crate) fn die_by(signal: Signal) {
-    // If the process survives, the caller exits with 128 + the signal's number.
-    let _ = raise(signal);
-    let _ = SigSet::from(signal).thread_unblock();
+/// Parses `HUP`, `SIGHUP`, `hup` or `1`.
+pub(crate) fn parse_signal(text: &str) -> Result<Signal, &'static str> {
+    let name = text.to_ascii_uppercase();
+    let name = if name.starts_with("SIG") { name } else { format!("SIG{name}") };
+    text.parse::<i32>().map_or_else(|_| name.parse(), Signal::try_from).map_err(|_| "no such signal")
+}
+
+/// Ends this process: by a signal if the parent needs to see that cause of death, and with an exit status otherwise.
+/// All output must already be flushed.
+pub(crate) fn exit(ending: Ending) -> ! {
+    let signal = match ending {
+        Ending::Signal(signal) => Signal::try_from(signal).ok(),
+        // A shell stops its script after Ctrl-C only if the command died of the signal.
+        Ending::ChildSignal(signal) if signal == Signal::SIGINT as i32 => Some(Signal::SIGINT),
+        _ => None,
+    };
+    if let Some(signal) = signal {
+        // PID 1 survives this, and exits with 128 + the signal's number.
+        let _ = raise(signal);
+        let _ = SigSet::from(signal).thread_unblock();
+    }
+    #[expect(unsafe_code, reason = "exit handlers cost page faults, and would wait for releases that we gave up on")]
+    // SAFETY: the call has no preconditions.
+    unsafe {
+        nix::libc::_exit(ending.status().cast_signed())
+    }
 }
 
 /// Lets signals end this process if it is PID 1 of a container. Linux delivers a signal to PID 1 only if that process
 /// has a handler for it. The handler doesn't run while a subcommand blocks the signals to read them itself.
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
-pub(crate) fn exit_on_signal_as_pid_1() {
+pub(crate) fn init() {
     extern "C" fn exit(signal: nix::libc::c_int) {
         // SAFETY: the call has no preconditions.
         unsafe { nix::libc::_exit(128 + signal) }
@@ -179,7 +203,7 @@ pub(super) fn restore_default(signal: Signal) {
     let _ = set_disposition(signal, SigHandler::SigDfl);
 }
 
-fn failed(error: Errno) -> Failure {
+pub(super) fn failed(error: Errno) -> Failure {
     Failure::system("can't handle signals", error)
 }
 

@@ -1,0 +1,62 @@
+//! Executable files, and the streams for output.
+
+use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags, FcntlArg, FdFlag, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::{AccessFlags, access, faccessat};
+
+use crate::platform::common::Output;
+
+/// Where the C library searches for programs if `PATH` is unset.
+pub(crate) const DEFAULT_PATH: &str = "/bin:/usr/bin";
+
+/// Returns the files that the program `path` may mean.
+pub(crate) fn executable_names(path: PathBuf) -> Vec<PathBuf> {
+    vec![path]
+}
+
+/// Says why an existing file can't be executed.
+pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
+    // Only the first check counts capabilities, as `exec` does. Old container runtimes refuse it.
+    faccessat(AT_FDCWD, path, AccessFlags::X_OK, AtFlags::AT_EACCESS)
+        .or_else(|_| access(path, AccessFlags::X_OK))
+        .map_err(|error| error.desc().into())
+}
+
+/// Takes over descriptor `number`. The job doesn't inherit it, so that the reader sees EOF when `pilotman` exits.
+/// Standard streams are the exception: the job keeps them.
+pub(crate) fn open_status_output(number: i32) -> io::Result<File> {
+    #[expect(unsafe_code, reason = "a number from the command line becomes a descriptor")]
+    // SAFETY: nothing here closes an inherited descriptor. The first operation on this one is a duplication, which
+    // fails if the descriptor is not open.
+    let inherited = unsafe { BorrowedFd::borrow_raw(number) };
+    let duplicate = inherited.try_clone_to_owned()?;
+    if number > 2 {
+        fcntl(inherited, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
+    }
+    Ok(duplicate.into())
+}
+
+/// Waits until the reader of standard output has gone. Returns `false` if the system can't tell.
+pub(crate) fn wait_until_output_is_unread() -> bool {
+    let stdout = io::stdout();
+    // Errors and hangups are reported without asking for them.
+    let mut output = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    while poll(&mut output, PollTimeout::NONE) == Err(Errno::EINTR) {}
+    output[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
+}
+
+impl<T: AsFd + fmt::Debug + Send + Sync + 'static> Output for T {
+    fn write(&self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(rustix::io::write(self, bytes)?)
+    }
+
+    fn is_ready(&self) -> bool {
+        poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLOUT)], PollTimeout::ZERO) == Ok(1)
+    }
+}

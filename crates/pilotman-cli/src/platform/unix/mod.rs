@@ -1,0 +1,26 @@
+//! Unix. A job runs under two processes, so that either can end it if the other is killed: see [`wrapper`].
+
+mod child;
+mod environment;
+mod files;
+mod host;
+mod job;
+mod procfs;
+mod signals;
+mod spawn;
+mod terminal;
+mod tree;
+mod wrapper;
+
+pub(crate) use files::{
+    DEFAULT_PATH, check_executable, executable_names, open_status_output, wait_until_output_is_unread,
+};
+pub(crate) use host::{Host, Notice};
+pub(crate) use job::Job;
+pub(crate) use nix::sys::signal::Signal;
+pub(crate) use procfs::is_descendant_of;
+#[cfg(target_os = "linux")]
+pub(crate) use procfs::wrapper_of_guardian;
+pub(crate) use signals::{exit, init, parse_signal, wake};
+pub(crate) use terminal::advise_on_secret;
+pub(crate) use tree::kill_leftovers;

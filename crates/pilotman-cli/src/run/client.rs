@@ -1,0 +1,121 @@
+//! An open backend, and the means to call it without hanging.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use pilotman::backend::Inspection;
+use pilotman::clock::Time;
+use pilotman::{Capabilities, Error, Locks, Primitive};
+
+use super::main_loop::{MainLoop, on_thread};
+use super::plan::WaitPlan;
+use crate::args::Kind;
+use crate::backend::Backend;
+use crate::events::{Event, Reporter};
+use crate::exit::{Code, Ending, Failure};
+use crate::platform::{self, Suspend, now};
+
+/// How long a single attempt may take to read the URL's password and certificate files. It equals the default connect
+/// timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a phase ends the round early.
+#[derive(Debug)]
+pub(crate) enum Stop {
+    Failed(Failure),
+    /// Others held the lock until the wait ended.
+    NotAcquired {
+        waited: Duration,
+        holders: Option<Box<Inspection>>,
+        ending: Ending,
+    },
+    /// A signal, or a reason that is already reported.
+    Exit(Ending),
+}
+
+impl<E: Into<Failure>> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl Stop {
+    /// Returns how `pilotman` ends.
+    pub(crate) fn conclude(self, reporter: &Reporter) -> Result<Ending, Failure> {
+        match self {
+            Self::Failed(failure) => Err(failure),
+            Self::NotAcquired { waited, holders, ending } => {
+                reporter.report(&Event::NotAcquired { waited, inspection: holders.as_deref() });
+                Ok(ending)
+            }
+            Self::Exit(ending) => Ok(ending),
+        }
+    }
+}
+
+/// Runs work that comes before the job, and that a signal ends.
+pub(super) async fn interruptible<T>(main_loop: &MainLoop, work: impl Future<Output = T>) -> Result<T, Stop> {
+    main_loop.unless_interrupted(Suspend::Everything, work).await?.map_err(|signal| Stop::Exit(Ending::Signal(signal)))
+}
+
+pub(crate) struct Client<'a> {
+    pub(super) main_loop: &'a MainLoop,
+    pub(super) reporter: &'a Reporter,
+    pub(super) backend: Backend,
+    pub(super) locks: Locks,
+    pub(super) capabilities: Capabilities,
+    /// Whether the backend has said in this round that others hold the lock.
+    pub(super) is_contended: Cell<bool>,
+}
+
+impl<'a> Client<'a> {
+    /// Opens the backend, which doesn't connect yet.
+    pub(crate) async fn open(
+        main_loop: &'a MainLoop,
+        reporter: &'a Reporter,
+        backend: Backend,
+        kind: Kind,
+        wait: WaitPlan,
+    ) -> Result<Self, Stop> {
+        let locks = if backend.is_local() {
+            backend.open()?
+        } else {
+            let is_hurried = wait.limit.is_none() && !(wait.outlasts_outages && wait.retries_unreachable);
+            let deadline = if is_hurried { now().after(OPEN_TIMEOUT) } else { wait.overrun(1) };
+            let backend = backend.clone();
+            let opened =
+                interruptible(main_loop, main_loop.within(deadline, on_thread(move || backend.open()))).await?;
+            let message = "timed out opening the backend; check that its password and certificate files can be read";
+            opened.ok_or_else(|| Failure::new(Code::Unavailable, message))??.map_err(platform::advise_on_secret)?
+        };
+        let mut options = locks.default_options();
+        options.retry_unreachable = wait.retries_unreachable;
+        options.will_wait = wait.limit.is_some();
+        let locks = locks.with_options(options);
+        let locks = Locks::from(if kind.physical { locks.with_physical_names() } else { locks });
+        reporter.explain(|| format!("backend: {}", backend.shown()));
+        let capabilities = locks.capabilities();
+        Ok(Self { main_loop, reporter, backend, locks, capabilities, is_contended: Cell::new(false) })
+    }
+
+    /// Moves a deadline that would leave a distant server too little time for a few requests.
+    pub(super) fn allow_for_distance(&self, deadline: Time) -> Time {
+        deadline.max(now().after(self.locks.round_trip() * 4))
+    }
+
+    /// Returns the length of the lease, if the backend has leases.
+    pub(super) fn lease(&self, requested: Option<Duration>) -> Option<Duration> {
+        self.capabilities.lease.and_then(|bounds| requested.or(self.locks.default_options().lease).or(bounds.default))
+    }
+
+    pub(super) async fn inspect(&self, name: &str, primitive: Primitive) -> Result<Inspection, Error> {
+        if self.capabilities.may_block {
+            let (locks, name) = (self.locks.clone(), name.to_owned());
+            // Without a thread, take the risk.
+            if let Ok(result) = on_thread(move || pollster::block_on(locks.inspect(&name, primitive))).await {
+                return result;
+            }
+        }
+        self.locks.inspect(name, primitive).await
+    }
+}

@@ -1,0 +1,383 @@
+//! Takes a job through its phases. One pass from the acquire to the release is a *round*.
+
+use std::mem::take;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use pilotman::clock::Time;
+use pilotman::random::{Random, SystemRandom};
+use pilotman::{Guard, LossReason, Release};
+
+use super::acquire::acquire;
+use super::client::{Client, Stop, interruptible};
+use super::hold::Hold;
+use super::loss::Watchdog;
+use super::main_loop::MainLoop;
+use super::nested::{self, OuterHolds};
+use super::plan::{Plan, WaitPlan};
+use super::program;
+use super::record::Record;
+use super::release::Cleanup;
+use super::restart::{Backoff, with_jitter};
+use super::supervise::{Outcome, Rules, Supervisor};
+use crate::backend::{Backend, Inheritance, VARIABLE, WITHHELD_VARIABLE};
+use crate::events::{Event, Reporter};
+use crate::exit::{Code, Ending, Failure};
+use crate::holder::holders_of_lock;
+use crate::on_lost::OnLost;
+use crate::platform::{self, Job, Launch, StartError, Suspend, now};
+
+/// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
+/// risky: the server may still record the start, and then every machine skips a job that never ran.
+const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The library sends the first renewal of a short lease within 100 ms of the grant.
+const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(150);
+
+pub(super) async fn run(
+    plan: &Plan,
+    backend: Option<String>,
+    main_loop: &MainLoop,
+    reporter: &Reporter,
+) -> Result<Ending, Failure> {
+    let (setup, mut wait) = match Setup::new(plan, backend, main_loop, reporter).await {
+        Ok(prepared) => prepared,
+        Err(stop) => return stop.conclude(reporter),
+    };
+    let mut backoff = Backoff::default();
+    loop {
+        let mut round = Round::new(&setup, wait);
+        let result = round.work().await;
+        if setup.client.is_contended.get() || round.has_started {
+            backoff.note_success();
+        }
+        let pause = match &result {
+            _ if !plan.restarts => None,
+            Ok(outcome) if outcome.was_asked_to_end || outcome.wrapper_died => None,
+            Ok(_) => Some(backoff.after_term(now().since(round.acquired))),
+            Err(Stop::Failed(failure)) => backoff.after_failure(failure),
+            Err(_) => None,
+        };
+        let result = round.release(result, pause.is_none()).await;
+        let Some(pause) = pause.map(|pause| with_jitter(pause, SystemRandom::new().next())) else { return result };
+        match &result {
+            Ok(ending) => reporter.report(&Event::Restarting { ending: *ending, pause }),
+            Err(failure) => reporter.report(&Event::Unreachable(failure)),
+        }
+        main_loop.host.resume();
+        wait.start = now().after(pause);
+    }
+}
+
+/// What all rounds share.
+struct Setup<'a> {
+    plan: &'a Plan,
+    client: Client<'a>,
+    file: PathBuf,
+    lease: Option<Duration>,
+    /// The hold limit in the URL, which the library enforces.
+    url_limit: Option<Duration>,
+    /// The shorter of that and `--hold-at-most`.
+    at_most: Option<Duration>,
+    grace: Duration,
+}
+
+impl<'a> Setup<'a> {
+    /// Refuses what can be refused before any request, and opens the backend.
+    async fn new(
+        plan: &'a Plan,
+        backend: Option<String>,
+        main_loop: &'a MainLoop,
+        reporter: &'a Reporter,
+    ) -> Result<(Self, WaitPlan), Stop> {
+        let args = &plan.args;
+        plan.check()?;
+        let name = args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
+        let labels = args.label_options.labels(&args.command).map_err(|error| Failure::usage(error.to_string()))?;
+        let backend = Backend::choose_for_job(backend, name, labels)?;
+        let slips = backend.slips(plan.request.names.iter().map(String::as_str));
+        backend.warning().iter().chain(&slips).for_each(|warning| reporter.warn(warning));
+        nested::check_size(&plan.request)?;
+        let file = program::resolve(name)?;
+        main_loop.host.track_descendants(|warning| reporter.warn(warning));
+        let wait = WaitPlan::new(args.wait_options, args.skip_if_held, now());
+        let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
+        let (kind, url_limit) = (client.locks.backend_kind(), client.locks.default_options().hold_at_most);
+        // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
+        if let Err(conflict) = plan.check_hold_limit(url_limit, "the URL's hold-at-most") {
+            reporter.warn(&conflict);
+        }
+        if (plan.leader_value.is_some() || args.at_least.is_some()) && !client.capabilities.records {
+            let message = format!(
+                "the {kind} backend can't store records, which elections and --at-least need; \
+                 `pilotman backends --json` shows which backends have 'records'"
+            );
+            return Err(Failure::new(Code::Misconfigured, message).into());
+        }
+        if !client.capabilities.cross_process {
+            reporter.warn(&format!("a {kind} lock doesn't exclude other processes"));
+        }
+        let (lease, at_most) = (client.lease(args.lease), args.hold_at_most.into_iter().chain(url_limit).min());
+        let grace = plan.grace(lease, at_most)?;
+        Ok((Self { plan, client, file, lease, url_limit, at_most, grace }, wait))
+    }
+}
+
+/// What the phases leave for the release.
+struct Round<'a> {
+    setup: &'a Setup<'a>,
+    wait: WaitPlan,
+    hold: Hold,
+    /// When the locks were granted. Until then, when the wait began.
+    acquired: Time,
+    record: Record,
+    has_started: bool,
+    /// A loss that is noticed later must correct such a record.
+    has_recorded_success: bool,
+    /// Whether the server still listed the hold when the job ended. Only `--hold-at-least` asks.
+    was_held_at_exit: Option<bool>,
+    /// Whether a loss has been reported, after which no release is.
+    is_loss_reported: bool,
+    cleanup: Cleanup<'a>,
+}
+
+impl<'a> Round<'a> {
+    fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
+        setup.client.is_contended.set(false);
+        Self {
+            setup,
+            wait,
+            hold: Hold::Nothing,
+            acquired: wait.start,
+            record: Record::Nothing,
+            has_started: false,
+            has_recorded_success: false,
+            was_held_at_exit: None,
+            is_loss_reported: false,
+            cleanup: Cleanup::new(&setup.client, &setup.plan.request, Some(wait)),
+        }
+    }
+
+    /// All phases but the release.
+    async fn work(&mut self) -> Result<Outcome, Stop> {
+        let Setup { plan, client, grace, .. } = self.setup;
+        interruptible(client.main_loop, client.main_loop.sleep(self.wait.start)).await?;
+        let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
+        self.hold = acquire(client, &plan.request, self.wait).await?;
+        self.acquired = now();
+
+        // The library measures the URL's hold limit from the grant of the first lock, and with `--all` that grant can
+        // be long ago. The supervisor doesn't poll the deadlines of local holds, so pass it the time that is left.
+        let is_polled = !client.capabilities.local || self.setup.lease.is_some();
+        let at_most =
+            self.setup.at_most.map(|most| if is_polled { most } else { self.hold.remaining().fold(most, Ord::min) });
+        let limit_end = self.acquired.after(at_most.unwrap_or(Duration::MAX));
+        interruptible(client.main_loop, self.await_full_lease()).await??;
+        self.record_start(limit_end).await?;
+        let waited = now().since(self.wait.start);
+        let job = self.start_job(held_variable, waited, limit_end)?;
+
+        let on_lost = plan.args.on_lost;
+        let watchdog =
+            Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(self.setup.url_limit.map(|_| waited));
+        let allows_daemons = plan.leader_value.is_none();
+        let rules = Rules { watchdog, on_lost, grace: *grace, allows_daemons, acquired: self.acquired };
+        let mut outcome = Supervisor::new(client, job, &mut self.hold, rules).run().await?;
+        self.is_loss_reported = outcome.lost;
+
+        let succeeded = ending(outcome) == Ending::Child(0);
+        self.record_end(succeeded, "the end of the command").await;
+        self.has_recorded_success = succeeded && matches!(self.record, Record::Job(_));
+        if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
+            self.keep_lock(self.acquired.after(least), &mut outcome).await?;
+        }
+        Ok(outcome)
+    }
+
+    /// Waits for the first renewal if the lease is so short that the job would be signalled at once. A hand-off may
+    /// grant only a part of the lease.
+    async fn await_full_lease(&self) -> Result<(), Failure> {
+        let Setup { client, lease: Some(lease), grace, url_limit, .. } = self.setup else { return Ok(()) };
+        // The time left also counts the URL's hold limit, which no renewal extends.
+        let hold_limit = url_limit.unwrap_or(Duration::MAX);
+        // A full lease is renewed only when two thirds of it are left, so don't ask for that much. With `--all`, the
+        // first lock can be old enough for this to matter.
+        let needed = grace.saturating_add(*grace / 2).min(hold_limit / 2).min(*lease / 5 * 3);
+        let deadline = self.wait.overrun(3);
+        loop {
+            // With `--all`, the wait may have used up the hold limit of the earlier locks, which looks like a short
+            // lease. Once a first renewal is overdue, wait only for those with less time than that limit must leave.
+            let time = now();
+            let is_overdue = time >= deadline.min(self.acquired.after(FIRST_RENEWAL_TIMEOUT));
+            let left_to_earlier =
+                if is_overdue { hold_limit.saturating_sub(time.since(self.wait.start)) } else { needed };
+            if !self.hold.needs_first_renewal(needed, needed.min(left_to_earlier)) || self.hold.loss().is_some() {
+                return Ok(());
+            }
+            if time >= deadline {
+                return Err(not_started(Code::Unavailable, "timed out waiting for the first renewal of the lease"));
+            }
+            client.main_loop.sleep(deadline.min(time.after(FIRST_RENEWAL_TIMEOUT / 16))).await;
+        }
+    }
+
+    /// If this fails, the command must not run, because other machines wouldn't know of the run.
+    async fn record_start(&mut self, limit_end: Time) -> Result<(), Stop> {
+        let Setup { plan, client, .. } = self.setup;
+        let main_loop = client.main_loop;
+        let deadline = client.allow_for_distance(self.wait.end().min(limit_end)).max(now().after(MIN_START_TIMEOUT));
+        let mut write = pin!(Record::begin(plan, &client.locks, &self.hold, main_loop.host.pid()));
+        let written = match interruptible(main_loop, main_loop.within(deadline, write.as_mut())).await {
+            Ok(written) => written.ok_or_else(|| not_started(Code::Unavailable, "timed out recording its start"))??,
+            Err(stop) => {
+                // Only a record that is known can be withdrawn.
+                if let Some(Ok(Ok(record))) = self.cleanup.step(write).await {
+                    self.record = record;
+                }
+                return Err(stop);
+            }
+        };
+        self.record = written.map_err(|last_run| {
+            client.reporter.report(&Event::Skipped(&last_run));
+            Stop::Exit(self.wait.conflict)
+        })?;
+        if let Record::Job(run) = &self.record {
+            run.warning().inspect(|warning| client.reporter.warn(warning));
+        }
+        Ok(())
+    }
+
+    fn start_job(&mut self, held_variable: String, waited: Duration, limit_end: Time) -> Result<Job<'a>, Failure> {
+        let Setup { plan, client, file, .. } = self.setup;
+        let (backend, token, owner) = (client.locks.backend_kind(), self.hold.token(), self.hold.list(Guard::owner_id));
+        client.reporter.report(&Event::Acquired { backend, waited, token, owner: &owner });
+        client.reporter.flush_briefly();
+        // Set or remove each variable, so that no value of an outer `pilotman run` remains. None contains a secret.
+        let inheritance = client.backend.inheritance();
+        let mut variables = vec![
+            ("PILOTMAN_NAME", Some(self.hold.list(|guard| guard.name().into()))),
+            ("PILOTMAN_TOKEN", token.map(|token| token.to_string())),
+            ("PILOTMAN_OWNER", Some(owner)),
+            ("PILOTMAN_BACKEND_KIND", Some(backend.into())),
+            (nested::VARIABLE, Some(held_variable)),
+            (WITHHELD_VARIABLE, (inheritance == Inheritance::Withheld).then(|| "1".into())),
+        ];
+        variables.extend((inheritance != Inheritance::Kept).then_some((VARIABLE, None)));
+        // This process may have been stopped, or recording the start may have been slow.
+        if let Some(reason) = self.hold.loss().or((now() >= limit_end).then_some(LossReason::HoldLimit)) {
+            return Err(not_started(Code::Lost, &reason.to_string()));
+        }
+        let (command, may_restart) = (&plan.args.command, plan.restarts);
+        let inherited = if plan.args.close { &[] } else { self.hold.guards() };
+        let launch = Launch { file, command, variables: &variables, inherited, deadline: limit_end, may_restart };
+        let job = Job::start(&client.main_loop.host, &launch).map_err(|error| match error {
+            StartError::Program(error) => program::spawn_failure(&command[0], &error),
+            StartError::Other(failure) => failure,
+        })?;
+        self.has_started = true;
+        self.cleanup = Cleanup::new(client, &plan.request, None);
+        Ok(job)
+    }
+
+    async fn record_end(&mut self, succeeded: bool, what: &str) {
+        let why = match self.cleanup.step(self.record.end(Some(succeeded))).await {
+            Some(Ok(())) => return,
+            Some(Err(error)) => error.to_string(),
+            None => "the backend did not answer in time".into(),
+        };
+        self.setup.client.reporter.warn(&format!("can't record {what}: {why}"));
+    }
+
+    /// Waits for `--hold-at-least`.
+    async fn keep_lock(&mut self, until: Time, outcome: &mut Outcome) -> Result<(), Failure> {
+        let Setup { plan, client, .. } = self.setup;
+        if now() < until {
+            // A lock on a server may be lost long before a renewal or the release detects the loss. Query the server
+            // now, to learn whether such a loss happened before or after the command exited.
+            if !client.capabilities.local {
+                self.was_held_at_exit = self.cleanup.step(is_listed(self.setup, &self.hold)).await.flatten();
+            }
+            let rest = client.main_loop.sleep(until);
+            if let Err(signal) = client.main_loop.unless_interrupted(Suspend::Wrapper, rest).await? {
+                outcome.ending = Ending::Signal(signal);
+            }
+            self.cleanup = Cleanup::new(client, &plan.request, None);
+        }
+        if let Some(reason) = self.hold.loss() {
+            outcome.lost = self.was_held_at_exit == Some(false);
+            self.report_late_loss(&reason, outcome.lost);
+        }
+        Ok(())
+    }
+
+    /// Reports a loss that was noticed after the job ended. If the job may have run without the lock, first kills the
+    /// processes that it left behind.
+    fn report_late_loss(&mut self, reason: &LossReason, affects_job: bool) {
+        let reporter = self.setup.client.reporter;
+        if affects_job && self.setup.plan.args.on_lost == OnLost::Kill {
+            platform::kill_leftovers(Time::ZERO).inspect(|warning| reporter.warn(warning));
+        }
+        reporter.report(&Event::Lost { reason, held: now().since(self.acquired) });
+        self.is_loss_reported = true;
+    }
+
+    /// The only way out of a round. Returns how it has ended.
+    async fn release(mut self, mut result: Result<Outcome, Stop>, is_last: bool) -> Result<Ending, Failure> {
+        let Client { reporter, main_loop, is_contended, .. } = &self.setup.client;
+        // An exit frees an inherited lock too, and faster. But only an unlock can begin a free turn for pollers.
+        let may_unlock = || is_contended.get() && main_loop.host.is_childless();
+        match &result {
+            // Processes that the job left behind share the lock, as with flock(1). Unlocking would take it from them.
+            Ok(outcome) if outcome.has_inherited_lock && !outcome.lost && !may_unlock() => {
+                std::mem::forget(take(&mut self.hold))
+            }
+            Ok(_) => {}
+            // If this write fails, the run counts as unfinished. The reason for the stop matters more.
+            Err(_) => _ = self.cleanup.step(self.record.end(self.has_started.then_some(false))).await,
+        }
+        let released = self.cleanup.release(take(&mut self.hold), is_last).await;
+        let held = now().since(self.acquired);
+        match (released, &mut result) {
+            _ if self.is_loss_reported => {}
+            (Err(reason), _) => reporter.report(&Event::Unreleased { held, reason: &reason }),
+            (Ok(_), Err(_)) => {}
+            (Ok(Release::Released), Ok(_)) => reporter.report(&Event::Released { held }),
+            (Ok(Release::AlreadyLost(reason)), Ok(outcome)) => {
+                outcome.lost = self.was_held_at_exit != Some(true);
+                self.report_late_loss(&reason, outcome.lost);
+            }
+        }
+        if self.has_recorded_success && result.as_ref().is_ok_and(|outcome| outcome.lost) {
+            self.record_end(false, "that the run lost its lock").await;
+        }
+        if is_last {
+            self.cleanup.close().await;
+        }
+        result.map_or_else(|stop| stop.conclude(reporter), |outcome| Ok(ending(outcome)))
+    }
+}
+
+/// A lost lock outweighs the job's own status.
+fn ending(outcome: Outcome) -> Ending {
+    if outcome.lost { Code::Lost.into() } else { outcome.ending }
+}
+
+fn not_started(code: Code, why: &str) -> Failure {
+    Failure::new(code, format!("the command was not started: {why}"))
+}
+
+/// Asks the server whether it lists the hold among the holders. Returns `None` if that can't be determined.
+async fn is_listed(setup: &Setup<'_>, hold: &Hold) -> Option<bool> {
+    let primitive = setup.plan.request.primitive;
+    for guard in hold.guards() {
+        let holders = holders_of_lock(primitive, setup.client.inspect(guard.name(), primitive).await.ok()?.holders);
+        let (id, token) = (Some(guard.owner_id()), guard.token());
+        if !holders.iter().any(|holder| holder.owner_id == id || token.is_some() && holder.token == token) {
+            // Not all backends show owner ids. So report the hold as missing only if nobody is listed, or if it has a
+            // token and every listed holder has a different one.
+            return holders.iter().all(|holder| token.is_some() && holder.token.is_some()).then_some(false);
+        }
+    }
+    Some(true)
+}

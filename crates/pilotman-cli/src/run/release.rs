@@ -1,0 +1,133 @@
+//! The last phase, however the round has ended: releases the lock and closes the connection, under one deadline.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use pilotman::Release;
+use pilotman::backend::OPERATION_LIMIT;
+use pilotman::clock::Time;
+
+use super::client::Client;
+use super::hold::Hold;
+use super::lock_request::LockRequest;
+use super::plan::WaitPlan;
+use crate::duration::format_duration;
+use crate::platform::now;
+
+/// The time for all requests after a job or a signal. `pilotman` promises to have exited after 500 ms.
+const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
+
+/// How long closing waits for background work that nobody is told about, such as the cleanup of a cancelled wait.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(crate) struct Cleanup<'a> {
+    client: &'a Client<'a>,
+    request: &'a LockRequest,
+    /// The `-w` limit binds the cleanup too, unless a job has run.
+    wait: Option<WaitPlan>,
+    /// Set by the first step.
+    deadline: Option<Time>,
+    close_timeout: Duration,
+    is_closed: bool,
+}
+
+impl<'a> Cleanup<'a> {
+    pub(crate) fn new(client: &'a Client<'a>, request: &'a LockRequest, wait: Option<WaitPlan>) -> Self {
+        Self { client, request, wait, deadline: None, close_timeout: CLOSE_TIMEOUT, is_closed: false }
+    }
+
+    fn time_left(&mut self) -> Duration {
+        let wait = self.wait;
+        self.deadline.get_or_insert_with(|| cleanup_deadline(now(), wait)).since(now())
+    }
+
+    /// Waits for one request. A hung one leaves a third of the time for the next.
+    pub(super) async fn step<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
+        let deadline = now().after(self.time_left().min(CLEANUP_TIMEOUT * 2 / 3));
+        self.client.main_loop.within(self.client.allow_for_distance(deadline), request).await
+    }
+
+    /// Releases the hold, or else what a failed `--all` had acquired. `Err` says why that isn't confirmed. `is_last`
+    /// means that the connection is no longer needed.
+    pub(crate) async fn release(&mut self, hold: Hold, is_last: bool) -> Result<Release, String> {
+        let Client { locks, capabilities, main_loop, .. } = self.client;
+        let (count, is_held) = (hold.guards().len(), !hold.guards().is_empty());
+        // The URL's hold limit caps the time that the guards report, but the server doesn't enforce it.
+        let lease_left = match locks.default_options().hold_at_most {
+            None if is_held => hold.remaining().max(),
+            _ => self.client.lease(self.request.lease),
+        };
+        let mut release = pin!(hold.release());
+        let answer = match self.step(release.as_mut()).await {
+            Some(_) if !is_held && self.request.names.len() > 1 => {
+                self.drain(count).await.then_some(Ok(Release::Released))
+            }
+            // Thousands of releases take a while. Closing waits for as long as the backend keeps answering.
+            None if is_last && self.drain(count).await => {
+                main_loop.within(Time::ZERO, release).await.or(Some(Ok(Release::Released)))
+            }
+            answer => answer,
+        };
+        if is_held && matches!(answer, Some(Ok(_))) && !capabilities.slow_close {
+            // Only the slower nodes of a quorum are left, and a hung one must not delay the exit.
+            self.close_timeout = CLOSE_TIMEOUT / 10;
+        }
+        match answer {
+            Some(answer) => answer.map_err(|error| error.to_string()),
+            None => Err(describe_silence(lease_left, capabilities.lease.is_some())),
+        }
+    }
+
+    /// Closes the connection with all the time that is left, after `count` releases have begun. Returns whether all
+    /// releases are confirmed.
+    async fn drain(&mut self, count: usize) -> bool {
+        self.is_closed = true;
+        // On a busy machine, merely starting thousands of releases can use up the time.
+        let least = if self.request.names.len() > 1 { CLEANUP_TIMEOUT / 3 } else { Duration::ZERO };
+        let (patience, locks) = (self.time_left().max(least), &self.client.locks);
+        match locks.close_and_report(patience).await.len() {
+            0 => true,
+            // The server has confirmed some, so it is only slow.
+            left => left < count && locks.close_and_report(OPERATION_LIMIT).await.is_empty(),
+        }
+    }
+
+    pub(crate) async fn close(mut self) {
+        if !self.is_closed {
+            let patience = self.time_left().min(self.close_timeout);
+            // Whatever is unconfirmed now has been reported, or was never a hold.
+            self.client.locks.close_and_report(patience).await;
+        }
+    }
+}
+
+fn cleanup_deadline(start: Time, wait: Option<WaitPlan>) -> Time {
+    // Recording the start may have overrun the wait. The release must still be sent.
+    let latest = wait.map_or(Time::NEVER, |wait| wait.overrun(4).max(start.after(CLOSE_TIMEOUT / 2)));
+    start.after(CLEANUP_TIMEOUT).min(latest)
+}
+
+/// `lease_left` is how long the server may keep the lock, or `None` if no lease ends the hold.
+fn describe_silence(lease_left: Option<Duration>, has_leases: bool) -> String {
+    let consequence = match lease_left {
+        Some(left) => &format!("the lock is free within {} in any case", format_duration(left)),
+        None if has_leases => "the lease is infinite, so the lock may need `pilotman release --force`",
+        None => "the lock is released when the connection closes",
+    };
+    format!("the backend did not answer in time; {consequence}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::WaitOptions;
+
+    #[test]
+    fn cleanup_without_a_job_ends_soon_after_the_wait() {
+        let at = |millis| Time::ZERO.after(Duration::from_millis(millis));
+        let options = WaitOptions { wait: Some(Duration::from_secs(1)), ..WaitOptions::default() };
+        let wait = Some(WaitPlan::new(options, false, Time::ZERO));
+        assert_eq!([0, 1_000, 2_000].map(|start| cleanup_deadline(at(start), wait)), [375, 1_200, 2_050].map(at));
+        assert_eq!(cleanup_deadline(at(2_000), None), at(2_375));
+    }
+}
