@@ -60,8 +60,6 @@ pub use labels::Labels;
 pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
 pub use name::{Name, NameRule};
-#[doc(hidden)]
-pub use primitives::CampaignRetries;
 pub use primitives::{
     Candidate, Election, Fenced, FencedGuard, Guard, Held, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart,
     LastRun, Leader, LeaderStatus, Leadership, Lock, Lost, MultiGuard, Mutex, Observer, Release, RwLock, Semaphore,

@@ -25,7 +25,6 @@ mod status;
 mod term;
 
 pub use candidate::Candidate;
-pub use retries::CampaignRetries;
 use shutdown::Shutdown;
 pub use status::LeaderStatus;
 pub use term::{Leadership, Term};

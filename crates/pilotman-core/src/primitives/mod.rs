@@ -14,7 +14,7 @@ mod rw_lock;
 
 pub(crate) use acquire_all::acquire_all;
 pub use all::MultiGuard;
-pub use election::{CampaignRetries, Candidate, Election, LeaderStatus, Leadership, Term};
+pub use election::{Candidate, Election, LeaderStatus, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
 pub use guard::{Guard, Held, HoldState, Lost, Release};
 pub(crate) use job::BeginOutcome;

@@ -5,9 +5,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::retries::CampaignRetries;
 use super::shutdown::Shutdown;
 use super::status::{CurrentTerm, StatusGuard};
-use super::{CampaignRetries, Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
+use super::{Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
 use crate::clock::{Sleep, Time};
 use crate::engine::select::{Either, either};
 use crate::{Error, Result};

@@ -9,25 +9,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest pause after a refusal. That pause grows, because servers log and penalize failed logins.
 const MAX_REFUSAL_PAUSE: Duration = Duration::from_secs(8);
 
-/// Decides whether and when a candidate campaigns again after an error. The `pilotman` command shares this rule.
+/// Decides whether and when a candidate campaigns again after an error. `elect --restart` follows the same rule.
 ///
 /// A server in the middle of a failover gives the same answers as a wrong configuration, such as "read-only" or "access
 /// denied". Only an earlier success tells the two apart.
-#[doc(hidden)]
 #[derive(Debug, Default)]
-pub struct CampaignRetries {
+pub(super) struct CampaignRetries {
     /// The pause after the next refusal. `None` until the candidate has reached its backend.
     refusal_pause: Option<Duration>,
 }
 
 impl CampaignRetries {
     /// Records that the candidate has started a term, or has found that another process leads.
-    pub fn note_success(&mut self) {
+    pub(super) fn note_success(&mut self) {
         self.refusal_pause = Some(RETRY_INTERVAL);
     }
 
     /// Returns the pause before the next campaign, or `None` if `error` ends the candidate.
-    pub fn pause_after(&mut self, error: &Error) -> Option<Duration> {
+    pub(super) fn pause_after(&mut self, error: &Error) -> Option<Duration> {
         match error.kind() {
             ErrorKind::Closed | ErrorKind::Cancelled => None,
             kind if kind == ErrorKind::Lost || error.is_retryable() => Some(RETRY_INTERVAL),
