@@ -72,9 +72,17 @@ impl UnderTest {
     /// name of a directory, a key prefix or a database schema. With [`set_up`](Self::set_up), it can also contain the
     /// address of the server, such as the port 40001 in `p40001-3fa2`.
     pub fn new<B: Backend>(name: impl Into<String>, connect: impl Fn(&str) -> B + Send + Sync + 'static) -> Self {
+        Self::new_shared(name, move |place| Arc::new(connect(place)))
+    }
+
+    /// Describes a backend whose type is chosen at run time, such as by a URL. The rules of [`new`](Self::new) apply.
+    pub fn new_shared(
+        name: impl Into<String>,
+        connect: impl Fn(&str) -> Arc<dyn Backend> + Send + Sync + 'static,
+    ) -> Self {
         Self {
             name: name.into(),
-            connect: Box::new(move |place| Arc::new(connect(place))),
+            connect: Box::new(connect),
             place: None,
             lose: None,
             leak_check: None,

@@ -29,7 +29,9 @@ impl MySqlBackend {
     /// # Errors
     ///
     /// `Misconfigured` if a session limit, the heartbeat or the connect timeout is zero, or the prefix contains a NUL.
+    /// Also for [`Scope::Lease`](crate::Scope::Lease), which needs [`MySql::into_backend`].
     pub fn new(mysql: MySql) -> Result<Self> {
+        mysql.refuse_table()?;
         if mysql.prefix.contains('\0') {
             return Err(Error::misconfigured("the prefix contains a NUL, where the server would cut the name"));
         }
@@ -123,7 +125,7 @@ impl Backend for MySqlBackend {
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
         inspect::unsupported_reason(primitive).map(|why| {
             Error::unsupported(format!("MySQL and MariaDB don't support {primitive} locks: {why}"))
-                .with_advice("use a mutex, or a backend that supports them (postgres, redis)")
+                .with_advice("use a mutex, scope=lease, or a backend that supports them (postgres, redis)")
         })
     }
 

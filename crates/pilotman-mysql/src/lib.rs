@@ -13,6 +13,7 @@
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `tokens`: fencing tokens
 // - `records`: records of elections and jobs
+// - `table`: leases in a table
 // - `statements`: the SQL, and how results are read
 // - `failure`: errors, and driver panics
 // - `fence`: fenced writes
@@ -33,6 +34,7 @@ mod records;
 mod request;
 mod session;
 mod statements;
+mod table;
 mod tls;
 mod tokens;
 #[cfg(unix)]
@@ -41,6 +43,7 @@ mod url;
 
 pub use backend::MySqlBackend;
 pub use mysql_async;
-pub use options::{MySql, TlsMode};
+pub use options::{MySql, Scope, TlsMode};
 pub use pilotman_session::SessionOptions;
+pub use table::CREATE_LOCK_TABLE;
 pub use url::URL_FORMAT;

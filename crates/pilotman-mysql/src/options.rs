@@ -8,12 +8,7 @@ use pilotman_session::{Certificates, Host, ObjectNames, SessionOptions, Source, 
 
 /// The default port of MySQL and MariaDB.
 const DEFAULT_PORT: u16 = 3306;
-const OBJECT_NAMES: ObjectNames = ObjectNames {
-    max_length: 64,
-    allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
-    quotes: ['`', '`'],
-    advice: "use only letters, digits, _, $ and -, such as locks or app.locks",
-};
+const OBJECT_NAMES: ObjectNames = pilotman_session::table::MYSQL.names;
 
 /// How connections are encrypted, and what is checked. Unix sockets are never encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -32,6 +27,18 @@ pub enum TlsMode {
     /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, the host name in the
     /// certificate is not checked.
     VerifyCa,
+}
+
+/// What owns a hold on the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Scope {
+    /// A session, which carries many holds.
+    #[default]
+    Session,
+    /// A lease in a table, which occupies no connection and survives a restart. These locks don't exclude those of
+    /// another scope.
+    Lease,
 }
 
 /// Options for a [`MySqlBackend`](crate::MySqlBackend): the servers, and how to use them.
@@ -58,11 +65,13 @@ pub struct MySql {
     pub(crate) tls_name: Option<String>,
     pub(crate) certificates: Certificates,
     pub(crate) connect_timeout: Duration,
+    pub(crate) scope: Scope,
     pub(crate) trusts_proxy: bool,
     pub(crate) names: NameRule,
     pub(crate) prefix: String,
     pub(crate) token_table: String,
     pub(crate) record_table: String,
+    pub(crate) lock_table: Option<String>,
     pub(crate) sessions: SessionOptions,
 }
 
@@ -114,11 +123,13 @@ impl MySql {
             tls_name: None,
             certificates: Certificates::default(),
             connect_timeout: Duration::from_secs(5),
+            scope: Scope::default(),
             trusts_proxy: false,
             names: NameRule::default(),
             prefix: String::new(),
             token_table: "pilotman_fencing_token".to_owned(),
             record_table: "pilotman_record".to_owned(),
+            lock_table: None,
             sessions: SessionOptions::default(),
         })
     }
@@ -173,6 +184,12 @@ impl MySql {
         self
     }
 
+    /// Sets what owns a hold on the server. Default: [`Scope::Session`].
+    pub fn scope(mut self, scope: Scope) -> Self {
+        self.scope = scope;
+        self
+    }
+
     /// Sets whether to accept a proxy. The proxy must give each connection its own server session, always on the same
     /// server. By default, a proxy is rejected if it is detected.
     pub fn trust_proxy(mut self, trust: bool) -> Self {
@@ -203,6 +220,17 @@ impl MySql {
         Ok(self)
     }
 
+    /// Sets the table of [`Scope::Lease`], as `name` or `database.name`. The first write creates it. All users of a lock
+    /// must use the same table. Default: `pilotman_lock`.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the name is invalid.
+    pub fn lock_table(mut self, name: impl Into<String>) -> Result<Self> {
+        self.lock_table = Some(OBJECT_NAMES.check("table", name.into())?);
+        Ok(self)
+    }
+
     /// Returns the user name for the login.
     pub(crate) fn user_name(&self) -> String {
         let os_user = || ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
@@ -228,6 +256,7 @@ impl fmt::Debug for MySql {
             .field("password", &self.password)
             .field("database", &self.database)
             .field("tls", &self.tls)
+            .field("scope", &self.scope)
             .field("names", &self.names)
             .field("sessions", &self.sessions)
             .finish_non_exhaustive()

@@ -1,14 +1,12 @@
 //! Parses `mysql://` and `mariadb://` URLs.
 
-use std::sync::Arc;
-
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
 use pilotman_core::address::{Address, Query, UrlFormat, tls};
 use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
-use crate::{MySql, MySqlBackend, TlsMode};
+use crate::{MySql, Scope, TlsMode};
 
 /// The forms and options of `mysql://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
@@ -23,7 +21,7 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS],
     parse: Address::parse_with_hosts,
-    create: |address| Ok(Arc::new(MySqlBackend::new(read(address)?)?)),
+    create: |address| read(address)?.into_backend(),
 };
 
 pilotman_core::url_options! {
@@ -43,6 +41,8 @@ pilotman_core::url_options! {
     SERVER_NAME = "server-name" | "tls-name", default "the host";
     /// The time limit for connecting to one host, including TLS and login.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
+    /// What owns a hold on the server: `session`, or a `lease` in a table.
+    SCOPE = "scope", default "`session`";
     /// `session`: accepts a proxy that gives each connection its own session, always on the same server.
     PROXY = "proxy";
     /// The `program_name` of the sessions.
@@ -55,6 +55,8 @@ pilotman_core::url_options! {
     TOKEN_TABLE = "token-table", default "`pilotman_fencing_token`";
     /// The table with the records of elections and jobs: `name` or `database.name`.
     RECORD_TABLE = "record-table", default "`pilotman_record`";
+    /// The table of `scope=lease`: `name` or `database.name`.
+    LOCK_TABLE = "lock-table", default "`pilotman_lock`";
     /// From other clients: accepted but ignored, because they don't affect locks.
     IGNORED = "charset" | "collation" | "characterEncoding" | "useUnicode" | "parseTime" | "loc" | "timezone" |
         "serverTimezone" | "time-zone" | "statement-cache-capacity";
@@ -119,8 +121,16 @@ fn read(address: &mut Address) -> Result<MySql> {
     if let Some(table) = query.take(TOKEN_TABLE) {
         mysql = mysql.token_table(table)?;
     }
+    if let Some(table) = query.take(LOCK_TABLE) {
+        mysql = mysql.lock_table(table)?;
+    }
     if let Some(table) = query.take(RECORD_TABLE) {
         mysql = mysql.record_table(table)?;
+    }
+    match query.take_word(SCOPE).as_deref() {
+        None | Some("session") => {}
+        Some("lease") => mysql = mysql.scope(Scope::Lease),
+        Some(_) => return Err(Error::misconfigured("the option 'scope' must be session or lease")),
     }
     match query.take_word(PROXY).as_deref() {
         None => {}

@@ -2,17 +2,15 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{EnvironmentCell, Sessions, delegate_to_sessions};
+use pilotman_session::{Sessions, delegate_to_sessions};
 
-use crate::connect::client_name::SoleLock;
-use crate::connect::{Connector, Sequence};
+use crate::connect::Connector;
 use crate::inspect::KilledHolders;
 use crate::key::PostgresKey;
 use crate::locking::PostgresDriver;
@@ -32,15 +30,11 @@ impl PostgresBackend {
     /// # Errors
     ///
     /// `Misconfigured` if a session limit or the heartbeat is zero.
+    /// Also for [`Scope::Lease`], which needs [`Postgres::into_backend`].
     pub fn new(postgres: Postgres) -> Result<Self> {
+        postgres.refuse_table()?;
         let options = postgres.sessions.clone();
-        let connector = Arc::new(Connector {
-            postgres,
-            environment: EnvironmentCell::default(),
-            sequence: Sequence::default(),
-            sole_lock: SoleLock::default(),
-            is_pooler_checked: AtomicBool::new(false),
-        });
+        let connector = Arc::new(Connector::new(postgres));
         Ok(Self { sessions: Sessions::new(PostgresDriver(connector.clone()), options)?, connector })
     }
 

@@ -114,6 +114,16 @@ impl Identity {
 }
 
 impl Connector {
+    pub(crate) fn new(postgres: Postgres) -> Self {
+        Self {
+            postgres,
+            environment: EnvironmentCell::default(),
+            sequence: Sequence::default(),
+            sole_lock: SoleLock::default(),
+            is_pooler_checked: AtomicBool::new(false),
+        }
+    }
+
     /// Connects to the first host that accepts a session.
     pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Host, Connection, Identity)> {
         let connector = self.clone();
@@ -127,7 +137,7 @@ impl Connector {
     }
 
     /// Connects and logs in.
-    async fn dial(
+    pub(crate) async fn dial(
         &self,
         host: &Host,
         address: Option<SocketAddr>,

@@ -331,11 +331,9 @@ fn pooler_finding(scope: Scope, is_pooled: bool) -> Finding {
              (pooler=session); the client can check that only in part",
         )
         .advice("check that it has pool_mode=session for this database and user"),
-        (Scope::Transaction, true) => {
-            Finding::warning("pooler", "each hold occupies one of the pooler's sessions until its release")
-                .advice("give these locks their own user or database, so that they get their own pool")
-        }
-        (Scope::Transaction, false) => {
+        (_, true) => Finding::warning("pooler", "each hold occupies one of the pooler's sessions until its release")
+            .advice("give these locks their own user or database, so that they get their own pool"),
+        (_, false) => {
             Finding::note("pooler", "each hold has its own transaction and session, which is safe behind a pooler")
         }
     }

@@ -15,6 +15,7 @@
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
 // - `records`: records of elections and jobs
+// - `table`: leases in a table
 // - `statements`: the SQL
 // - `failure`: errors for callers
 // - `inspect`, `doctor`: lock holders and configuration checks
@@ -36,6 +37,7 @@ mod records;
 mod request;
 mod session;
 mod statements;
+mod table;
 mod tokens;
 mod url;
 mod user_connection;
@@ -46,6 +48,7 @@ pub use backend::PostgresBackend;
 pub use key::PostgresKey;
 pub use options::{Postgres, Scope, TlsMode};
 pub use pilotman_session::SessionOptions;
+pub use table::CREATE_LOCK_TABLE;
 pub use tokio_postgres;
 pub use url::URL_FORMAT;
 pub use user_connection::{Wait, lock_in, lock_on, unlock_on};

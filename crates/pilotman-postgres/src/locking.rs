@@ -59,7 +59,7 @@ impl PostgresSession {
         }
         let attempted = match self.scope() {
             Scope::Session => self.try_in_session(request, held).await?,
-            Scope::Transaction => self.try_in_transaction(request).await?,
+            _ => self.try_in_transaction(request).await?,
         };
         match attempted {
             Attempted::Granted(Granted { cookie, token: None }) => {
@@ -238,7 +238,7 @@ impl Session for PostgresSession {
     fn attempts_at_once(&self) -> usize {
         match self.scope() {
             Scope::Session => 32,
-            Scope::Transaction => 1,
+            _ => 1,
         }
     }
 

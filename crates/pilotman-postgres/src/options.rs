@@ -10,12 +10,7 @@ use pilotman_session::{
 
 /// The default port of PostgreSQL.
 pub(crate) const DEFAULT_PORT: u16 = 5432;
-const OBJECT_NAMES: ObjectNames = ObjectNames {
-    max_length: 63,
-    allows: |c| !['\0', '"', '\\'].contains(&c),
-    quotes: ['"', '"'],
-    advice: "write it as in locks or app.locks, without double quotes and backslashes",
-};
+const OBJECT_NAMES: ObjectNames = pilotman_session::table::POSTGRES.names;
 
 /// How connections are encrypted, and how the server's certificate is checked. The values are those of `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,6 +40,9 @@ pub enum Scope {
     Session,
     /// A separate transaction for each hold. Use it behind a pooler in transaction mode.
     Transaction,
+    /// A lease in a table, which occupies no connection and survives a restart. These locks don't exclude those of
+    /// another scope.
+    Lease,
 }
 
 /// Options for a [`PostgresBackend`](crate::PostgresBackend): the database, and how to use it.
@@ -80,6 +78,7 @@ pub struct Postgres {
     pub(crate) dotnet_rw: bool,
     pub(crate) token_sequence: String,
     pub(crate) record_table: String,
+    pub(crate) lock_table: Option<String>,
     pub(crate) sessions: SessionOptions,
 }
 
@@ -144,6 +143,7 @@ impl Postgres {
             dotnet_rw: false,
             token_sequence: "public.pilotman_fencing_token".to_owned(),
             record_table: "public.pilotman_record".to_owned(),
+            lock_table: None,
             sessions: SessionOptions::default(),
         })
     }
@@ -237,6 +237,17 @@ impl Postgres {
     /// `Misconfigured` if the name is invalid.
     pub fn record_table(mut self, name: impl Into<String>) -> Result<Self> {
         self.record_table = OBJECT_NAMES.check("table", name.into())?;
+        Ok(self)
+    }
+
+    /// Sets the table of [`Scope::Lease`], as `name` or `schema.name`. The first write creates it. All users of a lock
+    /// must use the same table. Default: `public.pilotman_lock`.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the name is invalid.
+    pub fn lock_table(mut self, name: impl Into<String>) -> Result<Self> {
+        self.lock_table = Some(OBJECT_NAMES.check("table", name.into())?);
         Ok(self)
     }
 

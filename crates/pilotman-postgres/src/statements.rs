@@ -75,7 +75,7 @@ fn hold_settings(identity: &Identity) -> String {
 fn lock_function(name: &str, scope: Scope, mode: Mode) -> String {
     let scope = match scope {
         Scope::Session => "",
-        Scope::Transaction => "_xact",
+        _ => "_xact",
     };
     let shared = if mode == Mode::Shared { "_shared" } else { "" };
     format!("pg_catalog.{name}{scope}_lock{shared}")

@@ -109,7 +109,7 @@ impl PostgresSession {
         let sql = match self.scope() {
             Scope::Session => format!("select {next}"),
             // The rollback frees the sequence's lock, but doesn't undo `nextval`.
-            Scope::Transaction => format!("savepoint token;select {next};rollback to token;release token"),
+            _ => format!("savepoint token;select {next};rollback to token;release token"),
         };
         let drawn = self.query_value(&sql).await.map_err(failure::statement_error)?;
         let token = self.validate_token(drawn.as_deref(), floor).await?;
@@ -170,7 +170,7 @@ impl PostgresSession {
             Scope::Session => self.ensure_sequence().await,
             // Use another session. A race with another client that creates the sequence would abort the hold's
             // transaction.
-            Scope::Transaction => {
+            _ => {
                 let other = Self::open(&self.connector).await?;
                 let created = other.ensure_sequence().await;
                 other.close().await;

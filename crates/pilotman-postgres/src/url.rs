@@ -1,6 +1,5 @@
 //! Parses `postgres://` URLs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
@@ -9,7 +8,7 @@ use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
-use crate::{Postgres, PostgresBackend, Scope, TlsMode};
+use crate::{Postgres, Scope, TlsMode};
 
 /// The forms and options of `postgres://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
@@ -24,7 +23,7 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS],
     parse,
-    create: |address| Ok(Arc::new(PostgresBackend::new(read(address)?)?)),
+    create: |address| read(address)?.into_backend(),
 };
 
 pilotman_core::url_options! {
@@ -48,7 +47,8 @@ pilotman_core::url_options! {
     SERVER_NAME = "server-name", default "the host";
     /// The time limit for connecting to one host. The next address is tried after 250 ms, the next host after a second.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
-    /// What owns a hold on the server: `session` or `transaction`. Use `transaction` behind a transaction pooler.
+    /// What owns a hold on the server: `session`, `transaction`, or a `lease` in a table. The last two work behind a
+    /// transaction pooler.
     SCOPE = "scope", default "`session`";
     /// `session`: accepts a pooler that gives each connection its own session.
     POOLER = "pooler";
@@ -65,6 +65,8 @@ pilotman_core::url_options! {
     TOKEN_SEQUENCE = "token-sequence", default "`public.pilotman_fencing_token`";
     /// The table with the records of elections and jobs: `name` or `schema.name`.
     RECORD_TABLE = "record-table", default "`public.pilotman_record`";
+    /// The table of `scope=lease`: `name` or `schema.name`.
+    LOCK_TABLE = "lock-table", default "`public.pilotman_lock`";
 }
 
 pilotman_core::url_options! {
@@ -190,6 +192,9 @@ fn read(address: &mut Address) -> Result<Postgres> {
     if let Some(sequence) = query.take(TOKEN_SEQUENCE) {
         postgres = postgres.token_sequence(sequence)?;
     }
+    if let Some(table) = query.take(LOCK_TABLE) {
+        postgres = postgres.lock_table(table)?;
+    }
     if let Some(table) = query.take(RECORD_TABLE) {
         postgres = postgres.record_table(table)?;
     }
@@ -278,8 +283,9 @@ fn with_scope_and_pooler(postgres: Postgres, query: &mut Query) -> Result<Postgr
     let postgres = match query.take_word(SCOPE).as_deref() {
         None | Some("session") => postgres,
         Some("transaction") => postgres.scope(Scope::Transaction),
+        Some("lease") => postgres.scope(Scope::Lease),
         Some(_) => {
-            return Err(Error::misconfigured("the option 'scope' must be session or transaction"));
+            return Err(Error::misconfigured("the option 'scope' must be session, transaction or lease"));
         }
     };
     match query.take_word(POOLER).as_deref() {

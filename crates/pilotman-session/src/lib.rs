@@ -32,6 +32,7 @@
 //! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
 //! | `environment` | the engine's clock and randomness |
 //! | `setters`, `object_name` | shared option setters; table and sequence names |
+//! | `table` | leases in a table, which need no session |
 //! | `fence` | validation for fenced writes |
 //!
 //! The items for hosts, certificates and secrets are re-exported from [`pilotman_connect`].
@@ -55,6 +56,9 @@ mod session_handle;
 mod sessions;
 mod setters;
 mod statement_cache;
+#[cfg(feature = "table")]
+#[doc(hidden)]
+pub mod table;
 mod task;
 mod tokens;
 mod url;

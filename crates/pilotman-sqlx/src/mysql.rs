@@ -1,4 +1,6 @@
-//! Fenced writes in your transactions on MySQL and MariaDB.
+//! Locks on your pool, and fenced writes in your transactions, on MySQL and MariaDB.
+
+mod table;
 
 use pilotman_core::{Error, Fence, Result};
 use pilotman_session::fence::mysql as shared;
@@ -6,6 +8,8 @@ use sqlx::mysql::MySqlDatabaseError;
 use sqlx::{Executor, MySql, MySqlConnection, MySqlPool, Transaction};
 
 use crate::failure;
+
+pub use table::{CREATE_LOCK_TABLE, table_backend, table_backend_named};
 
 /// Creates the table `pilotman_fence` in the pool's database, unless it exists.
 ///

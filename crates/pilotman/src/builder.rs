@@ -118,8 +118,9 @@ impl Builder {
 
     /// Uses locks on MySQL or MariaDB.
     #[cfg(feature = "mysql")]
-    pub fn use_mysql(self, mysql: pilotman_mysql::MySql) -> Self {
-        self.use_result(pilotman_mysql::MySqlBackend::new(mysql))
+    pub fn use_mysql(mut self, mysql: pilotman_mysql::MySql) -> Self {
+        self.backends.push(mysql.into_backend());
+        self
     }
 
     /// Uses locks on Oracle Database.
@@ -136,8 +137,9 @@ impl Builder {
 
     /// Uses locks on PostgreSQL.
     #[cfg(feature = "postgres")]
-    pub fn use_postgres(self, postgres: pilotman_postgres::Postgres) -> Self {
-        self.use_result(pilotman_postgres::PostgresBackend::new(postgres))
+    pub fn use_postgres(mut self, postgres: pilotman_postgres::Postgres) -> Self {
+        self.backends.push(postgres.into_backend());
+        self
     }
 
     /// Uses locks on Redis or Valkey. `use_redis(RedisNode::endpoint("127.0.0.1:6379")?)` corresponds to

@@ -62,6 +62,8 @@ mod startup;
 mod stops;
 #[cfg(unix)]
 mod surroundings;
+#[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
+mod table;
 #[cfg(unix)]
 mod terminal;
 #[cfg(all(target_os = "linux", feature = "top", feature = "mysql", feature = "postgres", feature = "redis"))]

@@ -2,6 +2,7 @@
 
 mod fence;
 mod lock;
+mod table;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};

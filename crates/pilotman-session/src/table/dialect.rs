@@ -1,0 +1,228 @@
+//! The table's layout, its statements, and the meaning of the servers' errors.
+
+use pilotman_core::backend::printable;
+use pilotman_core::{Error, Result};
+
+use crate::{ObjectNames, STANDBY_ADVICE, hex};
+
+/// What differs between PostgreSQL and MySQL.
+#[derive(Debug)]
+pub struct Dialect {
+    /// The backend's name. It differs from that of session locks, whose tokens are unrelated.
+    pub kind: &'static str,
+    /// The rules for the table's name.
+    pub names: ObjectNames,
+    /// The table's name, unless the user sets one.
+    pub default_table: &'static str,
+    /// Creates the table under its default name.
+    pub create_table: &'static str,
+    is_postgres: bool,
+    /// Settings for a connection that the backend opens itself.
+    setup: &'static str,
+    /// Settings that each request starts with.
+    pub(super) prefix: &'static str,
+    /// The start of the statement, in microseconds since 1970.
+    now: &'static str,
+    /// An expression for [`check_state`].
+    state: &'static str,
+    missing_table: &'static str,
+    /// The codes for a row or table that another client has created first.
+    duplicate: &'static [&'static str],
+    read_only: &'static [&'static str],
+    denied: &'static [&'static str],
+    /// The starts of the codes for errors that only an administrator can fix.
+    permanent: &'static [&'static str],
+    /// The settings that make a commit survive a crash of the server's machine.
+    pub(super) durability_advice: &'static str,
+}
+
+/// PostgreSQL.
+pub const POSTGRES: Dialect = Dialect {
+    kind: "postgres-table",
+    names: ObjectNames {
+        max_length: 63,
+        allows: |c| !['\0', '"', '\\'].contains(&c),
+        quotes: ['"', '"'],
+        advice: "write it as in locks or app.locks, without double quotes and backslashes",
+    },
+    default_table: "public.pilotman_lock",
+    create_table: "CREATE TABLE IF NOT EXISTS public.pilotman_lock (id text COLLATE \"C\" PRIMARY KEY, \
+                   version text NOT NULL, written bigint NOT NULL, body bytea NOT NULL)",
+    is_postgres: true,
+    setup: "",
+    // At a higher isolation level, a lost race is an error. The server doesn't notice that a blocked statement's client
+    // has gone, so without `lock_timeout`, retries would use up its connections.
+    prefix: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL synchronous_commit=on;\
+             SET LOCAL lock_timeout=2000;",
+    now: "(pg_catalog.date_part('epoch',pg_catalog.statement_timestamp())*1000000)::int8",
+    state: "pg_catalog.current_setting('transaction_read_only')",
+    missing_table: "42P01",
+    duplicate: &["23505", "42P07", "42710"],
+    read_only: &["25006"],
+    denied: &["42501"],
+    permanent: &["0A", "22", "23", "3F", "42"],
+    durability_advice: "set fsync=on, and don't make the table UNLOGGED",
+};
+
+/// MySQL and MariaDB.
+pub const MYSQL: Dialect = Dialect {
+    kind: "mysql-table",
+    names: ObjectNames {
+        max_length: 64,
+        allows: |c| c.is_ascii_alphanumeric() || "_$-".contains(c),
+        quotes: ['`', '`'],
+        advice: "use only letters, digits, _, $ and -, such as locks or app.locks",
+    },
+    default_table: "pilotman_lock",
+    create_table: "CREATE TABLE IF NOT EXISTS pilotman_lock (id VARBINARY(255) PRIMARY KEY, \
+                   version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
+    is_postgres: false,
+    setup: "SET SESSION autocommit=1,lock_wait_timeout=2,innodb_lock_wait_timeout=2;",
+    prefix: "",
+    now: "TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6))",
+    // Newer versions of MariaDB show `read_only` as a word.
+    state: "CASE WHEN CONCAT(@@global.read_only) NOT IN ('0','OFF') OR @@global.innodb_read_only THEN 'on' \
+            WHEN @@autocommit THEN 'off' ELSE 'manual' END",
+    missing_table: "1146",
+    duplicate: &["1062", "1050"],
+    read_only: &["1290", "1792", "1836", "3989"],
+    denied: &["1044", "1142", "1143"],
+    permanent: &["1046", "1049", "1054", "1064", "1286", "1364", "1366", "1406", "1665", "1820"],
+    durability_advice: "use InnoDB, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1",
+};
+
+/// What a server's error means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refusal {
+    MissingTable,
+    Duplicate,
+    ReadOnly,
+    Denied,
+    Permanent,
+    Transient,
+}
+
+impl Dialect {
+    pub(super) fn classify(&self, code: &str) -> Refusal {
+        match code {
+            _ if code == self.missing_table => Refusal::MissingTable,
+            _ if self.duplicate.contains(&code) => Refusal::Duplicate,
+            _ if self.read_only.contains(&code) => Refusal::ReadOnly,
+            _ if self.denied.contains(&code) => Refusal::Denied,
+            _ if self.permanent.iter().any(|start| code.starts_with(start)) => Refusal::Permanent,
+            _ => Refusal::Transient,
+        }
+    }
+
+    /// Reads the time and the state. Every reply with rows starts with these two columns.
+    pub(super) fn status(&self) -> String {
+        format!("{}SELECT {},{}", self.prefix, self.now, self.state)
+    }
+
+    /// Sets up a new connection, and reads its [status](Self::status).
+    pub(super) fn first_request(&self) -> String {
+        format!("{}{}", self.setup, self.status())
+    }
+}
+
+/// Fails unless a row's second column says that the server commits writes. A replica's rows may be outdated, so even a
+/// read must not succeed there.
+pub(super) fn check_state(row: &[String], server: &str) -> Result<()> {
+    match row.get(1).map(String::as_str) {
+        Some("off") => Ok(()),
+        Some("manual") => Err(Error::misconfigured("the connection doesn't commit its statements")
+            .with_advice("turn on autocommit for the pool's connections")),
+        _ => Err(Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)),
+    }
+}
+
+/// The statements for one table. Each `id` must have passed [`check`](super::key::check).
+#[derive(Debug)]
+pub(super) struct Statements {
+    pub(super) dialect: &'static Dialect,
+    /// The quoted name.
+    pub(super) table: String,
+}
+
+impl Statements {
+    pub(super) fn create(&self) -> String {
+        self.dialect.create_table.replacen(self.dialect.default_table, &self.table, 1)
+    }
+
+    /// Reads one row, or all. The join yields the time and the state even if no row matches.
+    pub(super) fn select(&self, id: Option<&str>) -> String {
+        let body = if self.dialect.is_postgres { "pg_catalog.encode(body,'hex')" } else { "HEX(body)" };
+        let condition = id.map_or_else(|| "TRUE".to_owned(), |id| format!("id='{id}'"));
+        // The limit overrides MySQL's `sql_select_limit`.
+        format!(
+            "{},id,version,written,{body} FROM (SELECT 1) one LEFT JOIN {} ON {condition} LIMIT {}",
+            self.dialect.status(),
+            self.table,
+            i64::MAX
+        )
+    }
+
+    pub(super) fn put(&self, id: &str, expected: Option<u128>, version: u128, body: &str) -> String {
+        let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
+        // A hexadecimal literal doesn't depend on the connection's encoding and escaping.
+        let body = hex(body.as_bytes());
+        let body = if *is_postgres { format!("pg_catalog.decode('{body}','hex')") } else { format!("X'{body}'") };
+        self.write(&match expected {
+            Some(expected) => format!(
+                "UPDATE {table} SET version='{version:032x}',written={now},body={body} \
+                 WHERE id='{id}' AND version='{expected:032x}'"
+            ),
+            None => format!(
+                "INSERT INTO {table} (id,version,written,body) VALUES ('{id}','{version:032x}',{now},{body}){}",
+                if *is_postgres { " ON CONFLICT (id) DO NOTHING" } else { "" }
+            ),
+        })
+    }
+
+    pub(super) fn delete(&self, id: &str, expected: u128) -> String {
+        self.write(&format!("DELETE FROM {} WHERE id='{id}' AND version='{expected:032x}'", self.table))
+    }
+
+    /// Makes a write return a row if it has changed one.
+    fn write(&self, statement: &str) -> String {
+        let Dialect { prefix, now, state, .. } = self.dialect;
+        match self.dialect.is_postgres {
+            true => format!("{prefix}{statement} RETURNING {now},{state}"),
+            // `read_only` doesn't stop an administrator's write, so the state is needed here too.
+            false => format!("{statement};SELECT {now},{state} FROM DUAL WHERE ROW_COUNT()>0"),
+        }
+    }
+
+    /// Reads the status, and 1 if a commit survives a crash of the server's machine.
+    pub(super) fn durability(&self) -> String {
+        let is_durable = match self.dialect.is_postgres {
+            true => format!(
+                "(pg_catalog.current_setting('fsync')='on' AND NOT EXISTS (SELECT FROM pg_catalog.pg_class \
+                 WHERE oid=pg_catalog.to_regclass('{}') AND relpersistence<>'p'))::int4",
+                self.table.replace('\'', "''")
+            ),
+            false => "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned(),
+        };
+        format!("{},{is_durable}", self.dialect.status())
+    }
+}
+
+/// Converts a server's error. `create` is the statement that creates the table.
+pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create: &str) -> Error {
+    let with_cause = |summary: &str| format!("{summary}: {} ({code})", printable(message, 200));
+    let error = match refusal {
+        Refusal::ReadOnly => Error::unavailable(with_cause("the server is read-only")).with_advice(STANDBY_ADVICE),
+        // MySQL also denies access to a table that doesn't exist, so one advice covers both cases.
+        Refusal::Denied => Error::misconfigured(with_cause("the user lacks a permission for the lock table"))
+            .with_advice(format!(
+                "let an administrator create it ({create}), and grant SELECT, INSERT, UPDATE and DELETE on it"
+            )),
+        Refusal::Permanent | Refusal::MissingTable => Error::misconfigured(with_cause("the lock table can't be used"))
+            .with_advice(format!("check its name, and compare it with this definition: {create}")),
+        // A pooler also sends an error when it gives up on a statement, which the server can still commit.
+        Refusal::Transient | Refusal::Duplicate => {
+            return Error::unavailable(with_cause("the server didn't complete the statement")).may_have_taken_effect();
+        }
+    };
+    error.no_effect(true)
+}

@@ -1,0 +1,74 @@
+//! Maps names to the `id` column.
+//!
+//! An id is printable ASCII without quotes and backslashes. So it needs no escaping in SQL, fits every database
+//! encoding, and has no trailing space that a comparison could ignore.
+
+use pilotman_core::{Error, Name, Result};
+use pilotman_store::Family;
+use sha2::{Digest, Sha256};
+
+use crate::hex;
+
+/// The length of the column on MySQL.
+const MAX_LENGTH: usize = 255;
+/// How much of a longer id stays readable before its hash.
+const READABLE_LENGTH: usize = 190;
+
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_graphic() && !b"'\\".contains(&byte)
+}
+
+/// Returns `FAMILY:NAME`, percent-encoded. A longer id than the column takes ends in `#` and the SHA-256 of the name.
+pub(super) fn for_lock(name: &Name, family: Family) -> Result<String> {
+    if name.is_physical() {
+        return check(name.as_str()).map(str::to_owned);
+    }
+    let mut id = format!("{}:", family.as_str());
+    for byte in name.as_str().bytes() {
+        match is_plain(byte) && !b"%#".contains(&byte) {
+            true => id.push(char::from(byte)),
+            false => id.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    if id.len() > MAX_LENGTH {
+        id = format!("{}#{}", &id[..READABLE_LENGTH], hex(&Sha256::digest(name.as_str())));
+    }
+    Ok(id)
+}
+
+/// Returns the id if it can stand between quotes in SQL.
+pub(super) fn check(id: &str) -> Result<&str> {
+    match id.len() <= MAX_LENGTH && id.bytes().all(is_plain) {
+        true => Ok(id),
+        false => Err(Error::invalid_name("the physical name is not an id of the lock table")
+            .with_advice("use the id that `pilotman name` prints")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(name: &str) -> String {
+        for_lock(&Name::new(name).unwrap(), Family::Mutex).unwrap()
+    }
+
+    #[test]
+    fn ids_keep_their_stored_form() {
+        assert_eq!(id("Invoice:42"), "mutex:Invoice:42");
+        assert_eq!(id("é '\\%#"), "mutex:%C3%A9%20%27%5C%25%23");
+        assert_eq!(id(&"x".repeat(249)), format!("mutex:{}", "x".repeat(249)));
+        let hash = hex(&Sha256::digest("x".repeat(250)));
+        assert_eq!(id(&"x".repeat(250)), format!("mutex:{}#{hash}", "x".repeat(184)));
+    }
+
+    #[test]
+    fn physical_names_must_be_ids() {
+        let physical = |name: &str| for_lock(&Name::physical(name).unwrap(), Family::Mutex);
+        let long = id(&"é".repeat(1000));
+        assert_eq!(physical(&long).unwrap(), long);
+        for invalid in ["a'b", "a\\", "a ", "é", &"x".repeat(256)] {
+            assert!(physical(invalid).is_err(), "{invalid}");
+        }
+    }
+}

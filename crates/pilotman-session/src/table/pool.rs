@@ -1,0 +1,195 @@
+//! The few connections that the backend opens itself.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use pilotman_core::backend::{Environment, printable};
+use pilotman_core::clock::Time;
+use pilotman_core::{Error, Result};
+use tokio::sync::Notify;
+
+use super::dialect::check_state;
+use super::{Connection, Connections, Failure};
+use crate::{Host, SessionOptions, connect_any};
+
+const MAX_CONNECTIONS: usize = 4;
+/// How long the pool doesn't grow after a failed connect, as on a server at its connection limit.
+const GROWTH_PAUSE: Duration = Duration::from_secs(1);
+
+/// Opens the connections of one driver.
+pub trait Connect: Send + Sync + 'static {
+    /// The driver's connection.
+    type Connection: Connection;
+
+    /// Receives the environment, before any connection is opened.
+    fn start(&self, environment: &Environment);
+
+    /// Returns the hosts, and the time limit for connecting to one.
+    fn hosts(&self) -> (&[Host], Duration);
+
+    /// Returns the name of the database, or the empty text.
+    fn database(&self) -> String;
+
+    /// Connects and logs in.
+    fn open(&self, host: &Host, address: Option<SocketAddr>) -> impl Future<Output = Result<Self::Connection>> + Send;
+}
+
+/// Connections to the primary among some hosts. They are opened on demand, one at a time.
+pub struct ConnectionPool<C: Connect> {
+    inner: Arc<Inner<C>>,
+    limit: usize,
+    idle_timeout: Duration,
+    /// Serves callers in order. Only the first one waits for a change.
+    queue: tokio::sync::Mutex<()>,
+}
+
+struct Inner<C: Connect> {
+    connector: C,
+    state: Mutex<State<C::Connection>>,
+    changed: Notify,
+}
+
+struct State<T> {
+    /// Each with the time of its last use.
+    idle: Vec<(T, Time)>,
+    in_use: usize,
+    is_connecting: bool,
+    failures: u64,
+    last_failure: Option<(Error, Time)>,
+}
+
+impl<C: Connect> ConnectionPool<C> {
+    /// Creates an empty pool.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the session limit or the connect timeout is zero.
+    pub fn new(connector: C, options: &SessionOptions) -> Result<Self> {
+        if options.max_sessions == 0 || connector.hosts().1.is_zero() {
+            return Err(Error::misconfigured("max-sessions and connect-timeout must be greater than zero"));
+        }
+        let state = State { idle: Vec::new(), in_use: 0, is_connecting: false, failures: 0, last_failure: None };
+        Ok(Self {
+            inner: Arc::new(Inner { connector, state: Mutex::new(state), changed: Notify::new() }),
+            limit: options.max_sessions.min(MAX_CONNECTIONS),
+            // A new connection must last until its caller takes it.
+            idle_timeout: options.idle.max(Duration::from_secs(1)),
+            queue: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Returns an idle connection, or the error of a connect that has failed since the caller arrived. Otherwise sees
+    /// to it that a connection is on its way.
+    fn try_take(&self, environment: &Environment, earlier_failures: u64) -> Option<Result<C::Connection>> {
+        let (mut state, now) = (self.inner.state(), environment.clock.now());
+        // A firewall may have silently dropped a connection that was idle for long.
+        state.idle.retain(|(_, used)| now.since(*used) < self.idle_timeout);
+        if let Some((connection, _)) = state.idle.pop() {
+            state.in_use += 1;
+            return Some(Ok(connection));
+        }
+        match &state.last_failure {
+            Some((error, _)) if state.in_use == 0 && state.failures > earlier_failures => {
+                return Some(Err(error.clone()));
+            }
+            Some((_, failed)) if state.in_use > 0 && now.since(*failed) < GROWTH_PAUSE => return None,
+            _ => {}
+        }
+        if !std::mem::replace(&mut state.is_connecting, true) {
+            // A connect can take longer than a request may, so it must outlive its caller.
+            tokio::spawn(self.inner.clone().grow(environment.clone()));
+        }
+        None
+    }
+}
+
+impl<C: Connect> Inner<C> {
+    fn state(&self) -> MutexGuard<'_, State<C::Connection>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn grow(self: Arc<Self>, environment: Environment) {
+        let ((hosts, limit), inner) = (self.connector.hosts(), self.clone());
+        let open = move |host, address| inner.clone().open_primary(host, address);
+        let opened = connect_any(&environment.clock, hosts, limit, open).await;
+        let (mut state, now) = (self.state(), environment.clock.now());
+        state.is_connecting = false;
+        match opened {
+            Ok(connection) => state.idle.push((connection, now)),
+            Err(error) => {
+                state.failures += 1;
+                state.last_failure = Some((error, now));
+            }
+        }
+        self.changed.notify_one();
+    }
+
+    async fn open_primary(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<C::Connection> {
+        let mut connection = self.connector.open(&host, address).await?;
+        let checked = match connection.run(&C::Connection::DIALECT.first_request()).await {
+            Ok(rows) => check_state(rows.first().map_or(&[][..], Vec::as_slice), &host.to_string()),
+            Err(Failure::Refused { code, message }) => {
+                Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(&message, 200))))
+            }
+            Err(Failure::Broken(error)) => Err(error),
+        };
+        checked.map(|()| connection).map_err(|error| error.no_effect(true))
+    }
+}
+
+impl<C: Connect> Connections for ConnectionPool<C> {
+    type Connection = C::Connection;
+
+    const NEEDS_RUNTIME: bool = false;
+
+    fn limit(&self) -> usize {
+        self.limit
+    }
+
+    fn identity(&self) -> Option<String> {
+        let mut hosts: Vec<_> = self.inner.connector.hosts().0.iter().map(Host::to_string).collect();
+        hosts.sort();
+        Some(format!("{}/{}", hosts.join(","), self.inner.connector.database()))
+    }
+
+    fn start(&self, environment: &Environment) {
+        self.inner.connector.start(environment);
+    }
+
+    async fn take(&self, environment: &Environment) -> Result<C::Connection> {
+        let earlier_failures = self.inner.state().failures;
+        let _first = self.queue.lock().await;
+        loop {
+            if let Some(taken) = self.try_take(environment, earlier_failures) {
+                return taken;
+            }
+            self.inner.changed.notified().await;
+        }
+    }
+
+    fn put_back(&self, environment: &Environment, connection: C::Connection, is_usable: bool) {
+        let mut state = self.inner.state();
+        state.in_use -= 1;
+        match is_usable {
+            true => state.idle.push((connection, environment.clock.now())),
+            // After a restart or a failover, the others would each fail one more request.
+            false => state.idle.clear(),
+        }
+        self.inner.changed.notify_one();
+    }
+
+    async fn close(&self) {
+        let idle = std::mem::take(&mut self.inner.state().idle);
+        for (connection, _) in idle {
+            connection.close().await;
+        }
+    }
+}
+
+impl<C: Connect> fmt::Debug for ConnectionPool<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionPool").field("hosts", &self.inner.connector.hosts().0).finish_non_exhaustive()
+    }
+}
