@@ -150,6 +150,7 @@ impl Backend {
 
     /// Returns the URL without secrets. Keeps the options only if the URL has neither a host nor a path, because the
     /// options then name the server.
+    #[cfg(feature = "top")]
     pub(crate) fn server(&self) -> String {
         let shown = secret::redact(&self.url);
         match shown.split_once('?') {

@@ -2,6 +2,7 @@
 
 #[cfg(all(target_os = "linux", feature = "azure"))]
 mod azure;
+#[cfg(unix)]
 mod common;
 #[cfg(unix)]
 mod contention;

@@ -1,0 +1,236 @@
+//! Tests `run`, `elect` and `wait` on Windows. The jobs are copies of this program: see [`job`].
+#![cfg(windows)]
+
+use std::io::{BufRead, BufReader, Read};
+use std::os::windows::process::CommandExt;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{env, thread};
+
+use windows_sys::Win32::System::Console::{CTRL_C_EVENT, GenerateConsoleCtrlEvent, SetConsoleCtrlHandler};
+use windows_sys::Win32::System::Threading::CREATE_NO_WINDOW;
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const ROLE: &str = "TEST_JOB_ROLE";
+const JOB_ARGUMENTS: [&str; 4] = ["--exact", "job", "--nocapture", "--"];
+
+fn pilotman(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_pilotman"));
+    command.env("PILOTMAN_BACKEND", "os://").args(arguments).stdin(Stdio::null());
+    command
+}
+
+fn run(arguments: &[&str]) -> Output {
+    pilotman(arguments).output().unwrap()
+}
+
+fn lock_name(test: &str) -> String {
+    format!("cli-{}-{test}", std::process::id())
+}
+
+/// Returns a command that runs [`job`] under `pilotman`.
+fn with_job(arguments: &[&str], role: &str) -> Command {
+    let mut command = pilotman(arguments);
+    command.arg("--").arg(env::current_exe().unwrap()).args(JOB_ARGUMENTS).env(ROLE, role);
+    command
+}
+
+fn job_alone(role: &str) -> Command {
+    let mut command = Command::new(env::current_exe().unwrap());
+    command.args(JOB_ARGUMENTS).env(ROLE, role);
+    command
+}
+
+/// A process and the lines of its standard output.
+struct Running(Child, mpsc::Receiver<String>);
+
+impl Running {
+    fn start(mut command: Command) -> Self {
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (output, (sender, lines)) = (BufReader::new(child.stdout.take().unwrap()), mpsc::channel());
+        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Self(child, lines)
+    }
+
+    #[track_caller]
+    fn expect(&self, text: &str) -> String {
+        loop {
+            let line = self.1.recv_timeout(TEST_TIMEOUT).expect(text);
+            if line.contains(text) {
+                return line;
+            }
+        }
+    }
+
+    /// The output ends only when the last process that shares it has ended.
+    #[track_caller]
+    fn expect_no_process_left(&self) {
+        let end = std::iter::repeat_with(|| self.1.recv_timeout(TEST_TIMEOUT)).find_map(Result::err);
+        assert_eq!(end, Some(mpsc::RecvTimeoutError::Disconnected));
+    }
+
+    /// Waits for the process, and leaves its input open.
+    fn status(&mut self) -> i32 {
+        let input = self.0.stdin.take();
+        let status = self.0.wait().unwrap();
+        self.0.stdin = input;
+        status.code().unwrap()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
+fn on_ctrl_c(handler: unsafe extern "system" fn(u32) -> i32) {
+    // SAFETY: the handler has the required type. The first call undoes an inherited order to ignore Ctrl-C.
+    unsafe { assert!(SetConsoleCtrlHandler(None, 0) != 0 && SetConsoleCtrlHandler(Some(handler), 1) != 0) }
+}
+
+/// The program that the other tests run. The variable [`ROLE`] says what it does.
+#[test]
+#[expect(clippy::zombie_processes, reason = "the grandchild is meant to outlive the job")]
+fn job() {
+    extern "system" fn exit_with_9(_: u32) -> i32 {
+        std::process::exit(9)
+    }
+    extern "system" fn carry_on(_: u32) -> i32 {
+        1
+    }
+    let wait_for_end_of_input = || {
+        println!("ready");
+        std::io::stdin().read_to_end(&mut Vec::new()).unwrap();
+        println!("input ended");
+    };
+    match env::var(ROLE).unwrap_or_default().as_str() {
+        "reader" => wait_for_end_of_input(),
+        "parent" => _ = job_alone("reader").status().unwrap(),
+        "daemonizer" => _ = job_alone("reader").spawn().unwrap(),
+        "printer" => println!("{:?}", env::args().skip(1 + JOB_ARGUMENTS.len()).collect::<Vec<_>>()),
+        "trapper" => {
+            on_ctrl_c(exit_with_9);
+            wait_for_end_of_input();
+        }
+        "keyboard" => {
+            on_ctrl_c(carry_on);
+            let name = lock_name("ctrl-c");
+            let mut holder = Running::start(with_job(&["run", "--status-fd=1", &name], "trapper"));
+            holder.expect("ready");
+            #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
+            // SAFETY: the call takes only numbers. This process has a console of its own.
+            let is_sent = unsafe { GenerateConsoleCtrlEvent(CTRL_C_EVENT, 0) } != 0;
+            assert!(is_sent);
+            holder.expect(r#""event":"released""#);
+            println!("status {}", holder.status());
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn two_jobs_exclude_each_other() {
+    let name = lock_name("exclusion");
+    let mut holder = Running::start(with_job(&["run", &name], "reader"));
+    holder.expect("ready");
+    assert_eq!(run(&["run", "-n", &name, "cmd", "/c", "exit 0"]).status.code(), Some(75));
+    assert_eq!(run(&["wait", "-w", "100ms", &name]).status.code(), Some(75));
+    let mut waiter = Running::start(pilotman(&["run", "--status-fd=1", &name, "cmd", "/c", "echo %PILOTMAN_NAME%."]));
+    waiter.expect(r#""event":"waiting""#);
+    drop(holder.0.stdin.take());
+    waiter.expect(&format!("{name}."));
+    assert_eq!((holder.status(), waiter.status()), (0, 0));
+    assert_eq!(run(&["wait", "-n", &name]).status.code(), Some(0));
+}
+
+#[test]
+fn killed_wrapper_leaves_no_process() {
+    let name = lock_name("killed");
+    let mut holder = Running::start(with_job(&["run", &name], "parent"));
+    holder.expect("ready");
+    holder.0.kill().unwrap();
+    holder.expect_no_process_left();
+    assert_eq!(run(&["run", "-w", "20s", &name, "cmd", "/c", "exit 0"]).status.code(), Some(0));
+}
+
+#[test]
+fn time_limit_ends_a_grandchild() {
+    let mut holder = Running::start(with_job(&["run", "--status-fd=1", "--at-most=5s", &lock_name("limit")], "parent"));
+    holder.expect("ready");
+    holder.expect(r#""reason":"hold_limit""#);
+    holder.expect_no_process_left();
+    assert_eq!(holder.status(), 76);
+}
+
+#[test]
+fn daemon_outlives_a_job_but_not_a_term() {
+    let mut job = Running::start(with_job(&["run", &lock_name("daemon")], "daemonizer"));
+    assert_eq!(job.status(), 0);
+    job.expect("ready");
+    drop(job.0.stdin.take());
+    job.expect("input ended");
+
+    let mut leader = Running::start(with_job(&["--backend=memory://", "elect", "--grace=100ms", "x"], "daemonizer"));
+    leader.expect_no_process_left();
+    assert_eq!(leader.status(), 0);
+}
+
+#[test]
+fn exit_statuses_pass_through() {
+    let name = lock_name("status");
+    for status in [0, 7, 75, 3010, -1_073_741_819] {
+        assert_eq!(run(&["run", &name, "cmd", "/c", &format!("exit {status}")]).status.code(), Some(status));
+    }
+    let text = tempfile::Builder::new().suffix(".ps1").tempfile().unwrap();
+    assert_eq!(run(&["run", &name, text.path().to_str().unwrap()]).status.code(), Some(126));
+    assert_eq!(run(&["run", &name, "no-such-program"]).status.code(), Some(127));
+}
+
+#[test]
+fn ctrl_c_reaches_the_job_and_the_lock_is_released() {
+    let mut keyboard = job_alone("keyboard");
+    keyboard.creation_flags(CREATE_NO_WINDOW);
+    assert!(Running::start(keyboard).expect("status ").ends_with("status 9"));
+}
+
+#[test]
+fn arguments_are_passed_on_as_they_are() {
+    let arguments = ["", "a b", r#"say "hi""#, r"C:\a b\", r#"\""#, "%PATH%", "a&b|c", "*", "ü"];
+    let output = with_job(&["run", &lock_name("arguments")], "printer").args(arguments).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("{arguments:?}")), "{output:?}");
+}
+
+#[test]
+fn argument_of_a_batch_file_is_never_a_command() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("my job.cmd"), "@echo [%1]\r\n@exit /b 4\r\n").unwrap();
+    let run_with = |argument| {
+        let mut command = pilotman(&["run", &lock_name("batch"), "./my job", argument]);
+        command.current_dir(directory.path()).output().unwrap()
+    };
+    let output = run_with("a&echo>injected");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), r#"["a&echo>injected"]"#, "{output:?}");
+    assert_eq!(output.status.code(), Some(4));
+    assert_eq!(run_with("a\necho>injected").status.code(), Some(126));
+    assert!(!directory.path().join("injected").exists());
+}
+
+#[test]
+fn nested_call_for_the_same_lock_is_refused() {
+    let name = lock_name("nested");
+    let output = run(&["run", &name, env!("CARGO_BIN_EXE_pilotman"), "run", "-w", "30s", &name, "cmd", "/c", "exit 0"]);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("an outer job holds the lock"), "{output:?}");
+}
+
+#[test]
+fn options_for_unix_are_refused_with_the_reason() {
+    for (option, reason) in [("--on-lost=signal:HUP", "no signals"), ("--status-fd=3", "no numbered descriptors")] {
+        let output = run(&["run", option, "x", "cmd", "/c", "exit 0"]);
+        assert_eq!(output.status.code(), Some(64), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
+    }
+}
