@@ -10,7 +10,7 @@ use std::{env, fs, io};
 const SOURCE: &str = "../../crates/pilotman-store/src";
 
 /// A variant of `Defect`, the file and the expression that it changes, and what it computes instead.
-const SWITCHES: [(&str, &str, &str, &str); 8] = [
+const SWITCHES: [(&str, &str, &str, &str); 9] = [
     ("SameNonce", "requests", "self.environment().random.next()", "7"),
     ("FailedWriteCounts", "lock", "failure = Some(error)", "return Ok(result)"),
     (
@@ -24,6 +24,7 @@ const SWITCHES: [(&str, &str, &str, &str); 8] = [
     ),
     ("ClientClock", "lock", "object.written.map(stamp)", "Some(requests.now().as_nanos() / 1000)"),
     ("AbandonOnlyReads", "holds", "Decision::Write(())", "write_if(removed > 0, ())"),
+    ("TokenNotWritten", "holds", "draft.record.next_token(draft.store_time)", "draft.record.token + 1"),
     ("TokenNotWritten", "holds", "minted.is_some()", "false"),
     ("TokenIgnoresClock", "record", "self.token.saturating_add(1).max(now)", "self.token + 1"),
     ("WatchWithoutTimer", "acquire", "until.since(now)", "Duration::from_secs(3600)"),

@@ -15,6 +15,8 @@ use crate::{Put, PutOutcome, Snapshot, Store, locked};
 
 /// How long one reading of the store's clock is carried forward on this process's clock.
 const READING_LIFETIME: Duration = Duration::from_secs(60);
+/// How often a request that waits its turn checks whether the store answers others. The shortest lease allows 166 ms.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Requests<S> {
@@ -94,7 +96,7 @@ impl<S: Store> Requests<S> {
     pub(crate) async fn in_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
         let (mut turn, mut since, limit) = (pin!(turn), self.now(), self.environment().operation_timeout());
         loop {
-            let outcome = within(&self.environment().clock, limit / 4, turn.as_mut()).await;
+            let outcome = within(&self.environment().clock, PROGRESS_INTERVAL, turn.as_mut()).await;
             let last_answer = *locked(&self.last_answer);
             if last_answer > since {
                 since = last_answer;

@@ -70,7 +70,7 @@ pub enum Defect {
     ClientClock,
     /// An abandon writes only if the record shows the attempt.
     AbandonOnlyReads,
-    /// The token of a local hand-off bypasses the lock's writes.
+    /// A local hand-off counts up from the stored token, and writes nothing.
     TokenNotWritten,
     /// Tokens only count up, so they start again after a delete or a restore.
     TokenIgnoresClock,

@@ -29,4 +29,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([1_798_299_212_800, 1_798_299_214_994, 1_798_299_223_429].map(Run::new));
     // A grant that had expired during a pause counted as a holder in this process.
     assert_clean([Run::new(1_798_299_227_049)]);
+    // An attempt on a store timed out behind the answered requests of its own process.
+    assert_clean([Run::new(1589)]);
 }
