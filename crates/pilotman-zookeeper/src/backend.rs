@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Holder, Holding, Inspection, Outcome, Prepared,
-    RecordStore, Released, Renewal,
+    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Holder, Holding, Inspection, Leftover, Outcome,
+    Prepared, RecordStore, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -97,6 +97,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.records = true;
+        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
     }
@@ -212,6 +213,10 @@ impl Backend for ZooKeeperBackend {
             let ZooKeeper { layout, directory, names, .. } = &self.sessions.zookeeper;
             inspect::list(&session, *layout, directory, *names).await
         })
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.prune_nodes(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

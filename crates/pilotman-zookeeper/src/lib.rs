@@ -31,6 +31,7 @@ mod observe;
 mod options;
 mod parents;
 mod path;
+mod prune;
 mod queue;
 mod queue_entry;
 mod reads;

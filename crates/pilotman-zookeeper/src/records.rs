@@ -12,9 +12,9 @@ use crate::reconnection::Reconnection;
 use crate::{failure, parents, path};
 
 /// The parent of all records.
-const DIRECTORY: &str = "/pilotman-records";
+pub(crate) const DIRECTORY: &str = "/pilotman-records";
 /// A node that is written only to read the server's clock.
-const CLOCK_NODE: &str = "/pilotman-records/clock";
+pub(crate) const CLOCK_NODE: &str = "/pilotman-records/clock";
 /// How many times a write is tried while other clients keep changing the node.
 const MAX_ATTEMPTS: usize = 100;
 
@@ -38,12 +38,15 @@ impl Content {
     }
 }
 
+/// Returns the path of a lock's record. Its last part is the lock's full path, escaped.
+pub(crate) fn record_node(kind: RecordKind, lock: &str) -> String {
+    path::child(DIRECTORY, &format!("{}{}", kind.as_str(), lock.replace('%', "%25").replace('/', "%2F")))
+}
+
 impl ZooKeeperBackend {
     fn record_path(&self, key: &RecordKey) -> Result<String> {
         let lock = self.lock(&Target { name: key.name.clone(), primitive: Primitive::Mutex })?;
-        // Escape the lock's full path into a single node name.
-        let name = lock.path.replace('%', "%25").replace('/', "%2F");
-        Ok(path::child(DIRECTORY, &format!("{}{name}", key.kind.as_str())))
+        Ok(record_node(key.kind, &lock.path))
     }
 
     /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
@@ -71,7 +74,7 @@ impl ZooKeeperBackend {
 
     /// Returns the server's time. If the shared clock node belongs to another user, uses a separate clock node for
     /// `record`.
-    async fn server_time(&self, client: &Client, record: &str) -> Result<i64> {
+    pub(crate) async fn server_time(&self, client: &Client, record: &str) -> Result<i64> {
         match self.touch(client, CLOCK_NODE).await {
             Err(error) if error.kind() == ErrorKind::Misconfigured => {
                 self.touch(client, &format!("{CLOCK_NODE}-{}", path::name(record))).await

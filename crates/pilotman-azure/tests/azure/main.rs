@@ -12,6 +12,7 @@ mod front;
 mod leases;
 mod middlebox;
 mod physical;
+mod prune;
 mod records;
 mod sdk_retries;
 #[path = "../shared/mod.rs"]

@@ -92,6 +92,20 @@ fn unreadable_record_does_not_hide_the_holder() {
 }
 
 #[test]
+fn observer_ends_when_its_reader_has_gone() {
+    let scratch = Scratch::new();
+    let mut observer = scratch.pilotman(&["elect", "--observe", "x"]);
+    let mut observer = observer.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    observer.stdout.take().unwrap().read_exact(&mut [0; "nobody leads\n".len()]).unwrap();
+    let start = std::time::Instant::now();
+    while observer.try_wait().unwrap().is_none() && start.elapsed() < TEST_TIMEOUT {
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    observer.kill().unwrap();
+    assert_eq!(observer.wait().unwrap().code(), Some(0));
+}
+
+#[test]
 fn physical_name_is_marked_and_can_be_given_back() {
     let server = shared("postgres").unwrap();
     let (url, key) = (server.url(), format!("-{},-2", std::process::id()));

@@ -8,6 +8,7 @@ mod limits;
 mod looking;
 mod mutex;
 mod physical;
+mod prune;
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod queue;
 mod refusals;

@@ -17,6 +17,7 @@ mod lost_replies;
 mod other_clients;
 mod packet_size;
 mod physical;
+mod prune;
 mod renewals;
 mod reused_names;
 mod sequence_exhaustion;
