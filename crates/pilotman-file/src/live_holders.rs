@@ -37,6 +37,8 @@ struct ProcessLocks {
     locks: HashSet<(FileId, u32)>,
     /// Whether the process may have more locks: it belongs to another user, or the budget ran out.
     is_partial: bool,
+    /// Read once, because the kernel visits all of the process's threads for it.
+    start_time: OnceCell<Option<SystemTime>>,
 }
 
 impl LiveHolders {
@@ -47,7 +49,8 @@ impl LiveHolders {
         let mut holds = |pid: u32| {
             let process = processes.entry(pid).or_insert_with(|| self.locks_of(pid));
             // A process that started after the acquire has only reused the taker's pid.
-            let is_too_young = || since.zip(start_time(pid)).is_some_and(|(since, start)| start - CLOCK_TICK > since);
+            let start = || *process.start_time.get_or_init(|| start_time(pid));
+            let is_too_young = || since.zip(start()).is_some_and(|(since, start)| start - CLOCK_TICK > since);
             process.locks.contains(&(id, taker)) || (pid == taker && process.is_partial && !is_too_young())
         };
         if holds(taker) {
