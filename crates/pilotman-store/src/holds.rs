@@ -48,7 +48,9 @@ impl<S: Store> Lock<S> {
         self.settle(ids);
         let ids: Vec<_> = ids.iter().map(AttemptId::to_string).collect();
         let were_held = self.update(None, |draft| {
-            let were_held: Vec<_> = ids.iter().map(|id| draft.record.hold(id).is_some()).collect();
+            // After a write with an unknown outcome, a missing hold is no sign of a loss.
+            let were_held: Vec<_> =
+                ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
             write_if(ids.iter().filter(|id| draft.record.remove(id)).count() > 0, were_held)
         });
         // Claims and pauses of the protocol give others their turn.

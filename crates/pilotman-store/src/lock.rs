@@ -8,7 +8,7 @@ use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
 use crate::record::{MAX_BYTES, Record, Stamp};
-use crate::requests::{Requests, stamp};
+use crate::requests::{Requests, micros, stamp};
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 
 /// How many races in a row one change may lose.
@@ -42,6 +42,8 @@ pub(crate) struct Draft<'a, V> {
     pub(crate) version: Option<&'a V>,
     /// The nonce that the write will have.
     pub(crate) nonce: &'a str,
+    /// Whether an earlier write of this change has failed, and may have been applied.
+    pub(crate) follows_failure: bool,
     pub(crate) now: Time,
     pub(crate) store_time: Stamp,
 }
@@ -142,7 +144,8 @@ impl<S: Store> Lock<S> {
             }
             let (nonce, sent) = (requests.nonce(), requests.now());
             let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
-            let mut draft = Draft { record, version, nonce: &nonce, now: sent, store_time };
+            let mut draft =
+                Draft { record, version, nonce: &nonce, follows_failure: failure.is_some(), now: sent, store_time };
             match change(&mut draft) {
                 Decision::Keep(result) if is_current => return Ok(result),
                 Decision::Keep(_) => {}
@@ -203,7 +206,8 @@ impl<S: Store> Lock<S> {
         let mut busy = locked(&self.busy);
         *busy = (if sent.since(busy.1) < S::TURN { busy.0 } else { sent }, self.requests.now());
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
-        record.stamp(time.map(stamp), store_time);
+        // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
+        record.stamp(time.map(stamp), store_time + micros(S::CLOCK_RESOLUTION));
         Ok(Some(View::watching(&self.requests, record, version, store_time)))
     }
 

@@ -56,6 +56,15 @@ async fn a_write_whose_reply_is_lost_is_found_by_a_read() {
 }
 
 #[tokio::test]
+async fn a_release_whose_reply_is_lost_is_no_loss_after_another_write() {
+    let store = Memory::default();
+    let guard = store.locks().mutex("x").acquire().await.unwrap();
+    store.server().loses_next_reply = true;
+    store.server().next_text = Some(r#"{"pilotman":1,"nonce":"other"}"#);
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
+}
+
+#[tokio::test]
 async fn a_single_attempt_takes_over_by_the_stores_clock() {
     let store = Memory::default();
     leave_a_hold(&store, 30_000);

@@ -15,6 +15,8 @@ pub(crate) struct Server {
     /// The requests so far, such as `get` and `put`.
     pub(crate) requests: Vec<&'static str>,
     pub(crate) loses_next_reply: bool,
+    /// What another process writes right after a write whose reply is lost.
+    pub(crate) next_text: Option<&'static str>,
     pub(crate) ignores_conditions: bool,
     pub(crate) has_no_stamps: bool,
     last_version: u64,
@@ -87,7 +89,12 @@ impl Store for Memory {
             let foreign = stored.and_then(|object| object.foreign.clone()).filter(|_| put.keeps_foreign);
             let version = server.write(key, put.body, foreign);
             match std::mem::take(&mut server.loses_next_reply) {
-                true => Err(Error::unavailable("the connection was reset")),
+                true => {
+                    if let Some(text) = server.next_text.take() {
+                        server.write(key, text, None);
+                    }
+                    Err(Error::unavailable("the connection was reset"))
+                }
                 false => Ok(PutOutcome::Written { version, time: server.objects[key].written }),
             }
         };
