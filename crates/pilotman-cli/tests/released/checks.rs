@@ -162,7 +162,8 @@ fn no_update_is_lost(versions: [&Version; 2], url: &str, name: &str) {
 /// A call of `inner` inside a job of `outer` recognizes that job's lock.
 fn nested_call_is_refused(outer: &Version, inner: &Version, url: &str, name: &str) {
     // Version 0.1.0 doesn't look for nested calls.
-    let detects = |version: &Version| version.run(url, &["run", name, "env"]).expect(0).contains("PILOTMAN_HELD=");
+    let detects =
+        |version: &Version| version.run(url, &["run", name, "--", "env"]).expect(0).contains("PILOTMAN_HELD=");
     if outer.name == "released" && !detects(outer) || inner.name == "released" && !detects(inner) {
         return;
     }
