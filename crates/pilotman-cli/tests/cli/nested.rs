@@ -333,3 +333,22 @@ fn job_starts_with_thousands_of_locks() {
     assert_eq!(code(&output), 0, "{}", err(&output));
     assert_eq!(out(&output), "ran\n");
 }
+
+/// The command knows nothing about these backends but what they tell it.
+#[cfg(all(target_os = "linux", feature = "kubernetes", feature = "s3"))]
+#[test]
+fn outer_lock_and_its_wrapper_are_recognized_on_stores() {
+    use pilotman_testkit::servers::{is_skipped, shared};
+
+    let (scratch, name) = (Scratch::new(), format!("nested-{}", std::process::id()));
+    for server in ["minio", "kubernetes"].into_iter().filter(|server| !is_skipped(server)) {
+        let server = shared(server).unwrap();
+        let script = format!("ME --backend '{}' run -w 20s {name} true", with_option(server.url(), "lease=20s"));
+        let output = nested(&scratch, &["--backend", server.url(), &name], &script);
+        assert!(code(&output) == 75 && err(&output).contains("an outer job holds the lock"), "{output:?}");
+
+        let holder = scratch.hold(&name, &["--backend", server.url()]);
+        let status = scratch.run(&["--backend", server.url(), "status", "--json", &name]);
+        assert!(out(&status).contains(&format!("pid {} ", holder.wrapper_pid())), "{status:?}");
+    }
+}
