@@ -60,9 +60,10 @@ impl Connector {
             fallbacks.extend(transport.map(|transport| (server.clone(), transport)));
         };
         let mut can_repeat_refused_login = self.mysql.password.is_some();
+        let mut password = String::new();
         let remembered = fallbacks().iter().find(|(other, _)| other == server).map(|(_, transport)| *transport);
         if let Some(transport) = remembered {
-            match self.log_in_over(server, transport).await? {
+            match self.log_in_over(server, transport, &mut password).await? {
                 Ok(conn) => return Ok(conn),
                 Err(error) => can_repeat_refused_login &= !failure::is_access_denied(&error),
             }
@@ -73,7 +74,7 @@ impl Connector {
         let first = if is_unencrypted { Transport::Plain } else { Transport::DriverTls };
         let (mut transport, mut tls_error) = (first, None);
         loop {
-            let error = match self.log_in_over(server, transport).await? {
+            let error = match self.log_in_over(server, transport, &mut password).await? {
                 Ok(conn) => {
                     // Don't remember a fallback that followed a failed handshake: one such failure must not turn off
                     // encryption for all later sessions.
@@ -99,9 +100,9 @@ impl Connector {
                     Transport::Plain
                 }
                 _ => {
-                    let refused = self.mysql.password.as_ref().filter(|_| failure::is_access_denied(&error));
+                    let is_denied = failure::is_access_denied(&error);
                     let mut error = failure::login_error(&server.host.to_string(), &self.mysql.user_name(), error);
-                    if let Some(Ok(password)) = refused.map(Source::read) {
+                    if is_denied {
                         error = explain_refusal(error, &password);
                     }
                     // The server may have refused the login only because TLS failed.
@@ -116,9 +117,15 @@ impl Connector {
         }
     }
 
-    /// Makes one login attempt. The outer error means that a password or certificate can't be read.
-    async fn log_in_over(&self, server: &Server, transport: Transport) -> Result<mysql_async::Result<Conn>> {
-        let (mysql, options) = (&self.mysql, self.driver_options(server)?);
+    /// Makes one login attempt, and stores its password in `sent`. The outer error means that a password or certificate
+    /// can't be read.
+    async fn log_in_over(
+        &self,
+        server: &Server,
+        transport: Transport,
+        sent: &mut String,
+    ) -> Result<mysql_async::Result<Conn>> {
+        let (mysql, options) = (&self.mysql, self.driver_options(server, sent)?);
         Ok(match transport {
             Transport::Plain => catch_panic(Conn::new(options)).await,
             Transport::DriverTls => catch_panic(Conn::new(options.ssl_opts(tls::options(mysql)?))).await,
@@ -132,13 +139,15 @@ impl Connector {
         })
     }
 
-    fn driver_options(&self, server: &Server) -> Result<OptsBuilder> {
+    fn driver_options(&self, server: &Server, sent: &mut String) -> Result<OptsBuilder> {
         let mysql = &self.mysql;
         let password = mysql.password.as_ref().map(Source::read).transpose();
         self.is_password_unreadable.store(password.is_err(), Ordering::Relaxed);
+        let password = password?;
+        *sent = password.clone().unwrap_or_default();
         let builder = OptsBuilder::default()
             .user(Some(mysql.user_name()))
-            .pass(password?)
+            .pass(password)
             .db_name(mysql.database.clone())
             .connect_attribute("program_name", mysql.application_name.clone())
             .connect_attribute(LABELS_ATTRIBUTE, self.environment.get()?.labels())
