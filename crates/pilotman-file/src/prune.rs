@@ -125,7 +125,7 @@ impl Prune<'_> {
     fn lock(&self, file: &str) -> Result<Vec<Leftover>> {
         let files = Files::of(self.shared, file)?;
         let was_missing = !exists(&files.lock);
-        // Check the age first, so that a lock in use is not even probed.
+        // Check the age first, so that a lock with recent writes is not even probed.
         let Some(age) = skip_unusable(self.age(files.traces().chain([&files.lock])))? else { return Ok(Vec::new()) };
         if was_missing && files.lock.is_user_chosen {
             return Ok(Vec::new());
