@@ -7,17 +7,21 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use pilotman_testkit::servers::azurite::{self, Azurite};
+use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Kubernetes};
+use pilotman_testkit::servers::minio::{self, Minio};
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres};
 use pilotman_testkit::servers::redis::{Node, SERVICE, Sentinels};
 use pilotman_testkit::servers::zookeeper::{Ensemble, ZooKeeper};
 
+use crate::worker::SQLX_PREFIX;
 use Fault::{Failover, NodeDown, NodeHung, ReadOnly, Restart};
 use Loses::{Data, Nothing, Sessions};
 
 const LEASE: Holds = Holds::Lease(Duration::from_secs(3));
 const HEARTBEAT: Holds = Holds::Heartbeat(Duration::from_secs(1));
 const READ_ONLY_TIME: Duration = Duration::from_millis(1500);
+const TABLE_FAULTS: &[(Fault, Loses)] = &[(Restart, Nothing), (ReadOnly, Nothing)];
 
 pub(crate) const BACKENDS: &[Backend] = &[
     Backend::local("file", |_| directory("file://")),
@@ -70,6 +74,18 @@ pub(crate) const BACKENDS: &[Backend] = &[
         &[(Restart, Nothing), (Failover, Nothing), (NodeDown, Nothing), (NodeHung, Nothing)],
     ),
     Backend::remote("azurite", Holds::Lease(Duration::from_secs(15)), "lease=15s", azurite, &[(Restart, Data)]),
+    Backend::remote(
+        "postgres-lease",
+        LEASE,
+        "lease=3s",
+        |fault| on_table(postgres(fault)),
+        &[(Restart, Nothing), (Failover, Nothing), (ReadOnly, Nothing)],
+    ),
+    Backend::remote("pgbouncer-lease", LEASE, "lease=3s", |fault| on_table(pgbouncer(fault)), TABLE_FAULTS),
+    Backend::remote("mariadb-lease", LEASE, "lease=3s", |fault| on_table(mariadb(fault)), TABLE_FAULTS),
+    Backend::remote("sqlx", LEASE, "lease=3s", sqlx, TABLE_FAULTS),
+    Backend::remote("kubernetes", LEASE, "lease=3s", kubernetes, &[(Restart, Nothing)]),
+    Backend::remote("minio", LEASE, "lease=3s", minio, &[(Restart, Nothing)]),
 ];
 
 /// Shows that the harness can fail.
@@ -161,11 +177,14 @@ impl Backend {
 /// The running servers of one run. Dropping the value stops them.
 pub(crate) struct Servers {
     pub(crate) url: String,
-    /// The ports in the URL.
     pub(crate) ports: Vec<u16>,
+    pub(crate) reroute: Reroute,
     /// Injects the server fault, and returns when the servers can serve again. It owns the servers.
     pub(crate) inject: Box<dyn FnMut() -> io::Result<()>>,
 }
+
+/// Returns a URL that leads to the second port instead of the first.
+type Reroute = Box<dyn Fn(&str, u16, u16) -> io::Result<String>>;
 
 impl Servers {
     fn new(
@@ -173,7 +192,8 @@ impl Servers {
         ports: impl Into<Vec<u16>>,
         inject: impl FnMut() -> io::Result<()> + 'static,
     ) -> Self {
-        Self { url: url.into(), ports: ports.into(), inject: Box::new(inject) }
+        let reroute: Reroute = Box::new(|url, from, to| Ok(url.replace(&format!(":{from}"), &format!(":{to}"))));
+        Self { url: url.into(), ports: ports.into(), reroute, inject: Box::new(inject) }
     }
 
     /// Adds options to the URL.
@@ -326,4 +346,29 @@ fn zookeeper(fault: Fault) -> io::Result<Servers> {
 fn azurite(_: Fault) -> io::Result<Servers> {
     let mut server = Azurite::start(azurite::Mode::Plain)?;
     Ok(Servers::new(server.url(), [server.port()], move || server.restart()))
+}
+
+fn on_table(servers: io::Result<Servers>) -> io::Result<Servers> {
+    Ok(servers?.with("scope=lease"))
+}
+
+fn sqlx(fault: Fault) -> io::Result<Servers> {
+    let servers = postgres(fault)?;
+    Ok(Servers { url: format!("{SQLX_PREFIX}{}", servers.url), ..servers })
+}
+
+fn kubernetes(_: Fault) -> io::Result<Servers> {
+    let mut server = Kubernetes::start()?;
+    let cluster = server.cluster().clone();
+    let servers = Servers::new(cluster.url("default"), [cluster.port()], move || server.restart());
+    let reroute: Reroute = Box::new(move |url, _, port| {
+        let (direct, proxied) = (cluster.kubeconfig(), cluster.write_kubeconfig(port, ADMIN_TOKEN)?);
+        Ok(url.replace(&*direct.to_string_lossy(), &proxied.to_string_lossy()))
+    });
+    Ok(Servers { reroute, ..servers })
+}
+
+fn minio(_: Fault) -> io::Result<Servers> {
+    let mut server = Minio::start()?;
+    Ok(Servers::new(minio::url(server.port(), "faults"), [server.port()], move || server.restart()))
 }

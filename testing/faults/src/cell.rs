@@ -158,7 +158,7 @@ impl Run<'_> {
         let mut url = self.servers.url.clone();
         if self.fault == Fault::Distant || (self.fault == Fault::Cut && process == VICTIM) {
             for (port, proxy) in self.servers.ports.iter().zip(&self.proxies) {
-                url = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+                url = (self.servers.reroute)(&url, *port, proxy.port())?;
             }
             ensure!(url != self.servers.url, "the URL has no port for a proxy");
         }

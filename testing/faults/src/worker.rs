@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use pilotman::{Fence, Held, Lock, Locks, Primitive, Term};
+use pilotman::{Fence, Held, Lock, Locks, Primitive, Term, parse_duration};
 use pilotman_simulator::history::{Answer, Mode};
+use pilotman_sqlx::postgres::table_backend;
 use serde::{Deserialize, Serialize};
+use sqlx::PgPool;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -27,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The files that tell the workers to finish their calls, and then to look for leftovers and exit.
 pub(crate) const STOP_FILE: &str = "stop";
 pub(crate) const INSPECT_FILE: &str = "inspect";
+/// Marks a URL for a pool of sqlx. Its only option is `lease`.
+pub(crate) const SQLX_PREFIX: &str = "sqlx+";
 
 /// What a worker is started with.
 #[derive(Serialize, Deserialize)]
@@ -43,7 +47,7 @@ pub(crate) struct Assignment {
 
 struct Worker {
     assignment: Assignment,
-    locks: pilotman::Locks,
+    locks: Locks,
     next_call: AtomicU64,
 }
 
@@ -89,9 +93,19 @@ async fn sleep_up_to(milliseconds: u64) {
     sleep(Duration::from_millis(random(milliseconds))).await;
 }
 
+fn connect(url: &str) -> Result<Locks> {
+    let Some(url) = url.strip_prefix(SQLX_PREFIX) else { return Ok(Locks::open(url)?) };
+    let on_pool = |url| PgPool::connect_lazy(url).map(|pool| Locks::builder().use_backend(table_backend(pool)));
+    let builder = match url.split_once("?lease=") {
+        Some((url, lease)) => on_pool(url)?.lease(parse_duration(lease)?),
+        None => on_pool(url)?,
+    };
+    Ok(builder.build()?)
+}
+
 pub(crate) fn run(assignment: Assignment) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let locks = Locks::connect(&assignment.url).await?;
+        let locks = connect(&assignment.url)?;
         // Otherwise the first timed wait would depend on how fast a new process connects.
         locks.check().await?;
         let mut options = locks.default_options();
