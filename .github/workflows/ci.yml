@@ -103,7 +103,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.89 --profile minimal && rustup default 1.89
-      - run: cargo check --workspace --exclude pilotman-sqlx --exclude examples --all-features --locked
+      - run: cargo check --workspace --exclude pilotman-sqlx --exclude pilotman-faults --exclude examples --all-features --locked
       # sqlx needs a newer compiler.
       - run: rustup toolchain install 1.94 --profile minimal
       - run: cargo +1.94 check --package pilotman-sqlx --all-features --locked

@@ -22,15 +22,15 @@ mod table;
 mod worker;
 
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{iter, thread};
+use std::thread;
 
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 
 use backends::{BACKENDS, Backend, CONTROL, Fault};
-use outcome::Outcome;
 pub use table::HEADER;
 
 /// Runs real processes against real servers under faults, and updates their rows in docs/testing.md.
@@ -47,7 +47,7 @@ struct Options {
     #[arg(long)]
     quick: bool,
     /// How many cells run side by side. A machine that is too busy makes cells fail.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
     /// The page with the table.
     #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md"))]
@@ -65,18 +65,26 @@ fn cells(backends: impl Iterator<Item = &'static Backend>) -> Vec<(&'static Back
     backends.flat_map(|backend| backend.faults().map(move |fault| (backend, fault))).collect()
 }
 
-fn run_cells(cells: &[(&'static Backend, Fault)], jobs: u8) -> Vec<Outcome> {
-    let next = AtomicUsize::new(0);
-    let run_next = || {
-        let &(backend, fault) = cells.get(next.fetch_add(1, Ordering::Relaxed))?;
-        let outcome = cell::run(backend, fault);
-        let findings: String = outcome.findings.iter().map(|finding| format!("    {finding}\n")).collect();
-        print!("{}{findings}", table::row(&outcome));
-        Some(outcome)
+/// Returns how many cells have failed. Each updates its row at once, so that an interrupted run keeps its results.
+fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> Result<usize> {
+    let (next, page) = (AtomicUsize::new(0), Mutex::new(&options.page));
+    let work = || -> Result<usize> {
+        let mut failed = 0;
+        while let Some(&(backend, fault)) = selected.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let outcome = cell::run(backend, fault);
+            let findings: String = outcome.findings.iter().map(|finding| format!("    {finding}\n")).collect();
+            print!("{}{findings}", table::row(&outcome));
+            failed += usize::from(!findings.is_empty());
+            if !options.quick {
+                let page = page.lock().expect("no update panics");
+                table::update(&page, &cells(BACKENDS.iter()), &outcome)?;
+            }
+        }
+        Ok(failed)
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(|| Vec::from_iter(iter::from_fn(&run_next)))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("a cell doesn't panic")).collect()
+        let threads: Vec<_> = (0..options.jobs).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a cell doesn't panic")).sum()
     })
 }
 
@@ -105,12 +113,8 @@ pub fn run() -> Result<()> {
     selected.sort_by_key(|(_, fault)| *fault);
 
     println!("{HEADER}");
-    let outcomes = run_cells(&selected, options.jobs);
-    if !options.quick {
-        table::update(&options.page, &cells(BACKENDS.iter()), &outcomes)?;
-    }
-    let failed = outcomes.iter().filter(|outcome| !outcome.findings.is_empty()).count();
-    ensure!(failed == 0, "{failed} of {} cells failed", outcomes.len());
-    println!("all {} cells kept the guarantees", outcomes.len());
+    let failed = run_cells(&selected, &options)?;
+    ensure!(failed == 0, "{failed} of {} cells failed", selected.len());
+    println!("all {} cells kept the guarantees", selected.len());
     Ok(())
 }

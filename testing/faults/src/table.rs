@@ -33,20 +33,19 @@ pub(crate) fn row(outcome: &Outcome) -> String {
     )
 }
 
-/// Rewrites the table on the page, with its rows in the order of `cells`.
-pub(crate) fn update(page: &Path, cells: &[(&Backend, Fault)], outcomes: &[Outcome]) -> Result<()> {
+/// Puts the outcome's row into the table on the page, whose rows are in the order of `cells`.
+pub(crate) fn update(page: &Path, cells: &[(&Backend, Fault)], outcome: &Outcome) -> Result<()> {
     let text = fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
     let (before, rest) = text
         .split_once(&format!("{HEADER}\n"))
         .with_context(|| format!("{} has no table that begins with\n{HEADER}", page.display()))?;
     let old_rows: Vec<_> = rest.split_inclusive('\n').take_while(|line| line.starts_with('|')).collect();
     let after = &rest[old_rows.concat().len()..];
-    let new_row = |&(backend, fault): &(&Backend, Fault)| {
-        let outcome = outcomes.iter().find(|outcome| (outcome.backend.name, outcome.fault) == (backend.name, fault));
-        let old_row = old_rows.iter().find(|row| row.starts_with(&key(backend, fault)));
-        outcome.map(row).or(old_row.map(|row| (*row).to_owned()))
-    };
-    let rows: String = cells.iter().filter_map(new_row).collect();
+    let new_row = row(outcome);
+    let candidates = || [new_row.as_str()].into_iter().chain(old_rows.iter().copied());
+    let find_row =
+        |&(backend, fault): &(&Backend, Fault)| candidates().find(|row| row.starts_with(&key(backend, fault)));
+    let rows: String = cells.iter().filter_map(find_row).collect();
     fs::write(page, format!("{before}{HEADER}\n{rows}{after}"))
         .with_context(|| format!("cannot write {}", page.display()))
 }

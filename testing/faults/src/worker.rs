@@ -95,7 +95,7 @@ async fn sleep_up_to(milliseconds: u64) {
 
 fn connect(url: &str) -> Result<Locks> {
     let Some(url) = url.strip_prefix(SQLX_PREFIX) else { return Ok(Locks::open(url)?) };
-    let on_pool = |url| PgPool::connect_lazy(url).map(|pool| Locks::builder().use_backend(table_backend(pool)));
+    let on_pool = |url: &str| PgPool::connect_lazy(url).map(|pool| Locks::builder().use_backend(table_backend(pool)));
     let builder = match url.split_once("?lease=") {
         Some((url, lease)) => on_pool(url)?.lease(parse_duration(lease)?),
         None => on_pool(url)?,
