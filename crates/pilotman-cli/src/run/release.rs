@@ -20,6 +20,9 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
 /// How long closing waits for background work that nobody is told about, such as the cleanup of a cancelled wait.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// What a busy machine needs for each name of `--all`, before the first answer to a release can be read.
+const TIME_PER_NAME: Duration = Duration::from_micros(100);
+
 pub(crate) struct Cleanup<'a> {
     client: &'a Client<'a>,
     request: &'a LockRequest,
@@ -83,7 +86,10 @@ impl<'a> Cleanup<'a> {
     async fn drain(&mut self, count: usize) -> bool {
         self.is_closed = true;
         // On a busy machine, merely starting thousands of releases can use up the time.
-        let least = if self.request.names.len() > 1 { CLEANUP_TIMEOUT / 3 } else { Duration::ZERO };
+        let least = match u32::try_from(self.request.names.len()).unwrap_or(u32::MAX) {
+            0 | 1 => Duration::ZERO,
+            names => CLEANUP_TIMEOUT / 3 + TIME_PER_NAME * names,
+        };
         let (patience, locks) = (self.time_left().max(least), &self.client.locks);
         match locks.close_and_report(patience).await.len() {
             0 => true,

@@ -8,6 +8,8 @@ mod common;
 mod contention;
 #[cfg(unix)]
 mod diagnostics;
+#[cfg(all(target_os = "linux", feature = "redis"))]
+mod distant;
 #[cfg(unix)]
 mod elect;
 #[cfg(all(target_os = "linux", feature = "postgres", feature = "redis", feature = "zookeeper"))]
