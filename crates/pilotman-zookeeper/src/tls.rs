@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn system_ca_certificates_are_loaded() {
         if Tls::default().certificates.trusted().is_err() {
-            return;
+            return pilotman_testkit::harness::skip("needs the system's CA certificates");
         }
         assert!(options(&Tls::default()).is_ok());
     }

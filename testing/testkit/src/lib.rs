@@ -5,17 +5,22 @@
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
 //! - [`proxy`]: a TCP proxy that drops, delays and cuts traffic.
 //! - [`certificates`]: a certificate authority for tests.
+//! - [`client`]: the settings of the `Locks` under test.
+//! - [`harness`]: skipping a test, and running one in a child process.
+//! - [`wait`]: waiting for conditions.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: free loopback ports.
 //! - `plain_lock`: a minimal client that polls for a lock, as other lock libraries do (Unix only).
 //! - [`timing`]: timing assertions that tolerate a busy machine.
 //!
-//! Everything here blocks the calling thread. The crate is only for tests, benchmarks and `cargo xtask`.
+//! Only [`wait`] has async functions. The crate is only for tests, benchmarks and `cargo xtask`.
 
 #![forbid(unsafe_code)]
 
 pub mod certificates;
+pub mod client;
 pub mod findings;
+pub mod harness;
 pub mod needs;
 pub mod net;
 #[cfg(unix)]
@@ -28,6 +33,7 @@ pub mod timing;
 mod tree;
 #[cfg(unix)]
 mod user;
+pub mod wait;
 #[cfg(unix)]
 mod watchdog;
 

@@ -13,7 +13,7 @@ use pilotman_azure::{AzureBackend, AzureBlob, azure_core, azure_storage_blob};
 use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_core::{NameRule, Primitive};
 use pilotman_testkit::servers::azurite::{ACCOUNT, KEY, endpoint_of};
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use tokio::runtime::Runtime;
 
 use crate::shared::account_sas;
@@ -79,7 +79,7 @@ impl Admin {
 
 /// Returns the setup for Azurite, or `None` if its tests are skipped.
 pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Option<UnderTest> {
-    if is_skipped("azurite") {
+    if !is_available("azurite") {
         return None;
     }
     let under_test = UnderTest::new(name, move |namespace| connect(namespace, access, rule))

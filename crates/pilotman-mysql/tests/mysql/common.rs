@@ -9,7 +9,7 @@ use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, PASSWORD, VERSION_ENV_VAR};
-use pilotman_testkit::servers::{is_skipped, shared, shared_or_skip};
+use pilotman_testkit::servers::{is_available, shared, shared_or_skip};
 
 /// How long tests wait for an expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -19,19 +19,23 @@ pub(crate) fn mariadb() -> u16 {
     shared("mariadb").expect("mariadb").ports()[0]
 }
 
-/// Returns the port of the MySQL server that tests share, or `None` if its tests are skipped.
+/// Returns the port of the MySQL server that tests share, or reports the calling test as skipped.
 pub(crate) fn mysql() -> Option<u16> {
-    shared_or_skip(std::env::var(VERSION_ENV_VAR).as_deref().unwrap_or("mysql")).map(|shared| shared.ports()[0])
+    shared_or_skip(&mysql_version()).map(|shared| shared.ports()[0])
+}
+
+fn mysql_version() -> String {
+    std::env::var(VERSION_ENV_VAR).unwrap_or_else(|_| "mysql".to_owned())
 }
 
 /// Returns the ports of the shared MariaDB and MySQL servers. Omits MySQL if its tests are skipped.
 pub(crate) fn server_ports() -> Vec<u16> {
-    [mariadb()].into_iter().chain(mysql()).collect()
+    [mariadb()].into_iter().chain(is_available(&mysql_version()).then(mysql).flatten()).collect()
 }
 
 /// Returns the kinds of servers, for tests that start their own.
 pub(crate) fn flavours() -> Vec<Flavour> {
-    let has_mysql = !is_skipped("mysql");
+    let has_mysql = is_available("mysql");
     [Flavour::MariaDb].into_iter().chain(has_mysql.then_some(Flavour::MySql)).collect()
 }
 

@@ -9,7 +9,7 @@ use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, LOCKER, PASSWORD};
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use tokio::runtime::Runtime;
 
 /// The maximum number of cases that can run at the same time.
@@ -75,7 +75,7 @@ fn reserve_database(port: u16) -> (String, Admin) {
 
 /// Returns the suite for a server of the test kit, or `None` if that server's tests are skipped.
 pub(crate) fn server(name: &'static str, server: &'static str, rule: NameRule) -> Option<UnderTest> {
-    if is_skipped(server) {
+    if !is_available(server) {
         return None;
     }
     let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(rule))

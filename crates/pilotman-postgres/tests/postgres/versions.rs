@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
-use pilotman_testkit::servers::is_skipped;
+use pilotman_testkit::servers::is_available;
 use pilotman_testkit::servers::postgres::VERSION_ENV_VAR;
 
 #[test]
 #[ignore = "long: repeats eight modules on two more servers"]
 fn oldest_and_newest_version_behave_alike() {
-    for version in ["postgres-oldest", "postgres-newest"].into_iter().filter(|version| !is_skipped(version)) {
+    for version in ["postgres-oldest", "postgres-newest"].into_iter().filter(|version| is_available(version)) {
         let mut tests = Command::new(std::env::current_exe().unwrap());
         tests.args([
             "connecting::",

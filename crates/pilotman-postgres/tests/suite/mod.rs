@@ -8,7 +8,7 @@ use pilotman_core::Primitive;
 use pilotman_postgres::tokio_postgres::{Client, Config, NoTls};
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, SessionOptions};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
-use pilotman_testkit::servers::{Shared, is_skipped, shared};
+use pilotman_testkit::servers::{Shared, is_available, shared};
 use tokio::runtime::Runtime;
 
 /// The maximum number of cases that run at once. Each run has its own database.
@@ -86,7 +86,7 @@ fn reserve_database(port: u16) -> (String, Admin) {
 
 /// Returns the fixture for a server or pooler of the test kit, or `None` if its tests are skipped.
 pub(crate) fn server(name: &'static str, server: &'static str, scope: Scope) -> Option<UnderTest> {
-    if is_skipped(server) {
+    if !is_available(server) {
         return None;
     }
     let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(scope))

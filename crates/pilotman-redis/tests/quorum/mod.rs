@@ -8,7 +8,7 @@ use pilotman_conformance::UnderTest;
 use pilotman_core::Primitive;
 use pilotman_redis::{RedisNode, Redlock, RedlockBackend};
 use pilotman_testkit::servers::redis::{Client, SERVICE};
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use pilotman_testkit::unique;
 use tokio::net::TcpSocket;
 
@@ -84,7 +84,7 @@ fn closed_port() -> TcpSocket {
 /// Returns a quorum fixture, or `None` if its servers are skipped.
 pub(crate) fn fixture(config: QuorumConfig) -> Option<UnderTest> {
     let QuorumConfig { name, nodes, down, sentinel, dotnet_rw, node } = config;
-    if is_skipped("redlock") || (sentinel && is_skipped("redis-sentinel")) {
+    if !is_available("redlock") || (sentinel && !is_available("redis-sentinel")) {
         return None;
     }
     let under_test = UnderTest::new(name, move |location| {

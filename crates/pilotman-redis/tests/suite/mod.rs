@@ -7,7 +7,7 @@ use pilotman_conformance::UnderTest;
 use pilotman_core::Primitive;
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::Client;
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use pilotman_testkit::unique;
 
 /// Returns the connection options for a run's servers. The caller adds the key format.
@@ -44,7 +44,7 @@ impl ServerLocation {
 
 /// Returns a fixture for a test kit server, or `None` if that server is skipped.
 pub(crate) fn server(server: &'static str, connect: Connect) -> Option<UnderTest> {
-    if is_skipped(server) {
+    if !is_available(server) {
         return None;
     }
     let under_test = UnderTest::new(server, move |location| {
@@ -72,7 +72,7 @@ pub(crate) fn endpoint(port: u16) -> RedisNode {
 
 /// Returns a single-node fixture called `name`, which reaches the server's port through `node`.
 pub(crate) fn single_node_with(name: &str, server: &'static str, node: fn(u16) -> RedisNode) -> Option<UnderTest> {
-    if is_skipped(server) {
+    if !is_available(server) {
         return None;
     }
     let connect = move |location: &str| {

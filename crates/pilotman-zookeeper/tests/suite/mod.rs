@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_core::Primitive;
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use pilotman_testkit::unique;
 use pilotman_zookeeper::zookeeper_client::{Client, Error};
 use pilotman_zookeeper::{Layout, ZooKeeper, ZooKeeperBackend};
@@ -66,7 +66,7 @@ impl Admin {
 
 /// Returns the fixture for a server of the test kit, or `None` if its tests are skipped.
 pub(crate) fn fixture(name: &'static str, server: &'static str, layout: Layout) -> Option<UnderTest> {
-    if is_skipped(server) {
+    if !is_available(server) {
         return None;
     }
     let under_test = UnderTest::new(name, move |namespace| Namespace::parse(namespace).connect(layout))

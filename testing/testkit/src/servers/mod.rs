@@ -34,7 +34,8 @@ use crate::needs::{self, Program};
 use crate::process::Process;
 
 pub use shared::{
-    SEARCH_VARIABLE, SKIP_VARIABLE, Shared, installed_in, is_skipped, search, shared, shared_or_skip, variables,
+    SEARCH_VARIABLE, SKIP_VARIABLE, Shared, installed_in, is_available, is_skipped, search, shared, shared_or_skip,
+    variables,
 };
 
 /// All known servers.

@@ -57,8 +57,8 @@ impl Shared {
 pub fn shared(name: &str) -> io::Result<Shared> {
     let kind =
         find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;
-    if is_skipped(name) {
-        let message = format!("{name} is not installed, and {SKIP_VARIABLE} skips its tests");
+    if !is_available(name) {
+        let message = format!("needs {name}, which is not installed or not in this tier ({SKIP_VARIABLE})");
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
     let [urls_variable, directory_variable] = variable_names(name);
@@ -85,7 +85,8 @@ pub fn shared(name: &str) -> io::Result<Shared> {
     Ok(Shared { urls: running.urls().to_vec(), directory: running.directory().to_owned() })
 }
 
-/// Returns the [`shared`] server with this name. If its tests are skipped, prints a notice and returns `None`.
+/// Returns the [`shared`] server with this name. If its tests are skipped, reports the calling test as skipped
+/// and returns `None`.
 ///
 /// # Panics
 ///
@@ -94,16 +95,25 @@ pub fn shared_or_skip(name: &str) -> Option<Shared> {
     match shared(name) {
         Ok(shared) => Some(shared),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            println!("skipped: {error}");
+            crate::harness::skip(&error.to_string());
             None
         }
         Err(error) => panic!("server {name} is unavailable: {error}"),
     }
 }
 
-/// Returns whether the tests of this server are skipped.
+/// Returns whether the calling test has to return for lack of this server, and if so reports it as skipped.
 pub fn is_skipped(name: &str) -> bool {
-    env::var(SKIP_VARIABLE).is_ok_and(|list| list.split(',').any(|skipped| skipped.trim() == name))
+    let is_skipped = !is_available(name);
+    if is_skipped {
+        crate::harness::skip(&format!("needs {name}"));
+    }
+    is_skipped
+}
+
+/// Returns whether this run may use the server. Unlike [`is_skipped`], it reports nothing.
+pub fn is_available(name: &str) -> bool {
+    !env::var(SKIP_VARIABLE).is_ok_and(|list| list.split(',').any(|skipped| skipped.trim() == name))
 }
 
 /// Returns the environment variables that point [`shared`] to a running server.

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, MySql};
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 
 /// Returns the flavours whose tests are not skipped.
 fn flavours() -> Vec<Flavour> {
     let all = [("mariadb", Flavour::MariaDb), ("mysql", Flavour::MySql)];
-    all.into_iter().filter(|(name, _)| !is_skipped(name)).map(|(_, flavour)| flavour).collect()
+    all.into_iter().filter(|(name, _)| is_available(name)).map(|(_, flavour)| flavour).collect()
 }
 
 /// Returns the first packet of a connection, which contains the version of the server.
@@ -27,7 +27,7 @@ fn greeting(port: u16) -> String {
 #[test]
 fn shared_servers_answer_at_their_urls() {
     for name in ["mariadb", "mysql"] {
-        if is_skipped(name) {
+        if !is_available(name) {
             continue;
         }
         let server = shared(name).unwrap();

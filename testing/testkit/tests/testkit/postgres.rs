@@ -5,22 +5,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres};
-use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::servers::{is_available, is_skipped, shared};
+use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
 
 /// Returns a `psql` command that connects as an application does.
 fn client(url: &str) -> Command {
@@ -83,7 +75,7 @@ fn process_states(server: &mut Postgres) -> Vec<char> {
 #[test]
 fn shared_servers_answer_at_their_urls() {
     for (name, version) in [("postgres", ""), ("postgres-newest", "18")] {
-        if is_skipped(name) {
+        if !is_available(name) {
             continue;
         }
         let server = shared(name).unwrap();

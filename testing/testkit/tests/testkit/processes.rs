@@ -5,9 +5,10 @@ use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_testkit::servers::{self, Started};
+use pilotman_testkit::wait::eventually;
 use pilotman_testkit::{Package, Process, Program, Scratch, ServerKind};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,14 +33,6 @@ fn wait_until_ready(process: &mut Process) {
 fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat[stat.rfind(')')? + 1..].trim_start().chars().next()
-}
-
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait when asserting that a client receives nothing.
@@ -92,15 +93,6 @@ impl Client {
     /// Returns how the connection ended.
     fn wait_for_close(&mut self) -> ErrorKind {
         self.receive(1, TIMEOUT).unwrap_err().kind()
-    }
-}
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
-        thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -2,27 +2,16 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::redis::{
     ADMIN_PASSWORD, ADMIN_SOCKET, Client, Cluster, LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, Sentinels, Tls,
 };
 use pilotman_testkit::servers::{self, shared};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
+use pilotman_testkit::wait::eventually;
 
 fn text(reply: &str) -> Reply {
     Reply::Text(reply.to_owned())
-}
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 #[test]
@@ -245,7 +234,7 @@ fn the_clock_of_a_running_server_can_be_set() {
 #[test]
 fn newest_servers_report_newer_versions() {
     for (name, field, min_major) in [("redis-newest", "redis_version:", 8), ("valkey-newest", "valkey_version:", 8)] {
-        if servers::is_skipped(name) {
+        if !servers::is_available(name) {
             continue;
         }
         let server = shared(name).unwrap();

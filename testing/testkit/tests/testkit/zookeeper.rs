@@ -1,20 +1,8 @@
 //! Tests that ZooKeeper starts, and can be restored after injected faults.
 
-use std::time::{Duration, Instant};
-
 use pilotman_testkit::servers::zookeeper::{Ensemble, Mode, Security, ZooKeeper, ask};
 use pilotman_testkit::servers::{is_skipped, shared};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
+use pilotman_testkit::wait::eventually;
 
 #[test]
 fn the_shared_server_answers_at_its_url() {

@@ -49,14 +49,14 @@ pub enum ServerVersion {
 impl ServerVersion {
     /// Returns all versions whose tests are not skipped.
     pub fn available() -> Vec<Self> {
-        let is_skipped = |version: &Self| match version {
-            Self::Debian => false,
-            Self::OldestRedis => super::is_skipped(OLDEST.name),
-            Self::NewestRedis => super::is_skipped(NEWEST.name),
-            Self::NewestValkey => super::is_skipped(VALKEY.name),
+        let is_available = |version: &Self| match version {
+            Self::Debian => true,
+            Self::OldestRedis => super::is_available(OLDEST.name),
+            Self::NewestRedis => super::is_available(NEWEST.name),
+            Self::NewestValkey => super::is_available(VALKEY.name),
         };
         let all = [Self::OldestRedis, Self::Debian, Self::NewestRedis, Self::NewestValkey];
-        all.into_iter().filter(|version| !is_skipped(version)).collect()
+        all.into_iter().filter(is_available).collect()
     }
 
     fn setup(self, extra: &[&str]) -> io::Result<Setup> {
