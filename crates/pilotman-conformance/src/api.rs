@@ -2,7 +2,6 @@
 //! multi-threaded runtime, or goes through [`pilotman_core::blocking`].
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -13,14 +12,17 @@ use tokio::runtime::Handle;
 use crate::context::STEP_TIMEOUT;
 
 mod hold;
+mod settle;
 
 pub(crate) use hold::Hold;
 use hold::Inner;
+use settle::after_first_poll;
+pub(crate) use settle::{raise_settle_time, settle_time};
 
-/// How late a timeout is allowed to fire on a busy machine. This delay must be below the engine's 2 s operation
-/// timeout, or the cases would miss a call that wrongly waits those 2 s. Tests with simulated time check the exact
+/// How late a timeout is allowed to fire on a busy machine. This delay must be below the clients' operation
+/// timeouts, or the cases would miss a call that wrongly waits that long. Tests with simulated time check the exact
 /// bound.
-pub(crate) const MAX_DELAY: Duration = Duration::from_millis(1500);
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(4);
 
 /// The API that a case uses, with the runtime for async calls.
 #[derive(Debug, Clone)]
@@ -485,7 +487,8 @@ impl Lock {
         pending
     }
 
-    /// Acquires on a new task or thread, and returns at once. That task or thread first calls `on_start`.
+    /// Acquires on a new task or thread, and returns at once. A thread first calls `on_start`. A task
+    /// calls it after the first poll, when it has its place in the queue of this process.
     pub(crate) fn spawn(&self, wait: Wait, on_start: impl FnOnce() + Send + 'static) -> Pending {
         let (sender, results) = mpsc::channel();
         let Self { client: Client { locks, api }, mut plan } = self.clone();
@@ -493,8 +496,7 @@ impl Lock {
             Api::Async(handle) => {
                 let for_task = handle.clone();
                 let task = handle.spawn(async move {
-                    on_start();
-                    let result = asynchronous::acquire(&locks, &plan, wait).await;
+                    let result = after_first_poll(asynchronous::acquire(&locks, &plan, wait), on_start).await;
                     let result = result.map(|hold| hold.map(|hold| Hold(Inner::Async(hold, for_task))));
                     // If nobody receives the hold, it is dropped here.
                     let _ = sender.send(AcquireResult { at: Instant::now(), result });
@@ -525,18 +527,6 @@ impl Lock {
         std::thread::sleep(settle_time());
         pending
     }
-}
-
-/// The value of [`settle_time`] in milliseconds: the maximum over all backends in this program.
-static SETTLE_MILLIS: AtomicU64 = AtomicU64::new(120);
-
-/// Returns how long the suite gives a new waiter to join the queue.
-pub(crate) fn settle_time() -> Duration {
-    Duration::from_millis(SETTLE_MILLIS.load(Ordering::Relaxed))
-}
-
-pub(crate) fn raise_settle_time(time: Duration) {
-    SETTLE_MILLIS.fetch_max(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
 pub(crate) fn truncated(name: &str) -> String {

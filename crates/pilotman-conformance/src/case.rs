@@ -158,8 +158,9 @@ impl Case {
                 form,
                 exclusive,
                 needs,
-                // In the two named cases, a holder dies, and its lock is freed only when the lease expires.
-                waits_for_leases: self.group == "lease" || ["exit_without_release", "kill"].contains(&self.name),
+                // In the named cases, a holder dies, and its lock is freed only when the lease expires.
+                waits_for_leases: self.group == "lease"
+                    || ["exit_without_release", "kill", "kill_in_real_time"].contains(&self.name),
                 case: self.run,
             }
         };

@@ -171,7 +171,7 @@ fn run(backends: &[UnderTest], task_json: &Value) -> Result<(), String> {
         }
         other => return Err(format!("unknown kind {other}")),
     };
-    let mut options = LockOptions::default();
+    let mut options = LockOptions::default().operation_timeout(crate::context::OPERATION_TIMEOUT);
     options.lease = task_json["lease_ms"].as_u64().map(Duration::from_millis);
     let locks = Locks::builder_shared(under_test.backend(&text("place")?)).options(options).build();
     let client = Client { locks, api: Api::Blocking };

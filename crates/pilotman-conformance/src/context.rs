@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::Backend;
 use pilotman_core::{Capabilities, LockOptions, Locks};
 use tokio::runtime::{Builder, Runtime};
 
@@ -15,6 +16,41 @@ use crate::under_test::{LoseHold, UnderTest};
 /// The time limit for steps that take milliseconds on an idle machine.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The operation timeout of the clients. A server on a busy machine may need many times the default.
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The operation timeout of a client whose requests a case may leave unanswered.
+pub(crate) const FAULTY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runtimes for the clients' background work that no case uses now. They never stop, because a dropped client closes in
+/// the background.
+static IDLE_RUNTIMES: Mutex<Vec<Runtime>> = Mutex::new(Vec::new());
+
+/// The runtime for the background work of one case's clients, so that the load of other cases can't delay it.
+struct IoRuntime(Option<Runtime>);
+
+impl IoRuntime {
+    /// Returns a runtime, except for the group `runtime`, which tests the library's own I/O thread.
+    fn for_case(case: &str) -> Self {
+        let new = || Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime");
+        Self((!case.contains("::runtime::")).then(|| IDLE_RUNTIMES.lock().unwrap().pop().unwrap_or_else(new)))
+    }
+
+    fn locks(&self, backend: Arc<dyn Backend>, options: LockOptions) -> Locks {
+        let builder = Locks::builder_shared(backend).options(options);
+        match &self.0 {
+            Some(runtime) => builder.runtime(runtime.handle().clone()).build(),
+            None => builder.build(),
+        }
+    }
+}
+
+impl Drop for IoRuntime {
+    fn drop(&mut self) {
+        IDLE_RUNTIMES.lock().unwrap_or_else(std::sync::PoisonError::into_inner).extend(self.0.take());
+    }
+}
+
 /// Gives a case its clients and unique names, and checks for leftover holds when the case ends.
 pub(crate) struct Ctx {
     pub(crate) under_test: Arc<UnderTest>,
@@ -23,6 +59,7 @@ pub(crate) struct Ctx {
     pub(crate) capabilities: Capabilities,
     pub(crate) form: Form,
     runtime: Runtime,
+    io_runtime: IoRuntime,
     /// The prefix of names, unique to this case in this process.
     prefix: String,
     name_counter: AtomicUsize,
@@ -48,6 +85,7 @@ impl Ctx {
             capabilities,
             form,
             runtime,
+            io_runtime: IoRuntime::for_case(case),
             prefix,
             name_counter: AtomicUsize::new(0),
             tracked_locks: Mutex::default(),
@@ -83,7 +121,8 @@ impl Ctx {
         // Poll often: with the default interval, cases with many polling clients would take minutes and gain no
         // coverage.
         options.retry = Some(Duration::from_millis(50));
-        let locks = Locks::builder_shared(self.under_test.backend(&self.place)).options(options).build();
+        let locks =
+            self.io_runtime.locks(self.under_test.backend(&self.place), options.operation_timeout(OPERATION_TIMEOUT));
         // Connect up front, so that a slow connection doesn't count against a case's timeouts. Any error will recur in
         // the case itself.
         drop(pilotman_core::blocking::Locks::from(locks.clone()).check());
@@ -94,7 +133,8 @@ impl Ctx {
     pub(crate) fn faulty(&self) -> (Client, Faults) {
         let backend = Faulty::over(self.under_test.backend(&self.place));
         let faults = backend.faults();
-        (Client { locks: Locks::new(backend), api: self.api() }, faults)
+        let locks = self.io_runtime.locks(Arc::new(backend), LockOptions::default().operation_timeout(FAULTY_TIMEOUT));
+        (Client { locks, api: self.api() }, faults)
     }
 
     /// Returns a new, unique lock name.
@@ -188,7 +228,8 @@ impl Ctx {
         }
         // The case's runtime is still running, so a lock that one of its tasks holds is reported as a leak.
         let api = Api::Blocking;
-        let locks = Locks::builder_shared(self.under_test.backend(&self.place)).build();
+        let options = LockOptions::default().operation_timeout(OPERATION_TIMEOUT);
+        let locks = self.io_runtime.locks(self.under_test.backend(&self.place), options);
         let client = Client { locks, api };
         let tracked_locks = self.tracked_locks.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner());
         // If there are thousands of names, check only a sample.

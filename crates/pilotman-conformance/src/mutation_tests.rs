@@ -170,6 +170,11 @@ impl Backend for BrokenBackend {
                     }
                     holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect()
                 }
+                // A made-up grant must not give itself away at its release: a case has to notice the overlap.
+                Defect::NoExclusion | Defect::RareDoubleGrant => {
+                    drop(Backend::release(&self.inner, holds).await);
+                    holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect()
+                }
                 _ => Backend::release(&self.inner, &self.map_holds(holds)).await,
             }
         })
@@ -211,8 +216,8 @@ impl Backend for BrokenBackend {
     }
 }
 
-/// Runs one case against a backend with this defect. Returns whether the case failed.
-fn fails(defect: Defect, name: &str) -> bool {
+/// Runs one case against a backend with this defect. Returns the message with which the case failed, if it did.
+fn failure(defect: Defect, name: &str) -> Option<String> {
     let variant = case::all_variants().into_iter().find(|variant| variant.name == name);
     let variant = variant.unwrap_or_else(|| panic!("there is no case {name}"));
     let attempt_count = Arc::new(AtomicU64::new(0));
@@ -221,9 +226,9 @@ fn fails(defect: Defect, name: &str) -> bool {
         defect,
         attempt_count: attempt_count.clone(),
     };
-    let under_test = Arc::new(UnderTest::new("broken", connect).short_lease(Duration::from_millis(500)));
+    let under_test = Arc::new(UnderTest::new("broken", connect).short_lease(Duration::from_secs(2)));
     let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
+    let case = std::thread::spawn(move || {
         let ctx = Ctx::new(under_test, format!("mutation-{:016x}", random()), variant.form, &variant.name);
         variant.run(&ctx);
         ctx.finish();
@@ -232,60 +237,59 @@ fn fails(defect: Defect, name: &str) -> bool {
     });
     let outcome = receiver.recv_timeout(6 * STEP_TIMEOUT);
     assert_ne!(outcome, Err(RecvTimeoutError::Timeout), "{name} hangs with {defect:?}");
-    outcome.is_err()
+    case.join().err().map(|panic| crate::runner::panic_message(&*panic))
 }
 
-/// Asserts that each case passes without the defect and fails with it.
+/// Asserts that a case passes without the defect, and that with it, the case fails with this message. Any other failure
+/// might come from a slow machine.
 #[track_caller]
-fn check(defect: Defect, cases: &[&str]) {
-    for case in cases {
-        assert!(!fails(Defect::None, case), "{case} fails without a defect");
-        // A rare defect may need several runs.
-        let runs = if defect == Defect::RareDoubleGrant { 5 } else { 1 };
-        assert!((0..runs).any(|_| fails(defect, case)), "{case} does not detect {defect:?}");
-    }
+fn check(defect: Defect, case: &str, message: &str) {
+    assert_eq!(failure(Defect::None, case), None, "{case} fails without a defect");
+    // A rare defect may need several runs.
+    let runs = if defect == Defect::RareDoubleGrant { 5 } else { 1 };
+    let found = (0..runs).find_map(|_| failure(defect, case));
+    assert!(found.as_ref().is_some_and(|found| found.contains(message)), "{case} with {defect:?}: {found:?}");
 }
 
 #[test]
 fn exclusion() {
-    check(Defect::NoExclusion, &["async::mutex::basic", "blocking::writer_as_mutex::excludes_other_clients"]);
-    check(Defect::RareDoubleGrant, &["async::mutex::parallelism", "blocking::semaphore::parallelism"]);
+    check(Defect::NoExclusion, "async::mutex::excludes_other_clients", "was free");
+    check(Defect::NoExclusion, "blocking::writer_as_mutex::excludes_other_clients", "was free");
+    check(Defect::RareDoubleGrant, "async::mutex::parallelism", "two holders at once");
+    check(Defect::RareDoubleGrant, "blocking::semaphore::parallelism", "should peak at ten");
 }
 
 #[test]
 fn releases() {
-    check(Defect::NoRelease, &["async::mutex::basic", "blocking::mutex::a_waiter_gets_it"]);
-    check(Defect::ReleasesOthers, &["async::loss::a_late_release_spares_the_next_holder"]);
+    check(Defect::NoRelease, "async::mutex::basic", "should be free after its release");
+    check(Defect::NoRelease, "blocking::mutex::a_waiter_gets_it", "can't acquire the lock");
+    check(Defect::ReleasesOthers, "async::loss::a_late_release_spares_the_next_holder", "right: Held");
 }
 
 #[test]
 fn abandonment() {
-    check(Defect::NoAbandon, &["async::timeouts::a_lost_answer_leaves_nothing"]);
+    check(Defect::NoAbandon, "async::timeouts::a_lost_answer_leaves_nothing", "can't acquire the lock");
 }
 
 #[test]
 fn tokens() {
-    check(
-        Defect::SameToken,
-        &["async::tokens::mutex::increase_over_clean_releases", "async::tokens::increase_over_a_thousand_hand_offs"],
-    );
+    check(Defect::SameToken, "async::tokens::mutex::increase_over_clean_releases", "must increase");
+    check(Defect::SameToken, "async::tokens::increase_over_a_thousand_hand_offs", "must increase");
 }
 
 #[test]
 fn renewals() {
-    check(Defect::NoRenewal, &["blocking::lease::mutex::is_renewed_while_held"]);
+    check(Defect::NoRenewal, "blocking::lease::mutex::is_renewed_while_held", "was free");
 }
 
 #[test]
 fn names() {
-    check(
-        Defect::FoldsCase,
-        &["async::names::mutex::case_matters", "async::names::mutex::odd_names_are_different_locks"],
-    );
-    check(Defect::TruncatesNames, &["blocking::names::writer::ten_thousand_characters"]);
+    check(Defect::FoldsCase, "async::names::mutex::case_matters", "collides");
+    check(Defect::FoldsCase, "async::names::mutex::odd_names_are_different_locks", "collides");
+    check(Defect::TruncatesNames, "blocking::names::writer::ten_thousand_characters", "collides");
 }
 
 #[test]
 fn inspection() {
-    check(Defect::HidesHolders, &["async::inspect::mutex::shows_the_holder"]);
+    check(Defect::HidesHolders, "async::inspect::mutex::shows_the_holder", "0 instead of 1");
 }

@@ -160,11 +160,12 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
 
 /// Cases with many locks or callers. They run one at a time, because several would exceed the limit of open files or
 /// overload a slow server.
-const HEAVY_CASES: [&str; 5] = [
+const HEAVY_CASES: [&str; 6] = [
     "a_prefix_is_another_name",
     "many_names_at_once",
     "many_waiters_on_one_name",
     "odd_names_are_different_locks",
+    "opposite_orders_do_not_deadlock",
     "parallelism",
 ];
 static HEAVY_CASE_MUTEX: Mutex<()> = Mutex::new(());
@@ -224,7 +225,7 @@ fn run_case(under_test: &Arc<UnderTest>, place: Place, variant: &Variant) -> Opt
     skipped
 }
 
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
     text.unwrap_or("the case panicked").to_owned()
 }

@@ -89,7 +89,7 @@ impl UnderTest {
             clean_up: None,
             set_up: Mutex::new(None),
             each_case: None,
-            short_lease: Duration::from_millis(1500),
+            short_lease: Duration::from_secs(3),
             waiters: 1000,
             names: 10_000,
             async_only: false,
@@ -156,7 +156,7 @@ impl UnderTest {
         self
     }
 
-    /// Sets the lease for cases that wait for the renewal or end of a lease. Default: 1.5 s. A shorter lease makes the
+    /// Sets the lease for cases that wait for the renewal or end of a lease. Default: 3 s. A shorter lease makes the
     /// suite faster, but less than a second makes it flaky on a busy machine.
     pub fn short_lease(mut self, lease: Duration) -> Self {
         self.short_lease = lease;

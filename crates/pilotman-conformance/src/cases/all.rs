@@ -76,7 +76,9 @@ fn opposite_orders_do_not_deadlock(ctx: &Ctx) {
             let names = names.map(String::as_str);
             scope.spawn(move || {
                 for _ in 0..20 {
-                    client.all(&names).take().release();
+                    // A polling client may lose every race until the others are done. A deadlock hangs the case.
+                    let hold = client.all(&names).get(crate::api::Wait::Forever).expect("acquiring failed");
+                    hold.expect("a wait with no timeout gave up").release();
                 }
             });
         }

@@ -68,16 +68,10 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     // From now on, no renewal and no release reaches the backend.
     faults.hang_all();
     let waiter = other.mutex(&name).start_waiting();
-    let reason = hold.lost_within(ctx.lease() + STEP_TIMEOUT).expect("the loss should be reported");
-    let reported_at = Instant::now();
+    let (next, _) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
+    assert!(hold.guard().ensure_held().is_err(), "another client has the lock, but the loss is not reported");
+    let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
     assert_eq!(reason, LossReason::Expired);
-    let (next, acquired_at) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
-    // Different threads measured the two times, so allow a small difference.
-    assert!(
-        reported_at <= acquired_at + Duration::from_millis(20),
-        "reported {:?} after another holder had the lock",
-        reported_at - acquired_at
-    );
     assert_eq!(hold.guard().remaining(), Some(Duration::ZERO));
     faults.heal();
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::Expired));

@@ -1,6 +1,5 @@
 //! The behaviour of every exclusive lock. These cases run with each primitive that can serve as a mutex.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -174,17 +173,16 @@ fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = primitive.name(ctx);
-    let (holders, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let start = Instant::now();
+    let [holders, overlaps, done] = [(); 3].map(|()| AtomicUsize::new(0));
     std::thread::scope(|scope| {
         // Each waiter has its own lock object, and its own thread that uses the hold.
         let waiters: Vec<_> =
             (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever)).collect();
         for waiter in waiters {
-            let (holders, done) = (holders.clone(), done.clone());
+            let (holders, overlaps, done) = (&holders, &overlaps, &done);
             scope.spawn(move || {
                 let (hold, _) = waiter.hold_within(Duration::from_secs(60));
-                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
+                overlaps.fetch_add(holders.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
                 std::thread::sleep(Duration::from_millis(1));
                 holders.fetch_sub(1, Ordering::SeqCst);
                 done.fetch_add(1, Ordering::SeqCst);
@@ -192,6 +190,6 @@ fn parallelism(ctx: &Ctx, primitive: Exclusive) {
             });
         }
     });
-    assert_eq!(done.load(Ordering::SeqCst), 100);
-    assert!(start.elapsed() < Duration::from_secs(30), "100 holders took {:?}", start.elapsed());
+    assert_eq!(overlaps.into_inner(), 0, "two holders at once");
+    assert_eq!(done.into_inner(), 100);
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::{exclusive, test_case};
+use super::{exclusive, only, test_case};
 use crate::api::{Kind, Lock, Pending, Wait};
-use crate::case::{Case, Exclusive};
+use crate::case::{Case, Exclusive, Forms};
 use crate::child_process::{ChildProcess, Task};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -13,13 +13,17 @@ pub(super) const CASES: &[Case] = &[
     exclusive("process", "waits_for_us", &["cross_process"], waits_for_us),
     exclusive("process", "exit_without_release", &["cross_process"], exit_without_release),
     exclusive("process", "kill", &["cross_process"], kill),
+    only(Forms::Async, test_case("process", "kill_in_real_time", &["mutex", "cross_process"], kill_in_real_time)),
     test_case("process", "no_update_is_lost", &["mutex", "cross_process"], no_update_is_lost),
 ];
 
-/// Returns the time within which the locks of a dead process must be freed.
+/// The time that [`kill_in_real_time`] allows for the kill, and for the waiter's last request.
+const SLACK: Duration = Duration::from_secs(1);
+
+/// Returns the time within which the backend claims to free the locks of a dead process.
 fn freed_within(ctx: &Ctx) -> Duration {
     let lease = ctx.capabilities.lease.map_or(Duration::ZERO, |_| ctx.lease());
-    lease + ctx.capabilities.frees_dead_holder_within + STEP_TIMEOUT
+    lease + ctx.capabilities.frees_dead_holder_within
 }
 
 fn excludes(ctx: &Ctx, primitive: Exclusive) {
@@ -59,7 +63,7 @@ fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.exit_without_releasing();
-    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx));
+    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx) + STEP_TIMEOUT);
     println!("free {:?} after the exit", acquired_at - start);
     hold.release();
     child.wait_for_exit();
@@ -70,8 +74,19 @@ fn kill(ctx: &Ctx, primitive: Exclusive) {
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.kill();
-    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx));
+    let (hold, acquired_at) = waiter.hold_within(freed_within(ctx) + STEP_TIMEOUT);
     println!("free {:?} after the kill", acquired_at - start);
+    hold.release();
+}
+
+/// The backend keeps its `frees_dead_holder_within`. Cases whose names end like this one's are best run alone.
+fn kill_in_real_time(ctx: &Ctx) {
+    let (mut child, waiter) = start_child_and_waiter(ctx, &ctx.client().mutex(&ctx.mutex_name()));
+    child.kill();
+    let (start, claimed) = (Instant::now(), freed_within(ctx));
+    let (hold, acquired_at) = waiter.hold_within(claimed + STEP_TIMEOUT);
+    let took = acquired_at.saturating_duration_since(start);
+    assert!(took < claimed + SLACK, "free {took:?} after the kill, but the backend claims {claimed:?}");
     hold.release();
 }
 

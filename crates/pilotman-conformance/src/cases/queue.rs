@@ -35,60 +35,43 @@ fn acquisition_order(waiters: Vec<crate::api::Pending>) -> Vec<usize> {
     served.into_inner().unwrap()
 }
 
-/// Asserts that waiters are served in order in at least one of three rounds. A busy machine may delay a waiter on its
-/// way into the queue and spoil a round, but an unordered queue is very unlikely to get any round right.
-#[track_caller]
-fn assert_served_in_order(count: usize, round: impl Fn() -> Vec<usize>) {
-    let expected: Vec<_> = (0..count).collect();
-    let mut rounds = Vec::new();
-    for _ in 0..3 {
-        let served = round();
-        if served == expected {
-            return;
-        }
-        rounds.push(served);
-    }
-    panic!("the waiters did not get the lock in arrival order: {rounds:?}");
-}
-
 fn first_in_first_out_in_a_process(ctx: &Ctx, primitive: Exclusive) {
     let (client, name) = (ctx.client(), primitive.name(ctx));
-    assert_served_in_order(6, || {
-        let hold = primitive.lock(&client, &name).take();
-        let start = || {
-            let waiter = primitive.lock(&client, &name).start(Wait::Forever);
-            std::thread::sleep(Duration::from_millis(15));
-            waiter
-        };
-        let waiters: Vec<_> = (0..6).map(|_| start()).collect();
-        assert!(waiters.iter().all(|waiter| waiter.is_waiting()));
-        hold.release();
-        acquisition_order(waiters)
-    });
+    let hold = primitive.lock(&client, &name).take();
+    let waiters: Vec<_> = (0..6).map(|_| primitive.lock(&client, &name).start_waiting()).collect();
+    assert!(waiters.iter().all(|waiter| waiter.is_waiting()));
+    hold.release();
+    assert_eq!(acquisition_order(waiters), [0, 1, 2, 3, 4, 5]);
 }
 
 fn first_in_first_out_between_clients(ctx: &Ctx) {
     let (clients, name) = ([ctx.client(), ctx.client(), ctx.client(), ctx.client()], ctx.mutex_name());
-    assert_served_in_order(4, || {
-        let hold = clients[0].mutex(&name).take();
-        // Queue the holder's own client first. A local hand-off would serve that client first wherever it had queued.
-        let waiters: Vec<_> = clients.iter().map(|client| client.mutex(&name).start_waiting()).collect();
-        hold.release();
-        acquisition_order(waiters)
-    });
+    let hold = clients[0].mutex(&name).take();
+    // Queue the holder's own client first. A local hand-off would serve that client first wherever it had queued.
+    let mut waiters = vec![clients[0].mutex(&name).start_waiting()];
+    let count_waiters = || {
+        ctx.capabilities.inspect.then(|| clients[0].inspect(&Kind::Mutex, &name).expect("inspect").waiters).flatten()
+    };
+    for client in &clients[1..] {
+        let before = count_waiters();
+        waiters.push(client.mutex(&name).start_waiting());
+        // If the backend can't count waiters, the settle time has to suffice.
+        let start = Instant::now();
+        while before.is_some() && count_waiters() <= before && start.elapsed() < STEP_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    hold.release();
+    assert_eq!(acquisition_order(waiters), [0, 1, 2, 3]);
 }
 
 fn nobody_overtakes_a_waiter(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
-    assert_served_in_order(2, || {
-        let mutex = client.mutex(&name);
-        let hold = mutex.take();
-        let waiter = mutex.start_waiting();
-        hold.release();
-        let was_overtaken = mutex.try_once().map(|hold| hold.release()).is_some();
-        waiter.hold_within(STEP_TIMEOUT).0.release();
-        if was_overtaken { vec![1, 0] } else { vec![0, 1] }
-    });
+    let mutex = ctx.client().mutex(&ctx.mutex_name());
+    let hold = mutex.take();
+    let waiter = mutex.start_waiting();
+    hold.release();
+    assert!(mutex.try_once().is_none(), "a newcomer overtook the waiter");
+    waiter.hold_within(STEP_TIMEOUT).0.release();
 }
 
 /// A client that always has waiters of its own doesn't starve another client.

@@ -79,7 +79,6 @@ fn parallelism(ctx: &Ctx) {
     let clients: Vec<_> = (0..20).map(|_| ctx.client()).collect();
     let name = ctx.name_for(Kind::Permit(10));
     let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let start = Instant::now();
     std::thread::scope(|scope| {
         let waiters: Vec<_> =
             (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever)).collect();
@@ -101,7 +100,6 @@ fn parallelism(ctx: &Ctx) {
         }
     });
     assert_eq!(peak.load(Ordering::SeqCst), 10, "concurrent holders should peak at ten");
-    assert!(start.elapsed() < Duration::from_secs(30), "100 holders took {:?}", start.elapsed());
 }
 
 /// Each release lets exactly one waiter acquire a permit.

@@ -7,7 +7,7 @@ use pilotman_core::{Error, ErrorKind, Release, Waiting};
 use super::test_case;
 use crate::api::{MAX_DELAY, Wait};
 use crate::case::Case;
-use crate::context::{Ctx, STEP_TIMEOUT, eventually};
+use crate::context::{Ctx, FAULTY_TIMEOUT, STEP_TIMEOUT, eventually};
 use crate::faults::{Faults, Operation};
 
 pub(super) const CASES: &[Case] = &[
@@ -136,7 +136,7 @@ fn a_hung_server_does_not_hang_one_attempt(ctx: &Ctx) {
     let error = client.mutex(&name).get(Wait::Try).expect_err("the call should fail without a response");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.is_retryable(), "{error:?}");
-    assert!(start.elapsed() < Duration::from_secs(4), "one attempt took {:?}", start.elapsed());
+    assert!(start.elapsed() < FAULTY_TIMEOUT + MAX_DELAY, "one attempt took {:?}", start.elapsed());
     faults.heal();
     client.mutex(&name).take().release();
 }
@@ -148,7 +148,7 @@ fn a_hung_server_does_not_hang_a_release(ctx: &Ctx) {
     let start = Instant::now();
     let error = hold.try_release().expect_err("the call should fail without a response");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(start.elapsed() < Duration::from_secs(4), "the release took {:?}", start.elapsed());
+    assert!(start.elapsed() < FAULTY_TIMEOUT + MAX_DELAY, "the release took {:?}", start.elapsed());
     faults.heal();
     // The release continues in the background.
     ctx.client().mutex(&name).take().release();
@@ -162,8 +162,7 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
     let start = Instant::now();
     client.close();
     let took = start.elapsed();
-    // `close` takes at most 4 s. Allow one more second for a busy machine.
-    assert!(took < Duration::from_secs(5), "closing took {took:?}, but the limit is 4 s");
+    assert!(took < FAULTY_TIMEOUT * 2 + MAX_DELAY, "closing took {took:?}, but the limit is two operation timeouts");
     faults.heal();
 }
 
@@ -180,11 +179,7 @@ fn a_refusal_is_an_error(ctx: &Ctx) {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert_eq!(error.lock(), Some(name.as_str()), "the error should name the lock");
         assert!(error.backend().is_some(), "the error should name the backend");
-        assert!(
-            start.elapsed() < Duration::from_secs(4),
-            "the rejection was reported after {:?}, not at once",
-            start.elapsed()
-        );
+        assert!(start.elapsed() < MAX_DELAY, "the rejection was reported after {:?}, not at once", start.elapsed());
     }
     faults.heal();
     client.mutex(&name).take().release();
