@@ -313,7 +313,7 @@ mod tests {
         // Fork in a separate process, so that no child inherits the lock files of other tests.
         if std::env::var_os(IS_ALONE).is_none() {
             let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-            let output = command.args([TEST, "--exact"]).env(IS_ALONE, "1").output().unwrap();
+            let output = command.args(pilotman_testkit::harness::only(TEST)).env(IS_ALONE, "1").output().unwrap();
             return assert!(output.status.success(), "{output:?}");
         }
         let parent = Watcher::get().pid;

@@ -15,13 +15,15 @@ fn rerun_in_child(test: &str, scarce: &str) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
         .env(SCARCE_RESOURCE_VAR, scarce)
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let start = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             assert!(status.success(), "without {scarce}: {status}");
+            let output = std::io::read_to_string(child.stdout.take().unwrap()).unwrap();
+            assert!(output.contains("running 1 test"), "there is no test {test}");
             return;
         }
         if start.elapsed() > TIMEOUT {

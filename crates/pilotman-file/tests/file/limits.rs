@@ -10,6 +10,7 @@ use crate::common::*;
 use pilotman_core::backend::Backend;
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
+use pilotman_testkit::harness::{skip, skip_unless_root};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const MUTEX: Primitive = Primitive::Mutex;
@@ -172,7 +173,7 @@ fn inaccessible_file_is_reported_or_skipped() {
         assert_eq!(pollster::block_on(backend.list()).unwrap().len(), 2);
         return;
     }
-    if !rustix::process::geteuid().is_root() {
+    if skip_unless_root() {
         return;
     }
     let root = tempfile::tempdir().unwrap();
@@ -292,7 +293,7 @@ fn holder_that_proc_hides_is_not_shown_as_ended() {
         unshare
     };
     if !with_hidepid().arg("true").status().is_ok_and(|status| status.success()) {
-        return println!("skipped: needs root and unshare(1) to mount /proc");
+        return skip("needs root and unshare(1) to mount /proc");
     }
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -339,7 +340,7 @@ fn force_release_that_fails_halfway_admits_its_effect() {
         let has_no_effect = || pollster::block_on(backend.force_release(&target)).unwrap_err().has_no_effect();
         return assert_eq!([has_no_effect(), has_no_effect()], [false, true]);
     }
-    if !rustix::process::geteuid().is_root() {
+    if skip_unless_root() {
         return;
     }
     let root = tempfile::tempdir().unwrap();

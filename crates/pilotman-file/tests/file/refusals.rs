@@ -134,7 +134,7 @@ fn symbolic_links_are_refused() {
 
 #[test]
 fn file_of_another_user_is_refused() {
-    if !is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         // Only root can give a file to another user. The unit tests in `directory.rs` cover the ownership check.
         return;
     }

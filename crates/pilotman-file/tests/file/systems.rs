@@ -10,6 +10,7 @@ use crate::common::*;
 use pilotman_core::backend::{Backend, Holder};
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
+use pilotman_testkit::harness::skip;
 
 fn holders(lock: &Lock) -> Vec<Holder> {
     pollster::block_on(lock.backend.inspect(&lock.spec.target)).unwrap().holders
@@ -33,7 +34,7 @@ fn in_mount_namespace(test: &str) -> Option<PathBuf> {
         command.envs(child.get_envs().map(|(name, value)| (name, value.unwrap())));
         assert_succeeds(command.spawn().unwrap());
     } else {
-        println!("skipped: needs root and unshare(1) to mount file systems");
+        skip("needs root and unshare(1) to mount file systems");
     }
     None
 }
@@ -55,7 +56,7 @@ fn holders_are_found_on_a_file_system_with_several_device_numbers() {
     ["data", "work"].iter().for_each(|name| std::fs::create_dir(upper.join(name)).unwrap());
     let options = format!("lowerdir={},upperdir={1}/data,workdir={1}/work,xino=off", lower.display(), upper.display());
     if !mount("overlay", &options, &merged) {
-        return println!("skipped: needs overlayfs");
+        return skip("needs overlayfs");
     }
     let [mutex, read] = [Primitive::Mutex, Primitive::Read].map(|kind| lock(&merged.join("locks"), "a", kind));
     let held = [read.take(), read.take()];

@@ -42,7 +42,7 @@ fn waiter(directory: &std::path::Path, primitive: Primitive) -> mpsc::Receiver<(
 }
 
 #[test]
-fn release_wakes_a_waiter() {
+fn release_wakes_a_waiter_in_real_time() {
     for kind in KINDS {
         let mut delays = Vec::new();
         for _ in 0..15 {
@@ -77,8 +77,8 @@ fn uncontended_release_reports_no_waiters() {
 }
 
 #[test]
-fn waiter_gets_lock_after_holder_crash() {
-    const TEST: &str = "waiting::waiter_gets_lock_after_holder_crash";
+fn waiter_gets_lock_after_holder_crash_in_real_time() {
+    const TEST: &str = "waiting::waiter_gets_lock_after_holder_crash_in_real_time";
     // The test runs itself again in a child process, as the holder. The role is an index into `KINDS`.
     if let Some(role) = role() {
         let kind = KINDS[role.parse::<usize>().unwrap()];

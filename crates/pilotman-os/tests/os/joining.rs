@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Backend;
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_os::{OsBackend, OsOptions};
+use pilotman_testkit::harness::skip;
 
 use crate::linux::{child, child_through, eventually, locks, role, table_path};
 
@@ -68,7 +69,7 @@ fn proc_of_another_pid_namespace_does_not_make_a_holder_look_dead() {
     let Some((role, directory)) = role() else {
         let unshare = Command::new("unshare").args(["--pid", "--fork", "--mount-proc", "true"]).status();
         if !unshare.is_ok_and(|status| status.success()) {
-            return println!("skipped: needs root and unshare(1) to create a PID namespace");
+            return skip("needs root and unshare(1) to create a PID namespace");
         }
         let directory = tempfile::tempdir().unwrap();
         let mut waiter = child_through(&["unshare", "--pid", "--fork"], TEST, "waiter", directory.path());
@@ -91,7 +92,7 @@ fn proc_of_another_pid_namespace_does_not_make_a_holder_look_dead() {
 }
 
 #[test]
-fn timeout_applies_while_another_process_resets_the_table() {
+fn timeout_applies_while_another_process_resets_the_table_in_real_time() {
     let directory = tempfile::tempdir().unwrap();
     let table = unused_table(directory.path());
     table.lock().unwrap();

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use pilotman_core::blocking::Locks;
 use pilotman_core::{Error, ErrorKind, HoldState, NameRule, Primitive, Release};
 use pilotman_os::{OsBackend, OsOptions};
+use pilotman_testkit::harness::{only, skip};
+pub(crate) use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE_ENV_VAR: &str = "PILOTMAN_OS_TEST_ROLE";
@@ -48,7 +50,7 @@ pub(crate) fn child_through(wrapper: &[&str], test: &str, role: &str, directory:
     Command::new(wrapper[0])
         .args(&wrapper[1..])
         .arg(std::env::current_exe().unwrap())
-        .args([test, "--exact", "--nocapture", "--test-threads=1"])
+        .args(only(test))
         .env(ROLE_ENV_VAR, role)
         .env(DIRECTORY_ENV_VAR, directory)
         .stdin(Stdio::null())
@@ -60,15 +62,6 @@ pub(crate) fn child_through(wrapper: &[&str], test: &str, role: &str, directory:
 /// Returns the role and directory that [`child`] passed to this process, or `None` in the parent.
 pub(crate) fn role() -> Option<(String, PathBuf)> {
     Some((std::env::var(ROLE_ENV_VAR).ok()?, std::env::var_os(DIRECTORY_ENV_VAR).unwrap().into()))
-}
-
-#[track_caller]
-pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[test]
@@ -271,7 +264,7 @@ fn process_of_other_pid_namespace_is_refused() {
         unshare
     };
     if !unshare_command().arg("true").status().is_ok_and(|status| status.success()) {
-        println!("skipped: needs root and unshare(1) to create a PID namespace");
+        skip("needs root and unshare(1) to create a PID namespace");
         return;
     }
     let directory = tempfile::tempdir().unwrap();
@@ -279,7 +272,7 @@ fn process_of_other_pid_namespace_is_refused() {
     let guard = locks.mutex("a").acquire().unwrap();
     let status = unshare_command()
         .arg(std::env::current_exe().unwrap())
-        .args([TEST, "--exact", "--nocapture", "--test-threads=1"])
+        .args(only(TEST))
         .env(ROLE_ENV_VAR, "stranger")
         .env(DIRECTORY_ENV_VAR, directory.path())
         .status()

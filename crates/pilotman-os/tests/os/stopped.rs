@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::blocking::Locks;
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_os::{OsBackend, OsOptions};
+use pilotman_testkit::wait::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,15 +31,6 @@ const TID_MASK: u32 = 0x3fff_ffff;
 fn locks(directory: &Path) -> Locks {
     let backend = OsBackend::new(OsOptions::new().directory(directory)).unwrap();
     Locks::from(pilotman_core::Locks::builder_shared(Arc::new(backend)).build())
-}
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 /// A stopped process that uses the table, and the *latch* (a bucket's internal lock) that it owns.
@@ -134,7 +126,7 @@ fn another_process() {
 }
 
 #[test]
-fn timeouts_still_apply_and_other_locks_work() {
+fn timeouts_still_apply_and_other_locks_work_in_real_time() {
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
     let mut stopped = Stopped::owning_latch(directory.path(), &locks);
@@ -199,7 +191,7 @@ fn waiter_gets_lock_when_stopped_process_continues_or_dies() {
 }
 
 #[test]
-fn failed_release_is_retried() {
+fn failed_release_is_retried_in_real_time() {
     let directory = tempfile::tempdir().unwrap();
     let locks = locks(directory.path());
     let (held, permit) = (locks.mutex("a").acquire().unwrap(), locks.semaphore("s", 2).acquire().unwrap());

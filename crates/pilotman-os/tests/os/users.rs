@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use pilotman_core::blocking::Locks;
 use pilotman_os::{OsBackend, OsOptions};
+use pilotman_testkit::harness::{only, skip};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE: &str = "PILOTMAN_OS_TEST_ROLE";
@@ -33,7 +34,7 @@ fn can_switch_users() -> bool {
         |user: &u32| Command::new("true").uid(*user).gid(*user).status().is_ok_and(|status| status.success());
     let can_switch = rustix::process::geteuid().is_root() && [FIRST_USER, SECOND_USER].iter().all(can_become);
     if !can_switch {
-        println!("skipped: needs root to become two other users");
+        skip("needs root to become two other users");
     }
     can_switch
 }
@@ -60,7 +61,7 @@ struct UserProcess {
 impl UserProcess {
     fn start(test: &str, role: &str, user: u32, directory: &Path) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args([test, "--exact", "--nocapture", "--test-threads=1"])
+            .args(only(test))
             .env(ROLE, role)
             .env(USER, user.to_string())
             .env(DIRECTORY, directory)

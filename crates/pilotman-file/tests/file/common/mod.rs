@@ -8,12 +8,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Released, Spec};
 use pilotman_core::clock::{Clock, Sleep, SystemClock};
 use pilotman_core::{Error, LockOptions, Name, Primitive, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
+pub(crate) use pilotman_testkit::wait::eventually;
 
 /// The time limit for operations that are fast on an idle machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -169,7 +170,7 @@ pub(crate) fn role() -> Option<String> {
 pub(crate) fn child(test: &str, role: &str, directory: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args([test, "--exact", "--nocapture", "--test-threads=1"])
+        .args(pilotman_testkit::harness::only(test))
         .env("PILOTMAN_FILE_TEST_ROLE", role)
         .env("PILOTMAN_FILE_TEST_DIRECTORY", directory)
         .stdin(Stdio::null());
@@ -182,12 +183,4 @@ pub(crate) fn child_directory() -> std::path::PathBuf {
 
 pub(crate) fn assert_succeeds(mut child: Child) {
     assert!(child.wait().unwrap().success());
-}
-
-pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
