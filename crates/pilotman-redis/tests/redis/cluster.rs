@@ -11,6 +11,7 @@ use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Renewal, Spec
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{ErrorKind, Guard, LockOptions, Locks, Name, Primitive, Release, Target};
 use pilotman_redis::{RedisBackend, RedisNode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Cluster, Reply};
 
 use crate::common::{
@@ -95,7 +96,7 @@ async fn resharding_loses_none_of_100_locks_and_serves_their_100_waiters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn locks_and_notifications_survive_slot_migration() {
+async fn locks_and_notifications_survive_slot_migration_in_real_time() {
     let cluster = Cluster::start(&[]).unwrap();
     let (ours, others) = (locks_of(&cluster), locks_of(&cluster));
     let slot = cluster.slot("m").unwrap();
@@ -168,6 +169,7 @@ async fn holds_and_waiters_survive_shard_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: a lease has to pass while the node hangs"]
 async fn holds_on_other_nodes_survive_a_hung_node() {
+    keep_defaults();
     // With full coverage required, the other nodes would refuse all requests once they notice the hung one.
     let mut cluster = Cluster::start(&["--cluster-require-full-coverage", "no"]).unwrap();
     let ours = locks_of(&cluster);
@@ -217,6 +219,7 @@ fn names_on(cluster: &Cluster, node: usize) -> impl Iterator<Item = String> {
 /// queue, and a busy machine only makes that longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_renewals_delay_neither_releases_nor_renewals_on_other_nodes() {
+    keep_defaults();
     let cluster = Cluster::start(&[]).unwrap();
     let backend = Arc::new(RedisBackend::new(cluster_at(cluster.nodes[0].port()).connect_timeout(LONG * 10)).unwrap());
     let ours = Locks::builder_shared(backend.clone()).clock(ManualClock::new()).build();
@@ -292,6 +295,7 @@ async fn cluster_replica_addressed_as_a_server_is_misconfigured() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: it waits for a failover and a renewal"]
 async fn hold_survives_a_failover_from_the_only_seed_that_hangs() {
+    keep_defaults();
     let mut cluster = Cluster::start(&[]).unwrap();
     let owner = cluster.owner(cluster.slot("m").unwrap()).unwrap();
     let replica = cluster.add_replica(owner).unwrap();

@@ -1,6 +1,7 @@
 //! Tests `wait_replicas` and `wait_on_disk`, which confirm a grant before it counts.
 
 use pilotman_core::{ErrorKind, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Replicated, ServerVersion};
 
 use crate::common::{LONG, assert_error, at, eventually, get, granted, keys, locks, locks_at, ms, queued, waiter};
@@ -8,6 +9,7 @@ use crate::common::{LONG, assert_error, at, eventually, get, granted, keys, lock
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn frozen_replica_prevents_confirmation_on_all_versions() {
+    keep_defaults();
     for version in ServerVersion::available() {
         let mut set = Replicated::start_version(version, 1, &[]).unwrap();
         let locks = locks(at(set.primary.port()).wait_replicas(1, ms(500)));
@@ -28,6 +30,7 @@ async fn frozen_replica_prevents_confirmation_on_all_versions() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
 async fn unsynced_grant_is_not_confirmed() {
+    keep_defaults();
     // WAITAOF needs Redis 7.2.
     let too_old = [ServerVersion::OldestRedis, ServerVersion::Debian];
     for version in ServerVersion::available().into_iter().filter(|version| !too_old.contains(version)) {

@@ -11,6 +11,7 @@ use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{ErrorKind, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::certificates::Certificates;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Cluster, Node, Tls};
 
@@ -46,6 +47,7 @@ async fn error_includes_the_reply_of_a_server_in_protected_mode() {
 #[tokio::test]
 #[ignore = "long: a cluster has to form, and a request to time out"]
 async fn silent_connection_to_a_cluster_node_is_replaced() {
+    keep_defaults();
     let cluster = Cluster::start(&[]).unwrap();
     let node = &cluster.nodes[cluster.owner(cluster.slot("m").unwrap()).unwrap()];
     let proxy = Proxy::in_front_of(node.port()).unwrap();
@@ -128,6 +130,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
 #[tokio::test]
 #[ignore = "long: each round trip takes 0.4 s"]
 async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     proxy.delay(ms(0), ms(400));
@@ -146,6 +149,7 @@ async fn slow_link_connects_and_is_not_mistaken_for_a_silent_one() {
 #[tokio::test]
 #[ignore = "long: a request has to time out"]
 async fn silent_connection_is_killed_even_if_the_user_cannot_run_info() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all", "-info"]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
@@ -166,6 +170,7 @@ async fn unlimited_connect_timeout_does_not_panic() {
 #[tokio::test]
 #[ignore = "long: a cluster has to form, and its seed is slow"]
 async fn slow_cluster_seed_gets_the_whole_connect_timeout() {
+    keep_defaults();
     let cluster = Cluster::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(cluster.nodes[0].port()).unwrap();
     proxy.replies(Flow::Hold);
@@ -180,6 +185,7 @@ async fn slow_cluster_seed_gets_the_whole_connect_timeout() {
 /// The server has refused the first waiter's login, but the refusal is still in transit when the second waiter arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_waiter_does_not_get_the_error_of_an_attempt_that_was_already_failing() {
+    keep_defaults();
     for _ in 0..5 {
         let node = Node::start(&[]).unwrap();
         let proxy = Proxy::in_front_of(node.port()).unwrap();

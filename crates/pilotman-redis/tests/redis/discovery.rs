@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Guard, Locks, Release};
 use pilotman_redis::RedisNode;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Cluster, Node, Replicated, SERVICE, Sentinels};
 
@@ -58,6 +59,7 @@ async fn cluster_misconfiguration_is_reported() {
 #[tokio::test]
 #[ignore = "long: a cluster has to form, and a connect to time out"]
 async fn new_client_connects_to_a_cluster_with_a_hung_node() {
+    keep_defaults();
     let mut cluster = Cluster::start(&["--cluster-require-full-coverage", "no"]).unwrap();
     let other = (cluster.owner(cluster.slot("m").unwrap()).unwrap() + 1) % cluster.nodes.len();
     cluster.nodes[other].freeze().unwrap();
@@ -81,6 +83,7 @@ async fn cluster_connections_are_named_and_a_reconnect_renews_holds() {
 #[tokio::test]
 #[ignore = "long: it starts Sentinels"]
 async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
+    keep_defaults();
     let (set, good, mut hung) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     hung.freeze().unwrap();
     monitor(&set.sentinels[0], "other", &good);
@@ -99,6 +102,7 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
 #[tokio::test]
 #[ignore = "long: it starts Sentinels"]
 async fn new_primary_is_followed_without_a_message_from_the_sentinel() {
+    keep_defaults();
     let (set, old, new) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let (sentinel, proxy) = (&set.sentinels[0], Proxy::in_front_of(set.sentinels[0].port()).unwrap());
     sentinel.cli(&["ACL", "SETUSER", "job", "on", ">secret", "+sentinel|get-master-addr-by-name"]).unwrap();
@@ -145,6 +149,7 @@ async fn primary_that_is_listed_under_two_addresses_is_one_primary() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts Sentinels, and a request has to time out"]
 async fn silent_connection_to_a_primary_found_through_sentinel_is_replaced() {
+    keep_defaults();
     let (set, node) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let (sentinel, proxy) = (&set.sentinels[0], Proxy::in_front_of(node.port()).unwrap());
     sentinel.cli(&["SENTINEL", "MONITOR", "other", "127.0.0.1", &proxy.port().to_string(), "2"]).unwrap();

@@ -3,6 +3,7 @@
 use pilotman_core::ErrorKind;
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_redis::RedisNode;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::findings::assert_all_findings_listed;
 use pilotman_testkit::servers::redis::{
     Cluster, LOCKER, LOCKER_PASSWORD, Node, Replicated, Reply, SERVICE, Sentinels, ServerVersion, Tls,
@@ -375,6 +376,7 @@ fn redis_client(node: &Node) -> pilotman_redis::redis::Client {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_server_is_an_error() {
+    keep_defaults();
     let mut node = Node::start(&[]).unwrap();
     node.cli(&["ACL", "SETUSER", "job", "on", ">right-secret", "~*", "&*", "+@all"]).unwrap();
     let wrong = locks(at(node.port()).username("job").password("wrong-secret")).diagnose().await.unwrap_err();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, Lock, Locks};
 use pilotman_redis::{RedisBackend, RedisNode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Node, Reply};
 use redis::aio::{ConnectionLike, ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
@@ -173,6 +174,7 @@ async fn locks_work_after_a_restart_unless_the_connection_cannot_reconnect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_from_a_function_is_replaced() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let port = proxy.port();
@@ -188,6 +190,7 @@ async fn silent_connection_from_a_function_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a renewal has to fail, and another to succeed"]
 async fn response_timeout_of_the_connection_only_puts_a_hold_at_risk() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks(RedisNode::connection(manager_with(&url(proxy.port()), ms(500))));

@@ -162,14 +162,16 @@ async fn a_failover_with_100_confirmed_locks_has_no_overlap() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: two failovers, one with leases that outlast it"]
-async fn a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted() {
-    if !run_isolated(module_path!(), "a_failover_with_100_unconfirmed_locks_ends_and_its_overlaps_are_counted") {
+async fn a_failover_with_100_unconfirmed_locks_has_no_lasting_overlap() {
+    if !run_isolated(module_path!(), "a_failover_with_100_unconfirmed_locks_has_no_lasting_overlap") {
         return;
     }
     for lease in LEASES {
         let Outcome { kept, taken, overlaps } =
             fail_over(ServerVersion::Debian, Trigger::Killed, LOCKS, false, lease).await;
         println!("failover without WAIT, lease {lease:?}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
+        // Overlaps need a replica that lags. The tests in `promotion` provoke them.
+        assert!(kept + taken <= LOCKS, "after two leases, {kept} are kept and {taken} taken");
     }
 }
 

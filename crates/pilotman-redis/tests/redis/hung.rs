@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::Node;
 
@@ -14,7 +15,8 @@ use crate::common::{
 const SLACK: Duration = Duration::from_millis(1500);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acquire_and_release_time_out_on_a_frozen_server() {
+async fn acquire_and_release_time_out_on_a_frozen_server_in_real_time() {
+    keep_defaults();
     let mut node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let held = locks.mutex("held").acquire().await.unwrap();
@@ -43,6 +45,7 @@ async fn acquire_and_release_time_out_on_a_frozen_server() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_fails_when_server_dies_or_hangs() {
     const CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
+    keep_defaults();
     let (mut dead, mut hung) = (Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let mut waits = Vec::new();
     for node in [&dead, &hung] {
@@ -64,7 +67,8 @@ async fn waiter_fails_when_server_dies_or_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_server_does_not_block_close() {
+async fn frozen_server_does_not_block_close_in_real_time() {
+    keep_defaults();
     let mut node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
     let held = locks.mutex("held").acquire().await.unwrap();
@@ -82,7 +86,8 @@ async fn frozen_server_does_not_block_close() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_frozen_before_connect_does_not_block_callers() {
+async fn server_frozen_before_connect_does_not_block_callers_in_real_time() {
+    keep_defaults();
     let mut node = Node::start(&[]).unwrap();
     node.freeze().unwrap();
     let locks = locks_at(node.port());
@@ -98,6 +103,7 @@ async fn server_frozen_before_connect_does_not_block_callers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_reply_puts_hold_at_risk_without_losing_it() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -112,7 +118,8 @@ async fn slow_reply_puts_hold_at_risk_without_losing_it() {
 
 /// The connection stays open but delivers nothing, as behind a proxy that dropped its state. New connections work.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_falls_silent_is_replaced() {
+async fn a_connection_that_falls_silent_is_replaced_in_real_time() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(proxy.port()), locks_at(node.port()));

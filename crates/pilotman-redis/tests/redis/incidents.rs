@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use pilotman_core::Locks;
 use pilotman_redis::{Incident, IncidentKind, RedisNode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Replicated};
 
@@ -160,6 +161,7 @@ async fn clock_step_is_reported() {
 /// Sentinels can name one server differently, and a list can have it twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn reconnect_through_another_address_is_not_a_promotion() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxies = [(); 2].map(|()| Proxy::in_front_of(node.port()).unwrap());
     let log = IncidentLog::default();

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, HoldState, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply, ServerVersion};
 
@@ -112,6 +113,7 @@ async fn start_with_proxied_replica() -> (Replicated, Proxy) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreplicated_grant_fails_with_wait_replicas() {
+    keep_defaults();
     let (set, proxy) = start_with_proxied_replica().await;
     let locks = locks(at(set.primary.port()).wait_replicas(1, ms(300)));
     let guard = locks.mutex("held").lease(ms(6000)).acquire().await.unwrap();
@@ -131,15 +133,17 @@ async fn unreplicated_grant_fails_with_wait_replicas() {
 #[tokio::test(flavor = "multi_thread")]
 async fn promoting_a_lagging_replica_grants_unconfirmed_locks_twice_and_is_reported() {
     const COUNT: usize = 100;
-    const LEASE: Duration = Duration::from_secs(3);
     let (mut set, proxy) = start_with_proxied_replica().await;
     let ports = [set.primary.port(), set.replicas[0].port()];
-    let (ours, others) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
+    let gate = Proxy::in_front_of(ports[1]).unwrap();
+    let (ours, others) = (locks(replica_set(&[ports[0], gate.port()])), locks(replica_set(&ports)));
     proxy.replies(Flow::Hold);
     let mut held = Vec::new();
     for nth in 0..COUNT {
-        held.push(ours.mutex(format!("m{nth}")).lease(LEASE).acquire().await.unwrap());
+        held.push(ours.mutex(format!("m{nth}")).acquire().await.unwrap());
     }
+    // The holders can't learn of their loss until the gate opens.
+    gate.requests(Flow::Hold);
     set.primary.kill().unwrap();
     set.promote(0).unwrap();
     let mut overlaps = 0;
@@ -148,8 +152,9 @@ async fn promoting_a_lagging_replica_grants_unconfirmed_locks_twice_and_is_repor
         taken.push(others.mutex(guard.name()).acquire_timeout(LONG).await.unwrap());
         overlaps += usize::from(considers_held(&guard.held()));
     }
-    println!("a lagging replica promoted, no WAIT: overlaps: {overlaps} of {COUNT}");
-    eventually("every holder sees the loss within its lease", LEASE * 3, || {
+    assert_eq!(overlaps, COUNT);
+    gate.requests(Flow::Pass);
+    eventually("every holder sees the loss within its lease", LONG, || {
         held.iter().all(|guard| guard.state() == HoldState::Lost)
     })
     .await;

@@ -46,7 +46,7 @@ on_both_backends!(
     holds_survive_a_borrower_that_is_gone,
     loss_is_reported_while_the_borrower_is_blocked,
     release_never_overtakes_the_acquire_that_it_undoes,
-    borrowed_connection_is_replaced_after_a_cut_and_ends_with_close,
+    borrowed_connection_is_replaced_after_a_cut_and_ends_with_close_in_real_time,
     callers_of_all_kinds_share_a_connection,
 );
 
@@ -62,6 +62,7 @@ fn start_quorum() -> TestNodes {
 
 /// Connects to a single Redis, or to a quorum if there are several ports.
 fn connect(ports: &[u16]) -> Locks {
+    pilotman_testkit::client::keep_defaults();
     match ports {
         [port] => locks_at(*port),
         _ => runtime().block_on(checked(quorum_locks(quorum_at(ports)))),
@@ -197,7 +198,7 @@ fn release_never_overtakes_the_acquire_that_it_undoes(nodes: TestNodes) {
     });
 }
 
-fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close(nodes: TestNodes) {
+fn borrowed_connection_is_replaced_after_a_cut_and_ends_with_close_in_real_time(nodes: TestNodes) {
     let proxies = nodes.proxies().0;
     let locks = connect(&proxies.iter().map(Proxy::port).collect::<Vec<_>>());
     run_task(&runtime(), async move {

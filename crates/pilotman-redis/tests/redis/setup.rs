@@ -43,7 +43,7 @@ async fn a_newer_server_that_lacks_what_locks_need_is_misconfigured() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest Valkey"]
 async fn database_that_the_user_may_not_use_is_misconfigured() {
-    if !ServerVersion::available().contains(&ServerVersion::NewestValkey) {
+    if pilotman_testkit::servers::is_skipped("valkey-newest") {
         return;
     }
     let node = Node::start_version(ServerVersion::NewestValkey, &[]).unwrap();

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use pilotman_core::{ErrorKind, Result};
 use pilotman_redis::RedisNode;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Node, ServerVersion, Tls};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
@@ -69,6 +70,7 @@ async fn assert_certificate_rules(Tls { node, certificates }: &Tls, options: Red
 #[tokio::test]
 #[ignore = "long: it starts a server"]
 async fn pinned_certificate_or_common_name_is_accepted() {
+    keep_defaults();
     let tls = Tls::start(&[]).unwrap();
     assert_certificate_rules(&tls, at(tls.node.port())).await;
 }
@@ -76,6 +78,7 @@ async fn pinned_certificate_or_common_name_is_accepted() {
 #[tokio::test]
 #[ignore = "long: a cluster has to form"]
 async fn pinned_certificate_or_common_name_is_accepted_in_a_cluster() {
+    keep_defaults();
     let tls = tls_cluster().await;
     assert_certificate_rules(&tls, cluster_at(tls.node.port())).await;
     // The certificate matches the configured host name, but not the address that the node announces.
@@ -102,6 +105,7 @@ async fn missing_or_untrusted_client_certificate_is_misconfigured() {
 #[tokio::test]
 #[ignore = "long: it starts the newest servers"]
 async fn doctor_names_the_user_of_a_client_certificate() {
+    keep_defaults();
     let newest = [ServerVersion::NewestRedis, ServerVersion::NewestValkey];
     for version in ServerVersion::available().into_iter().filter(|version| newest.contains(version)) {
         let node = Node::start_version(version, &["--tls-auth-clients-user", "CN"]).unwrap();
@@ -121,6 +125,7 @@ async fn doctor_names_the_user_of_a_client_certificate() {
 
 #[tokio::test]
 async fn program_can_install_its_provider_after_its_first_lock() {
+    keep_defaults();
     if !run_isolated(module_path!(), "program_can_install_its_provider_after_its_first_lock") {
         return;
     }

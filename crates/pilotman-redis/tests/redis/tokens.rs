@@ -2,6 +2,7 @@
 
 use futures_util::FutureExt;
 use pilotman_core::{ErrorKind, Locks, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Cluster, Node, Replicated};
 
@@ -43,6 +44,7 @@ async fn tokens_increase_across_a_flush_and_a_restart_without_persistence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_increase_across_a_failover_that_loses_the_latest_tokens() {
+    keep_defaults();
     let mut set = Replicated::start(1, &[]).unwrap();
     let locks = locks(replica_set(&[set.primary.port(), set.replicas[0].port()]));
     let mut last = 0;
@@ -108,6 +110,7 @@ async fn mutex_without_token_respects_application_data_and_leave_free() {
 
 #[tokio::test]
 async fn mutex_without_token_survives_a_lost_set_reply_but_fails_on_a_lost_undo_reply() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let mutex = locks_at(proxy.port()).mutex("lost-m").without_token();

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use pilotman_core::{HoldState, Lock, LossReason, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
@@ -62,6 +63,7 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_waiter_blocks_others_for_its_initial_lease_and_ignores_the_late_grant() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, hanging, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
@@ -110,6 +112,7 @@ async fn queue_position_survives_a_reconnect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_lost_with_its_connection_is_recovered() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
@@ -128,6 +131,7 @@ async fn grant_lost_with_its_connection_is_recovered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_notification_is_recovered_by_the_next_refresh() {
+    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
@@ -204,6 +208,7 @@ async fn a_waiter_outlives_a_restart_of_the_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn dead_waiters_do_not_block_a_free_lock() {
+    keep_defaults();
     let server = Node::start(&[]).unwrap();
     let (holder, other) = (locks_at(server.port()), locks_at(server.port()));
     let guard = holder.mutex("a").acquire().await.unwrap();

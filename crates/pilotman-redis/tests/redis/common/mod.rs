@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{Error, ErrorKind, Guard, Held, HoldState, Lock, Locks, Result};
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::{Node, Reply};
+pub(crate) use pilotman_testkit::wait::{until_within as eventually, within};
 use tokio::task::JoinHandle;
 
 /// A generous time limit, which only a failing test should reach.
@@ -39,7 +40,7 @@ pub(crate) fn replica_set(ports: &[u16]) -> RedisNode {
 
 /// Returns locks with a separate backend, like those of another process.
 pub(crate) fn locks(node: RedisNode) -> Locks {
-    Locks::new(RedisBackend::new(node).unwrap())
+    pilotman_testkit::locks!(RedisBackend::new(node).unwrap())
 }
 
 pub(crate) fn locks_at(port: u16) -> Locks {
@@ -100,38 +101,6 @@ pub(crate) fn run_isolated(module: &str, test: &str) -> bool {
     assert!(output.status.success() && out.contains("1 passed"), "{out}{errors}");
     println!("{out}");
     false
-}
-
-/// Returns the output of `work`. Panics if it takes longer than `limit`.
-#[track_caller]
-pub(crate) fn within<T>(
-    expectation: &'static str,
-    limit: Duration,
-    work: impl Future<Output = T>,
-) -> impl Future<Output = T> {
-    let caller = std::panic::Location::caller();
-    async move {
-        match tokio::time::timeout(limit, work).await {
-            Ok(done) => done,
-            Err(_) => panic!("not within {limit:?}: {expectation} ({caller})"),
-        }
-    }
-}
-
-#[track_caller]
-pub(crate) fn eventually(
-    expectation: &'static str,
-    limit: Duration,
-    mut condition: impl FnMut() -> bool,
-) -> impl Future<Output = ()> {
-    let caller = std::panic::Location::caller();
-    async move {
-        let start = Instant::now();
-        while !condition() {
-            assert!(start.elapsed() < limit, "not within {limit:?}: {expectation} ({caller})");
-            tokio::time::sleep(ms(5)).await;
-        }
-    }
 }
 
 pub(crate) fn get(node: &Node, key: &str) -> Option<String> {

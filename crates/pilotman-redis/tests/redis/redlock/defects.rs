@@ -13,6 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, run_isolated, waiter, within};
@@ -109,6 +110,7 @@ async fn status_does_not_trust_the_first_node() {
 /// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn work_continues_during_a_renewal() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let ticks = Arc::new(AtomicU64::new(0));
@@ -201,7 +203,7 @@ async fn wait_does_not_count_against_the_lease() {
 ///
 /// Releasing an expired lock retried for seconds, and returned a generic error.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_of_an_expired_lock_is_not_retried() {
+async fn release_of_an_expired_lock_is_not_retried_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
@@ -218,7 +220,8 @@ async fn release_of_an_expired_lock_is_not_retried() {
 ///
 /// Unlock and extend had no timeout.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_times_out_if_the_majority_hangs() {
+async fn release_times_out_if_the_majority_hangs_in_real_time() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(ms(6000)).acquire().await.unwrap();
@@ -304,7 +307,7 @@ async fn many_locks_do_not_overflow_the_stack() {
 ///
 /// Waiters polled, and took up to 800 ms to notice a release.
 #[tokio::test(flavor = "multi_thread")]
-async fn waiters_do_not_poll() {
+async fn waiters_do_not_poll_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);
     let mut times = Vec::new();
@@ -340,6 +343,7 @@ async fn waiters_do_not_poll() {
 #[ignore = "long: a lease has to pass"]
 async fn old_renewal_does_not_count_for_a_new_one() {
     const LEASE: Duration = Duration::from_secs(3);
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;

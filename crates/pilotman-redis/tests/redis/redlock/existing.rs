@@ -2,6 +2,7 @@
 
 use pilotman_core::{ErrorKind, Lock, Locks};
 use pilotman_redis::{RedisNode, Redlock, RedlockBackend};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use redis::aio::ConnectionManager;
 
@@ -61,6 +62,8 @@ async fn connections_are_left_as_they_were() {
 
 /// A holder has nodes 0 and 1, and node 1 then loses the lock. Without a quarantine, a rival would get nodes 1 and 2.
 async fn assert_no_second_holder(version: ServerVersion, has_snapshot: bool, lose_lock: impl FnOnce(&mut Node)) {
+    // An attempt on split votes lasts almost an operation timeout, and all three must end within the lease.
+    keep_defaults();
     let mut nodes = TestNodes(start(3, |_| Node::start_version(version, &[]).unwrap())).initialize().await;
     if has_snapshot {
         nodes.0[1].cli(&["SAVE"]).unwrap();

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, Locks, Release};
 use pilotman_redis::Redlock;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
@@ -253,6 +254,7 @@ async fn one_node_hung_during_contended_rounds(counts: &[usize]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_nodes_hung_during_contended_rounds() {
+    keep_defaults();
     if !run_isolated(module_path!(), "one_of_three_nodes_hung_during_contended_rounds") {
         return;
     }
@@ -262,6 +264,7 @@ async fn one_of_three_nodes_hung_during_contended_rounds() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the same again with more nodes"]
 async fn one_hung_node_during_contended_rounds_with_three_and_five_nodes() {
+    keep_defaults();
     if !run_isolated(module_path!(), "one_hung_node_during_contended_rounds_with_three_and_five_nodes") {
         return;
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::{HoldState, Release, Vote};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Flow;
 use pilotman_testkit::servers::redis::Reply;
 use pilotman_testkit::timing::Stalls;
@@ -102,12 +103,14 @@ async fn trials(all: std::ops::Range<u64>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_survives_when_a_minority_fails_at_any_moment() {
+    keep_defaults();
     trials(0..4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 200 trials with five nodes each"]
 async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials() {
+    keep_defaults();
     if !run_isolated(module_path!(), "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials") {
         return;
     }
@@ -121,6 +124,7 @@ async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials() {
 #[ignore = "long: waits for a regular renewal"]
 async fn node_whose_push_is_late_counts_before_the_first_regular_renewal() {
     const LEASE: Duration = Duration::from_secs(30);
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (locks, others) = (proxies.ready().await, quorum.ready().await);
@@ -184,6 +188,7 @@ impl Subscriber for RenewalErrorLog {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several renewals have to fail"]
 async fn failed_renewal_counts_only_the_votes_that_renewed() {
+    keep_defaults();
     // The subscriber is global, because the I/O thread writes the log.
     if !run_isolated(module_path!(), "failed_renewal_counts_only_the_votes_that_renewed") {
         return;

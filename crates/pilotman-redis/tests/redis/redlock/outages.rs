@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, JobOutcome, Locks, Primitive, Vote, blocking};
 use pilotman_redis::RedlockBackend;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::Cluster;
 
 use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter, within};
@@ -105,6 +106,7 @@ async fn slowest_node_is_reported_as_working_after_it_recovers() {
 /// The release can succeed once the hung node is back, so its error must be retryable.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_misconfigured_node_and_one_hung_node_are_an_outage() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[0].cli(&["CONFIG", "SET", "requirepass", "right-secret"]).unwrap();
     let guard = quorum.locks().mutex("m").acquire().await.unwrap();
@@ -128,6 +130,7 @@ async fn rejected_password_is_retryable_only_if_it_can_rotate() {
 #[test]
 #[ignore = "long: it starts a cluster"]
 fn late_vote_of_a_cluster_can_be_read_without_a_runtime() {
+    keep_defaults();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (mut cluster, quorum) = (Cluster::start(&[]).unwrap(), TestNodes::start(2));
     let options = redlock(quorum.ports().into_iter().map(at).chain([cluster_at(cluster.nodes[0].port())]));

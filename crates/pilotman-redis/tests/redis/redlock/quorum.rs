@@ -37,7 +37,7 @@ pub(crate) fn redlock(nodes: impl IntoIterator<Item = RedisNode>) -> Redlock {
 }
 
 pub(crate) fn quorum_locks(redlock: Redlock) -> Locks {
-    Locks::new(RedlockBackend::new(redlock).unwrap())
+    pilotman_testkit::locks!(RedlockBackend::new(redlock).unwrap())
 }
 
 /// Connects all nodes, which may take several attempts on a busy machine.
@@ -78,7 +78,7 @@ impl TestNodes {
         loop {
             let backend = RedlockBackend::new(redlock.clone()).unwrap();
             let watch = backend.watch();
-            let locks = checked(Locks::new(backend)).await;
+            let locks = checked(pilotman_testkit::locks!(backend)).await;
             let status = watch.status();
             locks.close().await;
             if status.voting() == status.nodes.len() {

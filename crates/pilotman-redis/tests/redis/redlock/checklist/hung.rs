@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use pilotman_core::clock::{Alarm, Clock, SystemClock, Time};
 use pilotman_core::{Guard, Locks, Primitive, Release};
 use pilotman_redis::{Redlock, RedlockBackend};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::timing::mostly_within;
 
@@ -24,7 +25,8 @@ async fn fastest_of<F: Future<Output = Duration>>(times: usize, mut work: impl F
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_node_does_not_delay_acquire_or_release() {
+async fn hung_node_does_not_delay_acquire_or_release_in_real_time() {
+    keep_defaults();
     for count in [3, 5] {
         let mut quorum = TestNodes::start_initialized(count).await;
         let locks = quorum.ready().await;
@@ -88,6 +90,7 @@ async fn five_with_one_hung() -> (TestNodes, Redlock) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts five servers"]
 async fn new_client_never_waits_for_a_hung_node() {
+    keep_defaults();
     let (_quorum, options) = five_with_one_hung().await;
     for (name, should_wait) in [("a", true), ("b", false)] {
         let backend = RedlockBackend::new(options.clone()).unwrap();
@@ -104,6 +107,7 @@ async fn new_client_never_waits_for_a_hung_node() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts five servers"]
 async fn inspection_and_force_release_do_not_wait_for_a_hung_node_to_time_out() {
+    keep_defaults();
     let (_quorum, options) = five_with_one_hung().await;
     let locks = quorum_locks(options);
     let _guard = locks.mutex("m").acquire().await.unwrap();
@@ -112,7 +116,8 @@ async fn inspection_and_force_release_do_not_wait_for_a_hung_node_to_time_out() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_hung_node_costs_a_new_client_nothing() {
+async fn one_hung_node_costs_a_new_client_nothing_in_real_time() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[2].freeze().unwrap();
     let took = fastest_of(3, || async {
@@ -127,7 +132,8 @@ async fn one_hung_node_costs_a_new_client_nothing() {
 
 /// Two of five nodes hang, leaving a bare quorum.
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_nodes_do_not_delay_hand_off() {
+async fn hung_nodes_do_not_delay_hand_off_in_real_time() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(5).await;
     let (first, second) = (quorum.ready().await, quorum.ready().await);
     for nth in [0, 3] {
@@ -151,6 +157,7 @@ async fn hung_nodes_do_not_delay_hand_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_survive_a_hung_node() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guards = acquire_many(&locks, SAFE_LEASE, 50).await;
@@ -168,6 +175,7 @@ async fn renewals_survive_a_hung_node() {
 /// An acquire returns once a majority has granted it. Grants that arrive later still count towards the hold's quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn hold_survives_node_hanging_right_after_acquire() {
+    keep_defaults();
     let lost = join_all((0..3).map(|nth| async move {
         let mut quorum = TestNodes::start_initialized(3).await;
         let locks = quorum.ready().await;
@@ -197,7 +205,7 @@ async fn acquire_many(locks: &Locks, lease: Duration, count: usize) -> Vec<Guard
 
 /// The node replies, but late.
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
+async fn slow_node_delays_nothing_and_its_late_grant_is_released_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let slow = Proxy::in_front_of(quorum.0[2].port()).unwrap();
     let ports = quorum.ports();
@@ -223,6 +231,7 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released() {
 /// The connections to a majority stay open but fall silent. New connections work.
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_fall_silent_are_replaced() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
@@ -241,6 +250,7 @@ async fn connections_that_fall_silent_are_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts three servers"]
 async fn hung_membership_check_does_not_block_other_nodes() {
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     let locks =
         Locks::builder(RedlockBackend::new(quorum.redlock()).unwrap()).clock(Arc::new(NoTimeouts::default())).build();

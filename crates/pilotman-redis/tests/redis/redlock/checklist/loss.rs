@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{HoldState, LossReason};
 use pilotman_redis::Redlock;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Flow;
 use pilotman_testkit::servers::redis::Replicated;
 
@@ -16,6 +17,7 @@ use crate::redlock::quorum::{TestNodes, detach, quorum_locks};
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     const LEASE: Duration = Duration::from_secs(3);
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
@@ -41,6 +43,7 @@ async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
 #[ignore = "long: several leases have to pass"]
 async fn hold_stays_lost_after_hung_nodes_resume() {
     const LEASE: Duration = Duration::from_secs(2);
+    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     let (locks, others) = (quorum.ready().await, quorum.ready().await);
     let history = History::default();
@@ -140,6 +143,7 @@ async fn emptied_majority_is_reported_before_the_next_grant() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the longest lease has to pass"]
 async fn promotion_of_an_empty_replica_lets_no_rival_in() {
+    keep_defaults();
     let mut set = Replicated::start(1, &[]).unwrap();
     let quorum = TestNodes::start(2);
     let proxies = quorum.proxies();

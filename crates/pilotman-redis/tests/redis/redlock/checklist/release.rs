@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, HoldState, LossReason, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Flow;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, ms, within};
@@ -13,6 +14,7 @@ const LEASE: Duration = Duration::from_secs(2);
 /// A lost reply makes the client release twice. The next holder keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn double_release_is_harmless() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
@@ -38,6 +40,7 @@ async fn double_release_is_harmless() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_an_expired_lock_reports_it_without_retries() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
@@ -104,7 +107,8 @@ async fn bare_majority() -> (TestNodes, Guard) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts three servers for each case"]
-async fn bare_majority_with_a_failed_voter_is_released() {
+async fn bare_majority_with_a_failed_voter_is_released_in_real_time() {
+    keep_defaults();
     let mut times = Vec::new();
     for _ in 0..3 {
         let (mut quorum, guard) = bare_majority().await;
@@ -124,6 +128,7 @@ async fn bare_majority_with_a_failed_voter_is_released() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a request has to time out"]
 async fn bare_majority_with_a_deleted_key_is_lost() {
+    keep_defaults();
     for hung in [1, 2] {
         let (mut quorum, guard) = bare_majority().await;
         quorum.0[hung].freeze().unwrap();
@@ -137,6 +142,7 @@ async fn bare_majority_with_a_deleted_key_is_lost() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for two renewals"]
 async fn fill_that_follows_the_release_is_undone() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let (proxies, node) = (quorum.proxies(), &quorum.0[2]);
     let locks = proxies.ready().await;

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, HoldState, LossReason, Release};
 use pilotman_redis::{RedisBackend, Redlock};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply};
 
 use crate::common::{
@@ -53,6 +54,7 @@ async fn lock_acquired_on_a_retry_is_renewed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass twice"]
 async fn renewal_never_restores_a_hold_after_another_holder() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);
@@ -184,6 +186,7 @@ async fn out_of_memory_nodes_renew_a_reader_while_another_has_a_longer_lease() {
 /// Two of three nodes briefly refuse writes, like a demoted primary.
 #[tokio::test(flavor = "multi_thread")]
 async fn transient_readonly_in_renew_does_not_release() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();

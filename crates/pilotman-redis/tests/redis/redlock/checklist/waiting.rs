@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pilotman_core::Release;
+use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{LONG, SHORT_TIMEOUT, granted, ms, waiter, within};
 use crate::redlock::history::History;
@@ -63,26 +64,31 @@ async fn order_is_kept(count: usize, missing: usize, should_hang: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_3_nodes() {
+    keep_defaults();
     order_is_kept(3, 0, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_3_nodes_with_one_missing() {
+    keep_defaults();
     order_is_kept(3, 1, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_3_nodes_with_one_hung() {
+    keep_defaults();
     order_is_kept(3, 1, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_5_nodes_with_one_missing() {
+    keep_defaults();
     order_is_kept(5, 1, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_5_nodes_with_two_missing() {
+    keep_defaults();
     order_is_kept(5, 2, false).await;
 }
 
@@ -119,6 +125,7 @@ async fn tied_votes_are_resolved() {
 /// Another program holds the lock on one of two nodes. Nobody has a majority, and the attempt reports contention.
 #[tokio::test(flavor = "multi_thread")]
 async fn tie_with_another_program_is_contention() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(2).await;
     let locks = quorum.ready().await;
     quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
@@ -195,6 +202,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
 #[ignore = "long: a lease has to pass"]
 async fn hung_waiter_blocks_for_its_initial_lease_and_ignores_the_expired_grant() {
     const LEASE: Duration = Duration::from_secs(3);
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (holder, hanging, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
