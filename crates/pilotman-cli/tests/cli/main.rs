@@ -63,6 +63,8 @@ mod sql;
 mod startup;
 #[cfg(target_os = "linux")]
 mod stops;
+#[cfg(all(target_os = "linux", feature = "kubernetes", feature = "s3"))]
+mod stores;
 #[cfg(unix)]
 mod surroundings;
 #[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
