@@ -1,14 +1,19 @@
 //! Sends requests to the API server, and converts failures.
 
 use std::error::Error as _;
-use std::time::SystemTime;
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
 
-use http::{Method, Request};
+use futures_util::future::{Either, select};
+use http::{Method, Request, Response};
 use kube::client::{AuthError, Body};
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, Result};
 use serde_json::Value;
+use tokio::sync::oneshot;
 
+/// How long a credential plugin may take.
+pub(crate) const PLUGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the server's message an error quotes.
 const MAX_MESSAGE_CHARS: usize = 500;
 
@@ -33,11 +38,30 @@ impl Api {
 
     pub(crate) async fn send(&self, method: Method, path: String, body: Option<Value>) -> Result<Answer> {
         let request = request(method, path, body)?.map(Body::from);
-        let (head, body) = self.client.send(request).await.map_err(failure)?.into_parts();
+        let (head, body) = self.send_detached(request).await?.into_parts();
         let body = body.collect_bytes().await.map_err(failure)?;
         let date = head.headers.get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         // The error page of a proxy is not JSON.
         Ok(Answer { status: head.status.as_u16(), date, body: serde_json::from_slice(&body).unwrap_or_default() })
+    }
+
+    /// Lets a request outlive its caller. It may be waiting for a slow credential plugin, and kube keeps the new token
+    /// only if the request is still there. The protocol is safe against the late write.
+    async fn send_detached(&self, request: Request<Body>) -> Result<Response<Body>> {
+        let (client, (mut sender, receiver)) = (self.client.clone(), oneshot::channel());
+        tokio::spawn(async move {
+            let abandoned = async {
+                sender.closed().await;
+                tokio::time::sleep(PLUGIN_TIMEOUT).await;
+            };
+            let outcome = match select(pin!(client.send(request)), pin!(abandoned)).await {
+                Either::Left((outcome, _)) => outcome,
+                Either::Right(_) => return,
+            };
+            // This fails only if the caller has gone.
+            let _ = sender.send(outcome);
+        });
+        receiver.await.map_err(|_| Error::unavailable("the request to the API server was cancelled"))?.map_err(failure)
     }
 }
 
@@ -86,8 +110,14 @@ impl Answer {
 
 /// Converts the error of a request that got no answer.
 pub(crate) fn failure(error: kube::Error) -> Error {
+    let auth = match &error {
+        kube::Error::Auth(cause) => Some(cause),
+        // A failed refresh of the token.
+        kube::Error::Service(cause) => cause.downcast_ref::<AuthError>(),
+        _ => None,
+    };
     // The text of these errors quotes the plugin's environment and output, which may be secret.
-    if let kube::Error::Auth(AuthError::AuthExecRun { .. } | AuthError::AuthExecParse(_)) = &error {
+    if let Some(AuthError::AuthExecRun { .. } | AuthError::AuthExecParse(_)) = auth {
         return Error::unavailable("the credential plugin of the kubeconfig failed")
             .with_advice("run `kubectl get leases` to see why")
             .no_effect(true);
@@ -98,7 +128,7 @@ pub(crate) fn failure(error: kube::Error) -> Error {
         return error.with_advice("check the server and the certificates in the kubeconfig").may_have_taken_effect();
     }
     let is_unsent = match &error {
-        kube::Error::Auth(_) => return Error::misconfigured("can't get the credentials").with_source(error),
+        _ if auth.is_some() => return Error::misconfigured("can't get the credentials").with_source(error),
         kube::Error::Service(cause) => cause.downcast_ref().is_some_and(reqwest::Error::is_connect),
         _ => false,
     };

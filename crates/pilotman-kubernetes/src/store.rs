@@ -18,8 +18,6 @@ use crate::api::{self, Api, failure};
 use crate::lease::{self, Lease};
 use crate::{Kubernetes, connect, doctor, names};
 
-/// The time limit for reading the configuration, including a credential plugin.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// When the server ends a watch. Load balancers drop idle connections silently after a minute or more.
 const WATCH_SECONDS: u32 = 50;
 /// The status of a watch from a version that the server has forgotten.
@@ -42,7 +40,7 @@ impl Leases {
     async fn connect(&self) -> Result<Api> {
         let options = self.options.clone();
         let build = move || options.client.clone().map_or_else(|| connect::client(connect::config(&options)?), Ok);
-        let client = tokio::time::timeout(SETUP_TIMEOUT, tokio::task::spawn_blocking(build))
+        let client = tokio::time::timeout(api::PLUGIN_TIMEOUT, tokio::task::spawn_blocking(build))
             .await
             .map_err(|_| Error::unavailable("the credential plugin of the kubeconfig doesn't finish"))?
             .map_err(|error| Error::misconfigured("can't create a Kubernetes client").with_source(error))??;

@@ -1,6 +1,7 @@
 //! Tests credentials, permissions and mistakes in the configuration.
 
 use std::fs;
+use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use pilotman_core::backend::Severity;
@@ -111,6 +112,40 @@ async fn each_kind_of_credential_is_sent() {
     let plugin = json!({ "exec": { "apiVersion": version, "command": "echo", "args": [output.to_string()] } });
     with_user(&namespace, &plugin.to_string()).check().await.unwrap();
     with_kubeconfig(&namespace, "server:", "tls-server-name: localhost, server:").check().await.unwrap();
+}
+
+/// Returns locks whose credential plugin first issues an expired token. Each later run executes `refresh`, and then
+/// issues a lasting token.
+fn with_refresh(namespace: &Namespace, directory: &Path, refresh: &str) -> Locks {
+    let version = "client.authentication.k8s.io/v1";
+    let [expired, lasting] = ["2001", "2200"].map(|year| {
+        let status = json!({ "token": ADMIN_TOKEN, "expirationTimestamp": format!("{year}-01-01T00:00:00Z") });
+        json!({ "apiVersion": version, "kind": "ExecCredential", "status": status })
+    });
+    let script = format!("if [ -e \"$0\" ]; then {refresh}; echo '{lasting}'; else touch \"$0\"; echo '{expired}'; fi");
+    let arguments = json!(["-c", script, directory.join("has-run")]);
+    let plugin = json!({ "exec": { "apiVersion": version, "command": "sh", "args": arguments } });
+    with_user(namespace, &plugin.to_string())
+}
+
+#[tokio::test]
+async fn failed_refresh_of_a_token_shows_no_secret() {
+    let (Some(namespace), directory) = (Namespace::new(), tempfile::tempdir().unwrap()) else { return };
+    let error = with_refresh(&namespace, directory.path(), "echo hunter2; exit 1").check().await.unwrap_err();
+    let text = format!("{error} {error:?}");
+    assert!(text.contains("credential plugin") && !text.contains("hunter2"), "{text}");
+}
+
+#[tokio::test]
+async fn refresh_may_take_longer_than_a_request() {
+    let (Some(namespace), directory) = (Namespace::new(), tempfile::tempdir().unwrap()) else { return };
+    let locks = with_refresh(&namespace, directory.path(), "sleep 5");
+    for _ in 0..5 {
+        if locks.check().await.is_ok() {
+            return;
+        }
+    }
+    panic!("each request discards the refresh that it has started");
 }
 
 #[tokio::test]
