@@ -17,18 +17,20 @@ const MAX_MESSAGE_CHARS: usize = 500;
 /// After a race, several connections in the pool can be closing at once.
 const MAX_RESENDS: usize = 8;
 
-/// Whether a read failed because the object doesn't exist. A missing bucket has the same status.
-pub(crate) fn is_absent(cause: &Cause) -> bool {
-    matches!(cause, Cause::NotFound { .. }) && !lacks_bucket(cause)
+/// Whether a read failed because the object doesn't exist.
+pub(crate) fn is_absent(cause: &Cause, reply: &Reply) -> bool {
+    matches!(cause, Cause::NotFound { .. }) && !is_other_404(cause, reply)
 }
 
 /// Whether a write lost to another one. S3 answers 412, or 409 if the two writes overlap.
-pub(crate) fn is_conflict(cause: &Cause) -> bool {
-    matches!(cause, Cause::Precondition { .. } | Cause::AlreadyExists { .. }) && !lacks_bucket(cause)
+pub(crate) fn is_conflict(cause: &Cause, reply: &Reply) -> bool {
+    matches!(cause, Cause::Precondition { .. } | Cause::AlreadyExists { .. }) && !is_other_404(cause, reply)
 }
 
-fn lacks_bucket(cause: &Cause) -> bool {
-    cause.to_string().contains("<Code>NoSuchBucket<")
+/// Whether a 404 is about something other than the object, such as the bucket or the route of a proxy.
+fn is_other_404(cause: &Cause, reply: &Reply) -> bool {
+    let text = cause.to_string();
+    text.contains("<Code>NoSuchBucket<") || reply.status() == Some(404) && !text.contains("<Code>NoSuchKey<")
 }
 
 fn sources(cause: &Cause) -> impl Iterator<Item = &(dyn StdError + 'static)> {

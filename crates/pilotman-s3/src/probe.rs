@@ -36,7 +36,7 @@ pub(crate) async fn check_missing_object(store: &dyn ObjectStore, path: &Path) -
         // A bulk delete reports the refusal in the body of a successful response.
         Err(cause) if cause.to_string().contains("AccessDenied") => return Ok(None),
         Err(object_store::Error::PermissionDenied { .. }) => return Ok(None),
-        Err(cause) if !is_absent(&cause) => return Err(failure(cause, &Reply::default())),
+        Err(cause) if !is_absent(&cause, &Reply::default()) => return Err(failure(cause, &Reply::default())),
         _ => {}
     }
     Ok(Some(match write(store, path, BODY, wrong_version()).await? {

@@ -74,7 +74,7 @@ impl Objects {
                 let body = found.bytes().await.map_err(|cause| failure(cause, &reply))?;
                 Some(Object::new(String::from_utf8_lossy(&body).into_owned(), version, written))
             }
-            Err(cause) if is_absent(&cause) => None,
+            Err(cause) if is_absent(&cause, &reply) => None,
             Err(cause) => return Err(failure(cause, &reply)),
         };
         let now = match reply.date() {
@@ -102,7 +102,7 @@ pub(crate) async fn write(
     let options = PutOptions { mode, extensions: reply.extensions(), ..PutOptions::default() };
     match on_live_connection(|| store.put_opts(path, body.to_owned().into(), options.clone())).await {
         Ok(written) => Ok(Some((written.into(), reply.date()))),
-        Err(cause) if is_conflict(&cause) => Ok(None),
+        Err(cause) if is_conflict(&cause, &reply) => Ok(None),
         Err(cause) => Err(failure(cause, &reply)),
     }
 }

@@ -56,6 +56,7 @@ async fn failures_are_never_contention_and_quote_no_token() {
             "SlowDown",
         ),
         (502, "", ErrorKind::Unavailable, "502"),
+        (404, "no route to the service", ErrorKind::Unavailable, "Error performing GET"),
         (501, "", ErrorKind::Misconfigured, "conditional writes"),
         (301, "", ErrorKind::Misconfigured, "region"),
         (400, EXPIRED, ErrorKind::Misconfigured, "ExpiredToken"),
