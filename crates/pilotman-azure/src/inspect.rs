@@ -119,7 +119,10 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Inspection>> {
 }
 
 /// Returns what `select` makes of the name and the properties of each blob under the prefix.
-pub(crate) async fn list_blobs<T>(store: &Store, select: impl Fn(String, Properties) -> Option<T>) -> Result<Vec<T>> {
+pub(crate) async fn list_blobs<T: Send>(
+    store: &Store,
+    select: impl Fn(String, Properties) -> Option<T> + Send + Sync,
+) -> Result<Vec<T>> {
     let Some(container) = store.container() else {
         return Err(Error::unsupported("a client for one blob can't list locks"));
     };
@@ -139,10 +142,10 @@ pub(crate) fn list_options(store: &Store) -> BlobContainerClientListBlobsOptions
 }
 
 /// Reads all pages. The inner error is the timeout of a page, which must not cause a retry.
-async fn list_once<T>(
+async fn list_once<T: Send>(
     store: &Store,
     container: &BlobContainerClient,
-    select: &impl Fn(String, Properties) -> Option<T>,
+    select: &(impl Fn(String, Properties) -> Option<T> + Sync),
 ) -> Answer<Result<Vec<T>>> {
     let mut pages = container.list_blobs(Some(list_options(store)))?.into_pages();
     let mut found = Vec::new();

@@ -1,6 +1,7 @@
 //! Benchmarks an uncontended acquire and release through the backend, compared with calling `flock` directly.
 
 #[cfg(unix)]
+#[allow(unused_imports, reason = "the tests use more of the module")]
 #[path = "../tests/file/common/mod.rs"]
 mod common;
 

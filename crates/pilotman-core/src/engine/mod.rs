@@ -100,6 +100,9 @@ pub(crate) use ownership::Ownership;
 pub(crate) use releaser::Gathering;
 pub(crate) use time_limit::GRACE;
 
+/// The lock queue of a waiting attempt, and the call that waits.
+type Enqueued = (Weak<LockQueue>, Arc<Call>);
+
 /// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
     pub(crate) backend: Arc<dyn Backend>,
@@ -115,7 +118,7 @@ pub(crate) struct Engine {
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue, and the lock queues that receive their contention reports.
-    enqueued: Mutex<HashMap<AttemptId, (Weak<LockQueue>, Arc<Call>)>>,
+    enqueued: Mutex<HashMap<AttemptId, Enqueued>>,
     /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
