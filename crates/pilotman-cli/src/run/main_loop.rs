@@ -92,6 +92,14 @@ impl MainLoop {
             .await;
     }
 
+    /// Moves the pending notices to the inbox. This also consumes a wakeup, so check everything again before sleeping.
+    pub(super) fn collect_notices(&self) -> Result<(), Failure> {
+        while let Some(notice) = self.host.next(Time::ZERO)? {
+            self.inbox.borrow_mut().push_back(notice);
+        }
+        Ok(())
+    }
+
     pub(super) fn take_notice(&self) -> Option<Notice> {
         self.inbox.borrow_mut().pop_front()
     }

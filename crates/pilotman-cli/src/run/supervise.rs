@@ -120,20 +120,28 @@ impl<'a> Supervisor<'a> {
     pub(super) async fn run(mut self) -> Result<Outcome, Failure> {
         let main_loop = self.client.main_loop;
         loop {
-            if let Some(ending) = self.job.ending()?
-                && !self.awaits_leftovers(ending)
-            {
-                return self.finish(ending);
+            if let Some(ending) = self.job.ending()? {
+                // A signal for all processes may have ended the command before this process has read it.
+                main_loop.collect_notices()?;
+                self.forward_notices()?;
+                if !self.awaits_leftovers(ending) {
+                    return self.finish(ending);
+                }
             }
             // The hold comes first: a suspended job must not continue without its lock.
             let next_check = self.check_hold()?;
-            while let Some(notice) = main_loop.take_notice() {
-                self.job.forward(notice)?.inspect(|request| self.progress.note(*request, now()));
-            }
+            self.forward_notices()?;
             let next_check = next_check.min(self.signal_leftovers()?).min(self.job.tend()?);
             let deadline = if self.progress.killing_since.is_some() { self.kill()? } else { next_check };
             main_loop.next_wakeup(deadline).await;
         }
+    }
+
+    fn forward_notices(&mut self) -> Result<(), Failure> {
+        while let Some(notice) = self.client.main_loop.take_notice() {
+            self.job.forward(notice)?.inspect(|request| self.progress.note(*request, now()));
+        }
+        Ok(())
     }
 
     /// Returns whether to wait for the processes that the command left behind. They may still be doing the job's work:

@@ -40,6 +40,27 @@ fn signalled_job_keeps_lock_until_its_workers_end() {
     }
 }
 
+/// `systemctl stop` signals all processes at once, so the command may exit before the guardian sees its own signal.
+#[test]
+fn job_that_is_signalled_together_with_its_guardian_keeps_lock_until_its_workers_end() {
+    let scratch = Scratch::new();
+    scratch.write("worker", "trap 'sleep 0.1; echo cleaned >log; exit' TERM; echo worker $$; sleep 30 & wait");
+    let script = "trap 'exit 143' TERM; echo $$ >command; echo $PPID >guardian; setsid sh worker & wait";
+    let command = scratch.pilotman(&["run", "--close", "--grace", "50ms", "x", "sh", "-c", script]);
+    let job = Running::start(command, "worker ");
+    let [command, guardian] = ["command", "guardian"].map(|file| scratch.read(file).trim().parse::<i32>().unwrap());
+    signal(guardian, Signal::SIGSTOP);
+    until("the stop", || is_stopped(guardian));
+    signal(guardian, Signal::SIGTERM);
+    signal(command, Signal::SIGTERM);
+    let status = format!("/proc/{command}/status");
+    until("the end of the command", || std::fs::read_to_string(&status).unwrap().contains("State:\tZ"));
+    signal(guardian, Signal::SIGCONT);
+    let next = scratch.run(&["run", "x", "cat", "log"]);
+    assert_dead(job.child_pid());
+    assert_eq!(out(&next), "cleaned\n");
+}
+
 #[test]
 fn crashed_job_keeps_lock_until_its_workers_end() {
     assert_worker_ends_before_next_holder(&["run", "--close"], |scratch, _| {
