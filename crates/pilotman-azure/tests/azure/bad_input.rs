@@ -156,7 +156,7 @@ async fn queries_time_out_if_service_is_silent() {
         () = fast_forward => unreachable!("the clock never stops"),
     };
     for error in [queries.0.unwrap_err(), queries.1.unwrap_err(), queries.2.unwrap_err()] {
-        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("did not respond"), "{error}");
+        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("gave no answer"), "{error}");
     }
 }
 

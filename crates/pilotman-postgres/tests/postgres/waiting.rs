@@ -205,7 +205,8 @@ async fn long_waits_are_listed_as_waiters() {
         let found = holder.inspect("m", pilotman_core::Primitive::Mutex).await.unwrap();
         assert_eq!((found.holders.len(), found.waiters), (2, Some(4)), "{found:?}");
         let listed = holder.list().await.unwrap();
-        let mutex = listed.iter().find(|lock| lock.name.as_deref() == Some("m")).unwrap();
+        // The permit has the same name.
+        let mutex = listed.iter().find(|lock| lock.physical == found.physical).unwrap();
         assert_eq!((mutex.holders.len(), mutex.waiters), (1, Some(2)), "{mutex:?}");
         // The three listed locks are the mutex, the permit, and the lock at which the semaphore's waiters queue.
         assert_eq!(listed.len(), 3, "{listed:?}");

@@ -48,6 +48,7 @@ async fn short_lease_does_not_underflow() {
 /// The library kept a grant that arrived too late to use.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_grant_is_not_kept() {
+    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
