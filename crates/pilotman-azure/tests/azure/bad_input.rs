@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use pilotman_azure::AzureBlob;
 use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_core::{ErrorKind, Primitive};
+use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{
     azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, sas_options, with_timeout,
@@ -137,6 +138,7 @@ async fn unsupported_primitives_are_explained() {
 
 #[tokio::test]
 async fn queries_time_out_if_service_is_silent() {
+    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);

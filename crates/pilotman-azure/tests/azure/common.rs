@@ -1,6 +1,5 @@
 //! Test helpers for creating containers and clients, and for waiting on conditions.
 
-use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -13,11 +12,9 @@ use pilotman_core::Locks;
 use pilotman_core::clock::ManualClock;
 use pilotman_testkit::servers::azurite::{KEY, endpoint_of};
 use pilotman_testkit::servers::shared;
+pub(crate) use pilotman_testkit::wait::{until_async as wait_until, with_timeout};
 
 use crate::shared::account_sas;
-
-/// The time limit for a wait in a test. No successful step takes this long.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the endpoint of the Azurite that all tests share.
 pub(crate) fn azurite() -> String {
@@ -47,7 +44,7 @@ pub(crate) fn sas_options(endpoint: &str, container: &str, rights: &str) -> Azur
 
 /// Creates a `Locks` with these options.
 pub(crate) fn locks_with(azure: AzureBlob) -> Locks {
-    Locks::new(AzureBackend::new(azure).unwrap())
+    pilotman_testkit::locks!(AzureBackend::new(azure).unwrap())
 }
 
 /// Creates a `Locks` with these options and a manual clock.
@@ -104,19 +101,5 @@ pub(crate) async fn lease_state(blob: &BlobClient) -> Option<LeaseState> {
         Ok(properties) => properties.lease_state().unwrap(),
         Err(error) if error.http_status() == Some(StatusCode::NotFound) => None,
         Err(error) => panic!("{error}"),
-    }
-}
-
-/// Waits for a future, and panics if it takes longer than [`TIMEOUT`].
-pub(crate) async fn with_timeout<T>(expectation: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until: {expectation}"))
-}
-
-/// Waits until a condition holds.
-pub(crate) async fn wait_until(expectation: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until: {expectation}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -11,6 +11,7 @@ use pilotman_azure::azure_storage_blob::models::{
 };
 use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{
     azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, options, sdk, unique,
@@ -168,6 +169,7 @@ async fn successful_renewal() {
 
 #[tokio::test]
 async fn triggers_handle_lost_if_lease_expires_naturally() {
+    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "expiry").await;
     let proxy = crate::faults::proxy_in_front_of(&endpoint);

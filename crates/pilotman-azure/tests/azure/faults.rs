@@ -7,6 +7,7 @@ use pilotman_azure::azure_storage_blob::models::LeaseState;
 use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::azurite::{Azurite, Mode};
 use pilotman_testkit::{needs, servers};
@@ -35,6 +36,7 @@ pub(crate) fn with_port(endpoint: &str, port: u16) -> String {
 #[tokio::test]
 #[ignore = "long: a lease ends at the service"]
 async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
+    keep_defaults();
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let endpoint = server.endpoint();
     let one = locks_with(options(&endpoint, "locks").lease(AzureBackend::SHORTEST_LEASE).unwrap());
@@ -68,6 +70,7 @@ async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
 
 #[tokio::test]
 async fn close_returns_while_service_is_frozen() {
+    keep_defaults();
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let locks = locks(&server.endpoint(), "locks");
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -126,6 +129,7 @@ async fn operations_survive_cut_connections() {
 
 #[tokio::test]
 async fn lost_responses_are_retried() {
+    keep_defaults();
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "answers").await;
     for needle in ["x-ms-lease-action: acquire", "if-none-match: *", "DELETE /"] {
@@ -272,6 +276,7 @@ async fn denied_release_is_retried() {
 
 #[tokio::test]
 async fn force_release_recognizes_its_success_after_lost_response() {
+    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "forced").await;
     let (proxy, holder) = (proxy_in_front_of(&endpoint), locks(&endpoint, &name));
@@ -287,6 +292,7 @@ async fn force_release_recognizes_its_success_after_lost_response() {
 #[ignore = "long: it waits for a silent address in another process"]
 async fn second_address_is_used_if_the_first_is_silent() {
     const CONTAINER_VARIABLE: &str = "PILOTMAN_TWO_ADDRESSES";
+    keep_defaults();
     if let Ok(location) = std::env::var(CONTAINER_VARIABLE) {
         let first = tokio::net::lookup_host("localhost:1").await.unwrap().next().unwrap();
         assert_eq!(first.ip().to_string(), "127.0.0.2");
@@ -318,6 +324,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
 
 #[tokio::test]
 async fn container_is_created_despite_lost_response() {
+    keep_defaults();
     let endpoint = azurite();
     let proxy = proxy_in_front_of(&endpoint);
     proxy.lose_reply("restype=container", 0);
@@ -327,6 +334,7 @@ async fn container_is_created_despite_lost_response() {
 
 #[tokio::test]
 async fn lost_response_does_not_hide_a_broken_lease() {
+    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "hidden").await, proxy_in_front_of(&endpoint));
     let (ours, others) = (locks(&with_port(&endpoint, proxy.port()), &name), locks(&endpoint, &name));
@@ -339,6 +347,7 @@ async fn lost_response_does_not_hide_a_broken_lease() {
 
 #[tokio::test]
 async fn all_silent_connections_are_replaced_after_one_timeout() {
+    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "pool").await, proxy_in_front_of(&endpoint));
     let locks = locks_with(key_options(&with_port(&endpoint, proxy.port()), &name));
@@ -355,6 +364,7 @@ async fn all_silent_connections_are_replaced_after_one_timeout() {
 
 #[tokio::test]
 async fn listing_is_retried_after_a_lost_response() {
+    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "relist").await, proxy_in_front_of(&endpoint));
     proxy.lose_reply("comp=list", 0);
@@ -364,6 +374,7 @@ async fn listing_is_retried_after_a_lost_response() {
 
 #[tokio::test]
 async fn listing_reports_a_silent_service_after_the_limit_for_one_page() {
+    keep_defaults();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}/devstoreaccount1", silent.local_addr().unwrap());
     let (clock, skip_ahead) = clock();

@@ -7,6 +7,7 @@ use pilotman_azure::azure_storage_blob::models::{BlobClientUploadOptions, LeaseS
 use pilotman_azure::azure_storage_blob::{BlobContainerClient, BlobContainerClientOptions};
 use pilotman_azure::{AzureBlob, fence};
 use pilotman_core::{Fence, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{azurite, lease_state, locks_with, new_container, sdk, wait_until};
 use crate::faults::{proxy_in_front_of, with_port};
@@ -29,6 +30,7 @@ async fn slow_release_still_reports_that_the_lease_was_lost() {
 
 #[tokio::test]
 async fn release_retried_by_the_backend_instead_of_the_sdk_reports_no_loss() {
+    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "release").await, proxy_in_front_of(&endpoint));
     let url = sdk(&with_port(&endpoint, proxy.port()), &name).url().clone();
@@ -44,6 +46,7 @@ async fn release_retried_by_the_backend_instead_of_the_sdk_reports_no_loss() {
 #[tokio::test]
 #[ignore = "long: waits for the break period of a lease to end"]
 async fn sdk_retry_of_a_force_release_spares_the_next_holder() {
+    keep_defaults();
     let endpoint = azurite();
     let ((container, name), proxy) = (new_container(&endpoint, "break").await, proxy_in_front_of(&endpoint));
     let admin = locks_with(AzureBlob::container_client(sdk(&with_port(&endpoint, proxy.port()), &name)));

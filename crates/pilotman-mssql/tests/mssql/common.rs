@@ -1,11 +1,11 @@
 //! Helpers: servers, user connections, and waiting for conditions.
 
-use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Locks};
 use pilotman_mssql::tiberius::{AuthMethod, Client, Config, EncryptionLevel};
 use pilotman_mssql::{MsSql, MsSqlBackend, SessionOptions, TlsMode};
+pub(crate) use pilotman_testkit::wait::{until, with_timeout};
 use pilotman_testkit_mssql::StandIn;
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
@@ -29,7 +29,7 @@ pub(crate) fn locks(server: &StandIn) -> Locks {
 }
 
 pub(crate) fn locks_with(mssql: MsSql) -> Locks {
-    Locks::new(MsSqlBackend::new(mssql).unwrap())
+    pilotman_testkit::locks!(MsSqlBackend::new(mssql).unwrap())
 }
 
 /// Returns session options with this heartbeat interval.
@@ -51,20 +51,6 @@ pub(crate) async fn connection(server: &StandIn) -> Connection {
     config.command_timeout(None);
     let stream = TcpStream::connect(server.address()).await.unwrap();
     Client::connect(config, stream.compat_write()).await.unwrap()
-}
-
-/// Returns the future's output, or panics after [`TIMEOUT`]. `what` describes the expected event.
-pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until: {what}"))
-}
-
-/// Waits until the condition is true.
-pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// Returns whether a resource has this many holders and waiters.

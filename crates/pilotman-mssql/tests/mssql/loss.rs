@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, LossReason, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_mssql::Fault;
 
 use crate::common::{
@@ -12,7 +13,7 @@ use crate::common::{
 
 /// Checks the median of five runs, because a busy machine may delay any one of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_session_is_reported_within_a_second() {
+async fn killed_session_is_reported_within_a_second_in_real_time() {
     let server = server();
     let locks = locks(&server);
     let mut times = Vec::new();
@@ -54,7 +55,8 @@ async fn killed_session_loses_all_its_holds() {
 }
 
 #[tokio::test]
-async fn hanging_server_is_reported_within_two_heartbeats() {
+async fn hanging_server_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let server = server();
     let beat = Duration::from_secs(1);
     let locks = locks_with(options(&server).sessions(heartbeat(beat)));

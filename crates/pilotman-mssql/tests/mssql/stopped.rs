@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::Guard;
 use pilotman_mssql::{MsSql, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 use tokio::task::JoinHandle;
@@ -34,6 +35,7 @@ async fn queue(server: &StandIn, tls: TlsMode) -> (Proxy, JoinHandle<Guard>) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for four turns to expire"]
 async fn stopped_waiter_loses_its_turn_and_queues_again() {
+    keep_defaults();
     let server = server();
     let mutex = locks(&server).mutex(NAME);
     let mut guard = mutex.acquire().await.unwrap();
@@ -57,6 +59,7 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: outlasts a turn"]
 async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
+    keep_defaults();
     for tls in [TlsMode::Disable, TlsMode::Require] {
         let server = server();
         let guard = locks(&server).mutex(NAME).acquire().await.unwrap();
@@ -74,6 +77,7 @@ async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for a heartbeat"]
 async fn wait_continues_if_its_session_hangs_after_a_failure() {
+    keep_defaults();
     let server = server();
     let guard = locks(&server).mutex("m").acquire().await.unwrap();
     server.fault("@LockTimeout = -1", Fault::Error(SqlError::new(1204, "out of locks")));

@@ -2,6 +2,7 @@
 
 use pilotman_core::ErrorKind;
 use pilotman_mssql::{MsSql, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_mssql::{Encryption, StandIn};
 
 use crate::common::{assert_error, locks_with, options, server};
@@ -107,6 +108,7 @@ async fn redirect_to_a_named_instance_is_followed() {
 /// A firewall may let a client reach Azure's gateway, but not the port to which the gateway redirects.
 #[tokio::test]
 async fn unreachable_target_of_a_redirect_is_named() {
+    keep_defaults();
     let (gateway, silent) = (server(), server());
     silent.freeze();
     let refusing = tokio::net::TcpSocket::new_v4().unwrap();

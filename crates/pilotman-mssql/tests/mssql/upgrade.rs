@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{LossReason, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_mssql::{Fault, LockRow, Mode};
 
 use crate::common::{assert_no_locks, connection, heartbeat, locks, locks_with, options, server, until, with_timeout};
@@ -93,7 +94,8 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
 
 /// If the server hangs while an upgrade waits, the loss of the hold is reported.
 #[tokio::test]
-async fn upgrade_fails_if_the_server_hangs() {
+async fn upgrade_fails_if_the_server_hangs_in_real_time() {
+    keep_defaults();
     let server = server();
     let beat = Duration::from_secs(2);
     let (one, other) = (locks_with(options(&server).sessions(heartbeat(beat))), locks(&server));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -112,6 +113,7 @@ async fn doctor_finds_no_problem() {
 
 #[tokio::test]
 async fn silent_host_does_not_block_the_next() {
+    keep_defaults();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = [silent.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", mariadb())];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).connect_timeout(TIMEOUT);

@@ -1,8 +1,7 @@
 //! Helpers: servers, admin sessions, and waiting for conditions.
 
-use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Locks};
 use pilotman_mysql::mysql_async::prelude::Queryable;
@@ -10,6 +9,7 @@ use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, PASSWORD, VERSION_ENV_VAR};
 use pilotman_testkit::servers::{is_available, shared, shared_or_skip};
+pub(crate) use pilotman_testkit::wait::{until_async as until, with_timeout};
 
 /// How long tests wait for an expected event.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ pub(crate) fn locks(port: u16) -> Locks {
 
 /// Returns a `Locks` client with these options.
 pub(crate) fn locks_with(mysql: MySql) -> Locks {
-    Locks::new(MySqlBackend::new(mysql).unwrap())
+    pilotman_testkit::locks!(MySqlBackend::new(mysql).unwrap())
 }
 
 /// A plain SQL session, logged in as the application user or the administrator.
@@ -125,24 +125,10 @@ impl SqlSession {
     }
 }
 
-/// Waits until the condition is true.
-pub(crate) async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// Returns whether a wait has timed out. On a busy machine, the server may not have answered by then, so `Unavailable`
 /// counts too.
 pub(crate) fn is_timeout(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::Unavailable)
-}
-
-/// Returns the future's output, or panics after the time limit.
-pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
 }
 
 #[track_caller]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
 use pilotman_mysql::{SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
@@ -29,6 +30,7 @@ async fn killed_session_loses_all_its_holds() {
 
 #[tokio::test]
 async fn frozen_server_does_not_block_callers() {
+    keep_defaults();
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(1)));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -80,6 +82,7 @@ async fn cut_connection_loses_its_hold() {
 
 #[tokio::test]
 async fn grant_with_a_lost_reply_is_released() {
+    keep_defaults();
     let port = mariadb();
     let proxy = Proxy::in_front_of(port).unwrap();
     let (one, other, name) =

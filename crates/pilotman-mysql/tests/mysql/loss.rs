@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, LossReason, Release};
 use pilotman_mysql::{MySql, SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use pilotman_testkit::timing::mostly_within;
@@ -30,7 +31,7 @@ fn with_short_heartbeat(mysql: MySql) -> MySql {
 }
 
 #[tokio::test]
-async fn killed_session_is_reported_within_a_second() {
+async fn killed_session_is_reported_within_a_second_in_real_time() {
     for (port, flavour) in server_ports().into_iter().zip(["MariaDB", "MySQL"]) {
         let (locks, name) = (locks(port), unique("killed"));
         let mut admin = SqlSession::admin(port).await;
@@ -46,7 +47,7 @@ async fn killed_session_is_reported_within_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopped_server_is_reported_within_a_second() {
+async fn stopped_server_is_reported_within_a_second_in_real_time() {
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let locks = locks(server.port());
     for (signal, stop_server) in [("SIGTERM", Server::terminate as fn(&mut Server) -> _), ("SIGKILL", Server::kill)] {
@@ -66,7 +67,8 @@ async fn stopped_server_is_reported_within_a_second() {
 
 #[tokio::test]
 #[ignore = "long: it measures several losses"]
-async fn frozen_server_is_reported_within_two_heartbeats() {
+async fn frozen_server_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let locks = locks_with(with_short_heartbeat(options(server.port())));
     let mut times = Vec::new();
@@ -81,7 +83,8 @@ async fn frozen_server_is_reported_within_two_heartbeats() {
 }
 
 #[tokio::test]
-async fn silent_network_is_reported_within_two_heartbeats() {
+async fn silent_network_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let port = mariadb();
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
@@ -101,6 +104,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for a heartbeat of 6 s on each server"]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
+    keep_defaults();
     for (port, flavour) in server_ports().into_iter().zip(["MariaDB", "MySQL"]) {
         let (name, mut admin) = (unique("silent"), SqlSession::admin(port).await);
         let (proxy, mut sessions) = (Proxy::in_front_of(port).unwrap(), SessionOptions::default());

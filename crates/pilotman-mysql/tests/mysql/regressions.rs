@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, JobOutcome, NameRule, Primitive};
 use pilotman_mysql::{MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use tokio::net::{TcpListener, TcpStream};
@@ -253,6 +254,7 @@ async fn start_firewall(server: u16) -> (u16, watch::Sender<bool>) {
 #[tokio::test]
 #[ignore = "long: many attempts to end a session fail first"]
 async fn disconnected_session_is_ended_when_the_server_is_reachable() {
+    keep_defaults();
     let port = mariadb();
     let (firewall_port, block) = start_firewall(port).await;
     let mut sessions = SessionOptions::default();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::{JobOutcome, Locks, Primitive};
 use pilotman_mysql::{MySqlBackend, SessionOptions};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::mysql::PASSWORD;
 
@@ -46,6 +47,7 @@ async fn sessions_for_free_locks(backend: &MySqlBackend, locks: &Locks) -> usize
 
 #[tokio::test]
 async fn acquires_share_the_replacement_of_a_hung_session() {
+    keep_defaults();
     let (proxy, backend, locks) = behind_proxy(64).await;
     proxy.stall_existing();
     let count = sessions_for_free_locks(&backend, &locks).await;
@@ -72,6 +74,7 @@ async fn acquires_share_the_replacement_of_broken_sessions() {
 /// Such an attempt would briefly take the lock. The caller's next attempt would then need a session to wait in.
 #[tokio::test]
 async fn attempt_that_timed_out_in_a_session_queue_is_not_sent() {
+    keep_defaults();
     let (proxy, _, locks) = behind_proxy(1).await;
     let (sent, queued) = (locks.mutex(unique("sent")), locks.mutex(unique("queued")).fenced().unwrap());
     proxy.stall_existing();
@@ -87,6 +90,7 @@ async fn attempt_that_timed_out_in_a_session_queue_is_not_sent() {
 /// The engine also drops and repeats attempts whose caller has stalled for two seconds.
 #[tokio::test]
 async fn acquires_need_no_sessions_to_outwait_their_dropped_attempts() {
+    keep_defaults();
     let ((proxy, backend, locks), mut admin) = (behind_proxy(64).await, SqlSession::admin(mariadb()).await);
     let mutexes: Vec<_> = (0..12).map(|_| locks.mutex(unique("again"))).collect();
     let mut attempts: Vec<_> = mutexes.iter().map(|mutex| Box::pin(mutex.acquire())).collect();
@@ -112,6 +116,7 @@ async fn acquires_need_no_sessions_to_outwait_their_dropped_attempts() {
 
 #[tokio::test]
 async fn query_that_times_out_has_advice() {
+    keep_defaults();
     let (proxy, mut sessions) = (Proxy::in_front_of(mariadb()).unwrap(), SessionOptions::default());
     sessions.heartbeat = Duration::from_millis(500);
     let locks = locks_with(options(proxy.port()).sessions(sessions));
@@ -150,6 +155,7 @@ async fn ending_a_session_stops_after_a_refused_login() {
 /// The attempt on the silent session is abandoned only when that session ends, which takes a heartbeat.
 #[tokio::test]
 async fn waiter_notices_a_release_while_its_earlier_attempt_hangs() {
+    keep_defaults();
     let ((proxy, backend, locks), name) = (behind_proxy(64).await, unique("released"));
     let guard = locks_with(options(mariadb())).mutex(&name).acquire().await.unwrap();
     proxy.stall_existing();

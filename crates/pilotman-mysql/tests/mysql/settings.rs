@@ -6,6 +6,7 @@ use pilotman_core::{ErrorKind, JobOutcome, Labels, Locks, Primitive};
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::sync::watch;
 
@@ -36,6 +37,7 @@ async fn waiter_with_an_at_sign_in_its_user_name_keeps_its_session() {
 #[tokio::test]
 #[ignore = "long: restarts its own server"]
 async fn session_with_a_reused_id_is_not_killed() {
+    keep_defaults();
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let socket = server.socket().to_str().unwrap().to_owned();
     // Withhold the password, so that the backend can't log in and send `KILL` until another client has been given the

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::{Guard, Locks};
 use pilotman_mysql::SessionOptions;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use tokio::task::JoinHandle;
 
@@ -31,6 +32,7 @@ async fn queue_waiter(port: u16, name: &str) -> (Proxy, Locks, JoinHandle<Guard>
 #[tokio::test]
 #[ignore = "long: waits for the server's idle timeout"]
 async fn stopped_waiter_loses_its_turn_and_queues_again() {
+    keep_defaults();
     for port in server_ports() {
         let (others, name, mut admin) = (locks(port), unique("stopped"), SqlSession::admin(port).await);
         let guard = others.mutex(&name).acquire().await.unwrap();
@@ -49,6 +51,7 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
 #[tokio::test]
 #[ignore = "long: outlasts the server's idle timeout"]
 async fn stopped_holder_keeps_its_lock_in_a_session_that_has_waited() {
+    keep_defaults();
     for (port, is_cancelled) in server_ports().into_iter().flat_map(|port| [(port, false), (port, true)]) {
         let (name, mut admin) = (unique("holder"), SqlSession::admin(port).await);
         let guard = locks(port).mutex(&name).acquire().await.unwrap();
@@ -68,6 +71,7 @@ async fn stopped_holder_keeps_its_lock_in_a_session_that_has_waited() {
 #[tokio::test]
 #[ignore = "long: waits for a heartbeat"]
 async fn wait_continues_if_its_session_hangs_after_a_failure() {
+    keep_defaults();
     let (name, matched_statements) = (unique("hangs"), Arc::new(AtomicU32::new(0)));
     let count = matched_statements.clone();
     // The first wait (recognized by its one-year timeout) fails, and the release that follows it hangs.

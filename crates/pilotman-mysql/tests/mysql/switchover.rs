@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_mysql::{MySql, SessionOptions};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -71,6 +72,7 @@ async fn waiter_gets_its_token_from_the_new_primary() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn host_list_without_a_primary_gives_a_retryable_error() {
+    keep_defaults();
     let replica = Server::start(Flavour::MariaDb, &["--read-only=1"]).unwrap();
     let error = locks_on([replica.port(); 2]).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, "is read-only");
@@ -93,6 +95,7 @@ async fn start_virtual_ip(primary: Arc<AtomicU16>) -> u16 {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn queries_follow_a_single_host_to_the_new_primary() {
+    keep_defaults();
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("follow"));
     let primary = Arc::new(AtomicU16::new(old.port()));
     let port = start_virtual_ip(primary.clone()).await;
@@ -115,6 +118,7 @@ async fn queries_follow_a_single_host_to_the_new_primary() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn full_pool_moves_to_the_new_primary() {
+    keep_defaults();
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("full"));
     let (primary, mut sessions) = (Arc::new(AtomicU16::new(old.port())), SessionOptions::default());
     sessions.max_sessions = 1;

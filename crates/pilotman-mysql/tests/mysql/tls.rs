@@ -11,6 +11,7 @@ use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_mysql::{MySql, TlsMode};
 use pilotman_testkit::certificates::Certificates;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 
 use crate::common::{assert_error, flavours, is_timeout, locks, locks_with, options, until, with_timeout};
@@ -48,6 +49,7 @@ fn certificate(arguments: &[&str]) -> Vec<u8> {
 #[tokio::test]
 #[ignore = "long: starts its own servers"]
 async fn server_certificate_can_be_pinned() {
+    keep_defaults();
     for flavour in flavours() {
         let server = Server::start_with(flavour, Encryption::Required, &[]).unwrap();
         let (files, other) = (server.certificates().unwrap(), other_authority(&server));
@@ -85,6 +87,7 @@ async fn server_certificate_can_be_pinned() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn certificate_without_alternative_names_is_checked() {
+    keep_defaults();
     let server = Server::start(Flavour::MariaDb, &[]).unwrap();
     let (ca, authority) = (server.directory().join("authority.pem"), certificate(&["/CN=authority"]));
     fs::write(&ca, &authority).unwrap();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_mysql::{MySql, SessionOptions};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{
@@ -223,6 +224,7 @@ async fn with_hanging_token_writes(heartbeat: Duration) -> MySql {
 
 #[tokio::test]
 async fn hanging_token_write_is_not_contention() {
+    keep_defaults();
     for max_sessions in [1, 64] {
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = max_sessions;
@@ -236,6 +238,7 @@ async fn hanging_token_write_is_not_contention() {
 #[tokio::test]
 #[ignore = "long: waits out a short outage"]
 async fn wait_fails_and_frees_the_lock_if_token_writes_keep_hanging() {
+    keep_defaults();
     let (name, mut admin) = (unique("hangs"), SqlSession::admin(mariadb()).await);
     let guard = locks(mariadb()).mutex(&name).acquire().await.unwrap();
     let client = locks_with(with_hanging_token_writes(Duration::from_secs(1)).await);
@@ -251,6 +254,7 @@ async fn wait_fails_and_frees_the_lock_if_token_writes_keep_hanging() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn forced_release_fails_while_the_holder_waits_for_a_replica() {
+    keep_defaults();
     let Some(shared_port) = mysql() else { return };
     // The test server of MySQL 5.7 looks for plugins in its base directory, but they are in `lib/plugin`.
     let directory = "SELECT IF(@@plugin_dir LIKE '%plugin%',@@plugin_dir,CONCAT(@@basedir,'/lib/plugin'))";

@@ -1,11 +1,11 @@
 //! Test helpers for creating backends on the fake database, and for waiting on conditions.
 
-use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::Locks;
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
+pub(crate) use pilotman_testkit::wait::{until, with_timeout};
 
 use crate::fake::{Database, FakeDriver};
 
@@ -29,7 +29,7 @@ pub(crate) fn backend_with(database: &Database, oracle: Oracle) -> OracleBackend
 }
 
 pub(crate) fn locks_with(database: &Database, oracle: Oracle) -> Locks {
-    Locks::new(backend_with(database, oracle))
+    pilotman_testkit::locks!(backend_with(database, oracle))
 }
 
 /// Returns a new `Locks` client for this database.
@@ -45,24 +45,10 @@ pub(crate) fn holder(database: &Database, name: &str) -> u64 {
     holders[0]
 }
 
-/// Waits until `condition` is true, and panics after [`TEST_TIMEOUT`].
-pub(crate) async fn until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TEST_TIMEOUT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
-/// Awaits `work`, and panics after [`TEST_TIMEOUT`].
-pub(crate) async fn with_timeout<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
-}
-
 /// Returns a `Locks` client whose fake driver reports the name of a real one: `thin` or `odpi`.
 pub(crate) fn locks_with_driver_name(database: &Database, name: &'static str) -> Locks {
     let driver = FakeDriver { name, ..FakeDriver::new(database.port) };
-    Locks::new(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())
+    pilotman_testkit::locks!(OracleBackend::with_driver(options(), Arc::new(driver)).unwrap())
 }
 
 /// Acquires and releases a mutex, and returns its fencing token.

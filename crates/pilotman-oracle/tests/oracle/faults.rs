@@ -8,6 +8,7 @@ use pilotman_core::clock::ManualClock;
 use pilotman_core::{ErrorKind, Locks, LossReason, Release};
 use pilotman_oracle::driver::{Connection, Driver, Failure};
 use pilotman_oracle::{OracleBackend, SessionOptions};
+use pilotman_testkit::client::keep_defaults;
 use tokio::task::JoinSet;
 
 use crate::common::{backend_with, holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
@@ -95,6 +96,7 @@ async fn exclusion_survives_killed_sessions_under_load() {
 
 #[tokio::test]
 async fn release_and_close_return_while_database_is_frozen() {
+    keep_defaults();
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()));
     let (held, dropped) = (locks.mutex("a").acquire().await.unwrap(), locks.mutex("b").acquire().await.unwrap());
@@ -195,6 +197,7 @@ async fn rejected_refresh_is_retried() {
 /// A session can still be killed while hung logins occupy all login slots.
 #[tokio::test]
 async fn session_can_be_ended_while_logins_hang() {
+    keep_defaults();
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()).connect_timeout(Duration::from_millis(500)));
     let guard = locks.mutex("m").acquire().await.unwrap();

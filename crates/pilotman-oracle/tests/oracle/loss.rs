@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, LossReason, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
@@ -19,7 +20,7 @@ async fn time_to_loss(guard: &Guard, start: Instant) -> Duration {
 }
 
 #[tokio::test]
-async fn killed_session_is_reported_within_a_second() {
+async fn killed_session_is_reported_within_a_second_in_real_time() {
     let database = Database::start();
     let locks = locks(&database);
     let mut times = Vec::new();
@@ -34,7 +35,7 @@ async fn killed_session_is_reported_within_a_second() {
 }
 
 #[tokio::test]
-async fn closed_connection_is_reported_within_a_second() {
+async fn closed_connection_is_reported_within_a_second_in_real_time() {
     let database = Database::start();
     let locks = locks(&database);
     let mut times = Vec::new();
@@ -48,7 +49,8 @@ async fn closed_connection_is_reported_within_a_second() {
 }
 
 #[tokio::test]
-async fn frozen_database_is_reported_within_two_heartbeats() {
+async fn frozen_database_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()));
     let mut times = Vec::new();
@@ -64,7 +66,8 @@ async fn frozen_database_is_reported_within_two_heartbeats() {
 }
 
 #[tokio::test]
-async fn silent_network_is_reported_within_two_heartbeats() {
+async fn silent_network_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()));
     let mut times = Vec::new();

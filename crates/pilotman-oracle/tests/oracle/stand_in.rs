@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::{ErrorKind, Locks, LossReason};
 use pilotman_oracle::{Oracle, OracleBackend};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_oracle::{Fault, Privilege, Reply, Settings, StandIn};
 
 use crate::common::{TEST_TIMEOUT, until, with_min_heartbeat, with_timeout};
@@ -16,7 +17,7 @@ use crate::common::{TEST_TIMEOUT, until, with_min_heartbeat, with_timeout};
 fn locks(stand_in: &StandIn) -> Locks {
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", stand_in.address().port())).unwrap();
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
-    Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap())
+    pilotman_testkit::locks!(OracleBackend::new(with_min_heartbeat(oracle)).unwrap())
 }
 
 fn is_held(stand_in: &StandIn, name: &str) -> bool {
@@ -28,7 +29,7 @@ async fn wrong_password_and_missing_grant_are_reported() {
     let stand_in = StandIn::start().unwrap();
     let address = format!("127.0.0.1:{}/STANDIN", stand_in.address().port());
     let wrong = Oracle::new(&address).unwrap().user("pilotman").password("hunter2").connect_timeout(TEST_TIMEOUT);
-    let error = Locks::new(OracleBackend::new(wrong).unwrap()).mutex("m").acquire().await.unwrap_err();
+    let error = pilotman_testkit::locks!(OracleBackend::new(wrong).unwrap()).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("ORA-01017") && !error.to_string().contains("hunter2"), "{error}");
     stand_in.deny(Privilege::DbmsLock);
@@ -72,6 +73,7 @@ async fn unsupported_login_method_is_an_error_with_advice() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn silent_address_leaves_time_for_the_next() {
+    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -86,8 +88,9 @@ async fn silent_address_leaves_time_for_the_next() {
         .concat();
     let text = format!("(DESCRIPTION=(ADDRESS_LIST={addresses})(CONNECT_DATA=(SERVICE_NAME=STANDIN)))");
     let oracle = Oracle::new(text).unwrap().user("pilotman").password("a-password");
-    let locks =
-        Locks::new(OracleBackend::new(with_min_heartbeat(oracle.connect_timeout(Duration::from_secs(8)))).unwrap());
+    let locks = pilotman_testkit::locks!(
+        OracleBackend::new(with_min_heartbeat(oracle.connect_timeout(Duration::from_secs(8)))).unwrap()
+    );
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -99,7 +102,7 @@ async fn password_is_read_for_each_session() {
     let source = password.clone();
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", stand_in.address().port())).unwrap().user("pilotman");
     let oracle = oracle.connect_timeout(TEST_TIMEOUT).password_from(move || Ok((*source.lock().unwrap()).to_owned()));
-    let locks = Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
+    let locks = pilotman_testkit::locks!(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
     assert!(locks.mutex("m").acquire().await.unwrap_err().to_string().contains("ORA-01017"));
     *password.lock().unwrap() = "a-password";
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
@@ -123,6 +126,7 @@ async fn killed_and_disconnected_sessions_are_reported() {
 
 #[tokio::test]
 async fn frozen_server_is_reported_and_blocks_nothing() {
+    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let locks = locks(&stand_in);
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -137,6 +141,7 @@ async fn frozen_server_is_reported_and_blocks_nothing() {
 /// attempt must work.
 #[tokio::test]
 async fn lost_response_leaves_no_lock() {
+    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let locks = locks(&stand_in);
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();
@@ -216,7 +221,7 @@ async fn driver_panic_closes_the_connection() {
     let relay = relay(stand_in.address());
     let oracle = Oracle::new(format!("127.0.0.1:{}/STANDIN", relay.port)).unwrap();
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
-    let locks = Locks::new(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
+    let locks = pilotman_testkit::locks!(OracleBackend::new(with_min_heartbeat(oracle)).unwrap());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     for nth in 1..=3 {
         relay.countdown.store(1, Ordering::SeqCst);
@@ -239,7 +244,7 @@ async fn driver_panic_in_a_query_is_an_error() {
     (sessions.max_sessions, sessions.heartbeat) = (1, TEST_TIMEOUT);
     // The first response answers a ping. The second opens the cursor of the version query, and the third has its rows.
     for nth_response in [2, 3] {
-        let locks = Locks::new(OracleBackend::new(oracle.clone().sessions(sessions.clone())).unwrap());
+        let locks = pilotman_testkit::locks!(OracleBackend::new(oracle.clone().sessions(sessions.clone())).unwrap());
         // The second run uses cached statements.
         for _ in 0..2 {
             let findings = locks.diagnose().await.unwrap();
@@ -258,7 +263,7 @@ async fn connect_descriptor_can_span_lines() {
     let oracle =
         Oracle::new(format!("(DESCRIPTION=\r\n\t{address}\n(CONNECT_DATA=(SERVICE_NAME=STANDIN)))\n")).unwrap();
     let oracle = oracle.user("pilotman").password("a-password").connect_timeout(TEST_TIMEOUT);
-    Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap();
+    pilotman_testkit::locks!(OracleBackend::new(oracle).unwrap()).check().await.unwrap();
 }
 
 #[cfg(unix)]
@@ -268,7 +273,7 @@ async fn wallet_password_file_is_read_for_each_session() {
     let file = format!("{}/wallet-password-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     std::fs::write(&file, "old").unwrap();
     let oracle = Oracle::from_url(&format!("{}?wallet-password-file={file}", stand_in.url())).unwrap();
-    let locks = Locks::new(OracleBackend::new(oracle).unwrap());
+    let locks = pilotman_testkit::locks!(OracleBackend::new(oracle).unwrap());
     std::fs::write(&file, "").unwrap();
     let error = locks.check().await.unwrap_err();
     std::fs::remove_file(&file).unwrap();
@@ -290,7 +295,7 @@ async fn refused_tls_handshake_is_a_misconfiguration() {
         });
         let oracle = Oracle::new(format!("(DESCRIPTION=(RETRY_DELAY=0){address}(CONNECT_DATA=(SERVICE_NAME=S)))"));
         let oracle = oracle.unwrap().user("u").password("p").connect_timeout(TEST_TIMEOUT);
-        let error = Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap_err();
+        let error = pilotman_testkit::locks!(OracleBackend::new(oracle).unwrap()).check().await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
     }
 }

@@ -26,7 +26,7 @@ async fn wait_spans_several_slices() {
 }
 
 #[tokio::test]
-async fn timeouts_have_millisecond_precision() {
+async fn timeouts_have_millisecond_precision_in_real_time() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();

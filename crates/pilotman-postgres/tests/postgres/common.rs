@@ -1,13 +1,13 @@
 //! Helpers: servers, plain driver connections, and waiting for conditions.
 
-use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Locks};
 use pilotman_postgres::tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 use pilotman_postgres::{Postgres, PostgresBackend, SessionOptions};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, VERSION_ENV_VAR};
 use pilotman_testkit::servers::{Shared, shared};
+pub(crate) use pilotman_testkit::wait::{until_send as eventually, within};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,7 +42,7 @@ pub(crate) fn options_for_port(port: u16) -> Postgres {
 }
 
 pub(crate) fn locks(postgres: Postgres) -> Locks {
-    Locks::new(PostgresBackend::new(postgres).unwrap())
+    pilotman_testkit::locks!(PostgresBackend::new(postgres).unwrap())
 }
 
 pub(crate) fn session_options(set: impl FnOnce(&mut SessionOptions)) -> SessionOptions {
@@ -94,26 +94,6 @@ pub(crate) async fn count_locks(admin: &Client, application: &str) -> i64 {
 pub(crate) async fn terminate_sessions(admin: &Client, application: &str) {
     let sql = format!("select pg_terminate_backend(pid) from pg_stat_activity where application_name='{application}'");
     value(admin, &sql).await;
-}
-
-#[track_caller]
-pub(crate) fn within<T>(what: &'static str, limit: Duration, work: impl Future<Output = T>) -> impl Future<Output = T> {
-    let caller = std::panic::Location::caller();
-    async move {
-        match tokio::time::timeout(limit, work).await {
-            Ok(done) => done,
-            Err(_) => panic!("not within {limit:?}: {what} ({caller})"),
-        }
-    }
-}
-
-/// Waits until the condition is true.
-pub(crate) async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        tokio::time::sleep(ms(10)).await;
-    }
 }
 
 #[track_caller]

@@ -10,6 +10,7 @@ use std::time::Instant;
 use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_postgres::{Postgres, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::postgres::{DATABASE, Encryption, LOCKER, PASSWORD, Postgres as Cluster};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
@@ -24,7 +25,8 @@ fn localhost_options(port: u16) -> Postgres {
 
 /// A silent listener stands in for a firewall that drops packets.
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_host_or_address_does_not_block_the_next() {
+async fn silent_host_or_address_does_not_block_the_next_in_real_time() {
+    keep_defaults();
     let server = Server::get();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let hosts = [silent.local_addr().unwrap().port(), server.port()].map(|port| format!("127.0.0.1:{port}"));
@@ -58,6 +60,7 @@ async fn password_is_read_for_each_session() {
 /// Runs in a child process, because the provider is process-wide.
 #[tokio::test(flavor = "multi_thread")]
 async fn program_can_install_its_provider_after_its_first_lock() {
+    keep_defaults();
     let Ok(port) = std::env::var("TLS_SERVER_PORT") else {
         let server = Cluster::start_with(Encryption::Required, &[]).unwrap();
         let mut test = Command::new(std::env::current_exe().unwrap());

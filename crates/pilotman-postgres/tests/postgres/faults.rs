@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
 use pilotman_postgres::PostgresBackend;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
@@ -39,6 +40,7 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_server_is_reported_within_twice_the_heartbeat() {
+    keep_defaults();
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(with_short_heartbeat(options_for_port(server.port())));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -78,6 +80,7 @@ async fn many_attempts_over_a_slow_link_lose_no_hold() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_stall_loses_nothing() {
+    keep_defaults();
     let mut server = Cluster::start(&[]).unwrap();
     let locks =
         locks(options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = ms(4000))));
@@ -289,6 +292,7 @@ async fn force_release_reports_the_other_locks_of_the_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_for_a_permit_replaces_its_silent_connection() {
+    keep_defaults();
     let (server, name) = (Server::get(), unique("gate"));
     let (admin, proxy) = (server.admin().await, Proxy::in_front_of(server.port()).unwrap());
     let (holder, waiter) = (

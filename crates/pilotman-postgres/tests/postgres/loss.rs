@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, LossReason, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use pilotman_testkit::timing::mostly_within;
@@ -31,7 +32,7 @@ fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postg
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn terminated_session_is_reported_within_a_second() {
+async fn terminated_session_is_reported_within_a_second_in_real_time() {
     let (server, name) = (Server::get(), unique("terminated"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let mut times = Vec::new();
@@ -45,7 +46,7 @@ async fn terminated_session_is_reported_within_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn server_exit_is_reported_within_a_second() {
+async fn server_exit_is_reported_within_a_second_in_real_time() {
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(options_for_port(server.port()));
     for (signal, stop_server) in
@@ -68,7 +69,8 @@ async fn server_exit_is_reported_within_a_second() {
 
 #[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
-async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
+async fn server_that_is_frozen_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(with_short_heartbeat(options_for_port(server.port())));
     let mut times = Vec::new();
@@ -84,7 +86,8 @@ async fn server_that_is_frozen_is_reported_within_two_heartbeats() {
 
 #[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_network_is_reported_within_two_heartbeats() {
+async fn silent_network_is_reported_within_two_heartbeats_in_real_time() {
+    keep_defaults();
     let server = Server::get();
     let mut times = Vec::new();
     for (requests, replies) in [(Flow::Drop, Flow::Drop), (Flow::Pass, Flow::Drop), (Flow::Hold, Flow::Pass)] {
@@ -104,6 +107,7 @@ async fn silent_network_is_reported_within_two_heartbeats() {
 #[ignore = "long: waits for a heartbeat of 6 s"]
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_granted_to_a_disconnected_waiter_is_released() {
+    keep_defaults();
     let times = times_after_a_silent_grant("select 1").await;
     assert!(times.iter().all(|time| *time < LONG_HEARTBEAT * 2 + LOAD_ALLOWANCE), "{times:?}");
 }
@@ -113,6 +117,7 @@ async fn lock_granted_to_a_disconnected_waiter_is_released() {
 #[ignore = "long: waits for a heartbeat of 6 s"]
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_granted_to_a_disconnected_waiter_is_released_without_the_right_to_end_sessions() {
+    keep_defaults();
     let [next, _] = times_after_a_silent_grant("revoke execute on function pg_terminate_backend from public").await;
     assert!(next < LONG_HEARTBEAT * 2 + LOAD_ALLOWANCE, "{next:?}");
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, Locks, Primitive};
 use pilotman_postgres::{PostgresBackend, PostgresKey, Scope};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluster};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -151,6 +152,7 @@ impl Drop for StoppedProcess {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: outlasts the wait of a forced release"]
 async fn forced_release_fails_while_the_server_process_of_a_holder_is_stopped() {
+    keep_defaults();
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     let [running, stopped, breaker] =

@@ -1,6 +1,7 @@
 //! Tests waiters that stop running. To the server, a client behind a stalled proxy looks like a stopped process.
 
 use pilotman_core::{Guard, Locks};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use tokio::task::JoinHandle;
 
@@ -49,6 +50,7 @@ async fn queue_waiter(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for the server's idle timeout"]
 async fn stopped_waiter_loses_its_turn_and_queues_again() {
+    keep_defaults();
     let server = Server::get();
     let idle_timeout_query = "select current_setting('idle_session_timeout',true)";
     let permit_case = value(&server.admin().await, idle_timeout_query).await.map(|_| ("permit", "permit"));
@@ -74,6 +76,7 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: outlasts the server's idle timeout"]
 async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
+    keep_defaults();
     let server = Server::get();
     for kind in ["mutex", "permit"] {
         let (others, name) = (locks(server.options("others")), unique(kind));
@@ -92,6 +95,7 @@ async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for twenty slices"]
 async fn stopped_waiter_leaves_the_queue_and_the_others_keep_their_order() {
+    keep_defaults();
     let (server, name) = (Server::get(), unique("long"));
     let admin = server.admin().await;
     let guard = spawn_acquire(&locks(server.options("others")), "read", &name).await.unwrap();

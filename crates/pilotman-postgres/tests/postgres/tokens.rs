@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_postgres::Scope;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
@@ -114,6 +115,7 @@ const STALLING_SETVAL: &str = "alter function pg_catalog.setval(regclass,int8) r
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: starts its own server"]
 async fn stalled_setval_repeats_no_token() {
+    keep_defaults();
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute(STALLING_SETVAL).await.unwrap();
@@ -140,6 +142,7 @@ async fn stalled_setval_repeats_no_token() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for half a heartbeat"]
 async fn holds_survive_a_locked_sequence() {
+    keep_defaults();
     let server = Cluster::start(&[]).unwrap();
     let (admin, locks) = (client(server.port()).await, locks(options_for_port(server.port())));
     let guard = locks.mutex("kept").fenced().unwrap().acquire().await.unwrap();
@@ -154,6 +157,7 @@ async fn holds_survive_a_locked_sequence() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits out a short outage"]
 async fn wait_fails_and_frees_the_lock_if_the_sequence_stays_locked() {
+    keep_defaults();
     let server = Cluster::start(&[]).unwrap();
     let (admin, blocker) = (client(server.port()).await, client(server.port()).await);
     let [holder, waiter] = [(); 2].map(|()| locks(options_for_port(server.port())));

@@ -55,7 +55,7 @@ async fn timeout_settings_are_restored() {
 
 /// A wait's time limit has millisecond precision, and a maximum.
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_limit_has_millisecond_precision_and_a_maximum() {
+async fn wait_limit_has_millisecond_precision_and_a_maximum_in_real_time() {
     let server = Server::get();
     let (mut connection, holder, name) =
         (client(server.port()).await, locks(server.options("millis")), unique("millis"));

@@ -66,51 +66,34 @@ async fn index_is_created_concurrently_while_others_wait() {
     }
 }
 
-/// Starts waits one after the other, each with its own client.
-async fn start_waits(server: &Server, name: &str, count: usize, pause: Duration) -> Vec<JoinHandle<Guard>> {
-    let mut waits = Vec::new();
-    for _ in 0..count {
-        let locks = locks(server.options(name));
-        locks.check().await.unwrap();
-        let lock = locks.mutex(name);
-        waits.push(tokio::spawn(async move { lock.acquire().await.unwrap() }));
-        tokio::time::sleep(pause).await;
-    }
-    waits
-}
-
 /// After 900 ms, a waiter keeps its position with helper locks instead of the server's queue. When this test releases
 /// the lock, only some of the waiters have waited that long.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_waits_are_served_in_order() {
     let (server, name) = (Server::get(), unique("order"));
     let (admin, holder) = (server.admin().await, locks(server.options("holder")));
-    let mut orders = Vec::new();
-    // Try three times, because a busy machine can delay a waiter before it joins the queue.
-    for _ in 0..3 {
-        let guard = holder.mutex(&name).acquire().await.unwrap();
-        let waits = start_waits(&server, &name, 5, ms(300)).await;
-        guard.release().await.unwrap();
-        let served = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-        let tasks = waits.into_iter().enumerate().map(|(nth, wait)| {
-            let served = served.clone();
-            tokio::spawn(async move {
-                let guard = wait.await.unwrap();
-                served.lock().unwrap().push(nth);
-                guard.release().await.unwrap();
-            })
-        });
-        for done in tasks.collect::<Vec<_>>() {
-            within("all are served", TIMEOUT, done).await.unwrap();
-        }
-        eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
-        let order = served.lock().unwrap().clone();
-        if order.is_sorted() {
-            return;
-        }
-        orders.push(order);
+    let guard = holder.mutex(&name).acquire().await.unwrap();
+    let served = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+    let mut waits = Vec::new();
+    for nth in 0..5 {
+        let (lock, served) = (locks(server.options(&name)).mutex(&name), served.clone());
+        waits.push(tokio::spawn(async move {
+            let guard = lock.acquire().await.unwrap();
+            served.lock().unwrap().push(nth);
+            guard.release().await.unwrap();
+        }));
+        eventually("it waits", || async {
+            holder.inspect(&name, pilotman_core::Primitive::Mutex).await.unwrap().waiters == Some(nth + 1)
+        })
+        .await;
+        tokio::time::sleep(ms(300)).await;
     }
-    panic!("{orders:?}");
+    guard.release().await.unwrap();
+    for wait in waits {
+        within("all are served", TIMEOUT, wait).await.unwrap();
+    }
+    eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
+    assert_eq!(*served.lock().unwrap(), [0, 1, 2, 3, 4]);
 }
 
 /// The server lets readers in as soon as the writer leaves the server's queue. A waiting writer leaves that queue

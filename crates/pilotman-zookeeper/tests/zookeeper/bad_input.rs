@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, Locks, Name, Release};
 use pilotman_testkit::certificates::Certificates;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security};
 use pilotman_zookeeper::{AccessControl, ZooKeeper};
 
-use crate::common::{
-    children, client, create_node, eventually, isolated_locks, locks_with, ms, options, unique, zookeeper,
-};
+use crate::common::{children, client, create_node, eventually, locks_with, ms, options, unique, zookeeper};
 
 async fn acquire_error(locks: &Locks) -> pilotman_core::Error {
     let start = Instant::now();
@@ -33,7 +32,8 @@ async fn unreachable_members_are_named_in_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acquire_times_out_on_silent_member() {
+async fn acquire_times_out_on_silent_member_in_real_time() {
+    keep_defaults();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(1500)));
     let start = Instant::now();
@@ -100,7 +100,7 @@ fn password_in_an_auth_entry_is_discarded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_longest_names_fit_into_packets() {
     let port = zookeeper();
-    let locks = isolated_locks(options(port));
+    let locks = locks_with(options(port));
     let base = unique("long");
     for padding in ["x", "/"] {
         let name = format!("{base}{}", padding.repeat(Name::MAX_BYTES - base.len()));
@@ -263,6 +263,7 @@ async fn reply_in_another_protocol_is_an_error() {
 /// minute (100 × 600 ms).
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_includes_the_wait_for_other_callers() {
+    keep_defaults();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(600)));
     let waiters: Vec<_> = (0..100).map(|_| crate::common::waiter(&locks.mutex(unique("m")))).collect();

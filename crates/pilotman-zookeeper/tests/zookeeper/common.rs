@@ -1,11 +1,11 @@
 //! Test helpers for creating clients and nodes, and for waiting on conditions.
 
-use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, Lock, Locks, Result};
 use pilotman_testkit::servers::shared;
+pub(crate) use pilotman_testkit::wait::until_send as eventually;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode, Error};
 use pilotman_zookeeper::{ZooKeeper, ZooKeeperBackend};
 
@@ -41,13 +41,7 @@ pub(crate) fn locks(port: u16) -> Locks {
 
 /// Creates a `Locks` with these options.
 pub(crate) fn locks_with(zookeeper: ZooKeeper) -> Locks {
-    Locks::new(ZooKeeperBackend::new(zookeeper).unwrap())
-}
-
-/// Creates a `Locks` that runs on the test's own runtime. Use it for very long names: in a debug build, the driver's
-/// check of their paths can block a thread for seconds, and all tests share the library's I/O thread.
-pub(crate) fn isolated_locks(zookeeper: ZooKeeper) -> Locks {
-    Locks::builder(ZooKeeperBackend::new(zookeeper).unwrap()).runtime(tokio::runtime::Handle::current()).build()
+    pilotman_testkit::locks!(ZooKeeperBackend::new(zookeeper).unwrap())
 }
 
 /// Returns a plain `zookeeper_client` client, which bypasses the backend. Its session timeout is long.
@@ -71,15 +65,6 @@ pub(crate) async fn children(client: &Client, path: &str) -> Vec<String> {
 /// Creates a persistent node.
 pub(crate) async fn create_node(client: &Client, path: &str) {
     client.create(path, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
-}
-
-/// Waits for the condition.
-pub(crate) async fn eventually<F: Future<Output = bool>>(description: &str, mut condition: impl FnMut() -> F) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < WAIT_LIMIT, "{description}: not within {WAIT_LIMIT:?}");
-        tokio::time::sleep(ms(10)).await;
-    }
 }
 
 /// Waits until the node has `count` children.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server, ask};
 use pilotman_testkit::{needs, servers};
@@ -54,6 +55,7 @@ fn server_with(certificate: &str, key: &KeyPair) -> Server {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it restarts a server with TLS"]
 async fn certificate_is_checked_for_server_name_and_revocation() {
+    keep_defaults();
     let (ca, key) = (authority("ca.test"), KeyPair::generate().unwrap());
     let mut params = CertificateParams::new(["zk.test".to_owned()]).unwrap();
     params.serial_number = Some(7.into());
@@ -217,6 +219,7 @@ async fn second_address_is_used_if_the_first_is_silent() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server with TLS"]
 async fn second_address_is_used_if_the_first_is_frozen() {
+    keep_defaults();
     let listen = async |address| TcpListener::bind(address).await.unwrap();
     assert_second_address_is_used("second_address_is_used_if_the_first_is_frozen", listen).await;
 }
@@ -225,6 +228,7 @@ async fn second_address_is_used_if_the_first_is_frozen() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server with TLS"]
 async fn second_address_is_used_if_the_first_serves_no_clients() {
+    keep_defaults();
     let turn_away = async |address| {
         let listener = TcpListener::bind(address).await.unwrap();
         tokio::spawn(async move {
@@ -273,6 +277,7 @@ fn two_members() -> (Proxy, ZooKeeper) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: clients wait for a silent member"]
 async fn silent_member_does_not_use_up_the_connect_timeout() {
+    keep_defaults();
     let (silent, zookeeper) = two_members();
     silent.requests(Flow::Hold);
     let zookeeper = zookeeper.session_timeout(ms(60_000)).connect_timeout(ms(11_000));
@@ -283,6 +288,7 @@ async fn silent_member_does_not_use_up_the_connect_timeout() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it holds locks for a session timeout"]
 async fn holds_survive_a_member_that_falls_silent() {
+    keep_defaults();
     let (silent, zookeeper) = two_members();
     let clients: Vec<_> = (0..24).map(|_| locks_with(zookeeper.clone())).collect();
     let guards = join_all(clients.iter().map(async |locks| locks.mutex(unique("m")).acquire().await.unwrap())).await;
@@ -298,6 +304,7 @@ async fn holds_survive_a_member_that_falls_silent() {
 /// session must open nevertheless.
 #[tokio::test(flavor = "multi_thread")]
 async fn session_opens_after_an_outage_under_steady_load() {
+    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     proxy.delay(ms(0), ms(100));
     proxy.requests(Flow::Hold);
@@ -318,6 +325,7 @@ async fn session_opens_after_an_outage_under_steady_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn session_that_opens_after_close_is_ended() {
+    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     proxy.requests(Flow::Hold);
     let locks = locks_with(options(proxy.port()).idle_timeout(ms(600_000)));
@@ -370,6 +378,7 @@ async fn session_timeout_can_have_a_fraction_of_a_millisecond() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_is_not_reported_as_a_rejection() {
+    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = locks_with(options(proxy.port()));
     locks.check().await.unwrap();

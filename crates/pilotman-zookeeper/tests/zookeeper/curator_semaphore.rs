@@ -4,6 +4,7 @@
 use std::num::NonZeroU32;
 
 use pilotman_core::{Locks, Primitive};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acls, Client, CreateMode};
@@ -64,6 +65,7 @@ async fn try_acquire_skips_the_gate_but_leaves_a_permit_for_each_waiter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
+    keep_defaults();
     let (client, name, holder) = (client(zookeeper()).await, unique("cancel"), curator(zookeeper()));
     let _guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     for request in ["-lock-", "-lease-"] {
@@ -82,6 +84,7 @@ async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a session expires"]
 async fn wait_survives_session_expiry_and_the_deletion_of_its_node() {
+    keep_defaults();
     let (client, name, holder) = (client(zookeeper()).await, unique("survive"), curator(zookeeper()));
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let leases = format!("/{name}/leases");

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::zookeeper::{Ensemble, Mode};
@@ -21,6 +22,7 @@ fn ensemble_locks(ensemble: &Ensemble, timeout: Duration) -> Locks {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 20 s; faults::hold_survives_server_restart shows the same for one server"]
 async fn holds_and_waits_outlive_the_leader() {
+    keep_defaults();
     if is_skipped("zookeeper") {
         return;
     }
@@ -108,6 +110,7 @@ fn ensemble_with_proxies(lines: &[&str]) -> (Ensemble, HashMap<(usize, usize), P
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts an ensemble"]
 async fn lagging_member_does_not_show_a_held_lock_as_free() {
+    keep_defaults();
     if is_skipped("zookeeper") {
         return;
     }
@@ -138,6 +141,7 @@ async fn lagging_member_does_not_show_a_held_lock_as_free() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one server"]
 async fn loss_on_isolated_member_is_reported_before_next_grant() {
+    keep_defaults();
     if is_skipped("zookeeper") {
         return;
     }
@@ -167,6 +171,7 @@ async fn loss_on_isolated_member_is_reported_before_next_grant() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts an ensemble"]
 async fn lagging_member_does_not_show_a_resigned_election_winner() {
+    keep_defaults();
     if is_skipped("zookeeper") {
         return;
     }
@@ -193,6 +198,7 @@ async fn lagging_member_does_not_show_a_resigned_election_winner() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts an ensemble"]
 async fn node_is_found_if_its_session_moves_to_the_leader_before_the_commit() {
+    keep_defaults();
     if is_skipped("zookeeper") {
         return;
     }

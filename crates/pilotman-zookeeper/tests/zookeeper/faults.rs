@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Guard, HoldState, LossReason, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 
@@ -23,6 +24,7 @@ async fn wait_for_state(guard: &Guard, state: HoldState) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expiry_is_reported_before_next_grant() {
+    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cut"));
     let proxy = Proxy::in_front_of(port).unwrap();
@@ -87,6 +89,7 @@ async fn hold_survives_short_disconnection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_survives_disconnects_and_expired_sessions() {
+    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("wait"));
     let path = format!("/{name}");
@@ -116,7 +119,8 @@ async fn waiter_survives_disconnects_and_expired_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hold_expires_and_timeouts_apply_while_server_is_frozen() {
+async fn hold_expires_and_timeouts_apply_while_server_is_frozen_in_real_time() {
+    keep_defaults();
     let mut server = Server::start(&[]).unwrap();
     let name = unique("frozen");
     let ours = locks_with(options(server.port()).session_timeout(ms(3000)));
@@ -162,6 +166,7 @@ async fn hold_survives_server_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn close_returns_while_server_is_frozen() {
+    keep_defaults();
     let mut server = Server::start(&[]).unwrap();
     let ours = locks(server.port());
     let guard = ours.mutex("m").acquire().await.unwrap();
@@ -176,6 +181,7 @@ async fn close_returns_while_server_is_frozen() {
 /// is listed as the holder.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_waiter_blocks_others_only_until_session_ends() {
+    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("silent"));
     let proxy = Proxy::in_front_of(port).unwrap();

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pilotman_core::Locks;
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 
 use crate::common::{client, locks_with, ms, options, unique, wait_for_queue, zookeeper};
@@ -75,6 +76,7 @@ async fn inject_faults(proxies: &[Proxy], end: Instant) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one cut"]
 async fn holds_never_overlap_on_faulty_network() {
+    keep_defaults();
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("history"));
     let proxies: Vec<Proxy> = (0..CLIENTS).map(|_| Proxy::in_front_of(port).unwrap()).collect();

@@ -1,11 +1,12 @@
 //! Requests and transactions stay within the servers' default size limits (`jute.maxbuffer`).
 
 use pilotman_core::{ErrorKind, Name, Primitive};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_zookeeper::zookeeper_client::{Acls, CreateMode};
 
-use crate::common::{client, create_node, isolated_locks, ms, options, unique, wait_for_queue, zookeeper};
+use crate::common::{client, create_node, locks_with, ms, options, unique, wait_for_queue, zookeeper};
 
 fn longest_name() -> String {
     let name = unique("long");
@@ -24,7 +25,7 @@ async fn reads_of_long_paths_are_split() {
         client.create(&format!("/{name}/read-"), b"", &mode).await.unwrap();
     }
     // On a busy machine, a request this large can outlast the connection timeout of a short session.
-    let ours = isolated_locks(options(zookeeper()).session_timeout(ms(30_000)));
+    let ours = locks_with(options(zookeeper()).session_timeout(ms(30_000)));
     let inspection = ours.inspect(&name, Primitive::Read).await;
     for child in client.list_children(&format!("/{name}")).await.unwrap() {
         client.delete(&format!("/{name}/{child}"), None).await.unwrap();
@@ -38,9 +39,10 @@ async fn reads_of_long_paths_are_split() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for a session to expire, and restarts a server"]
 async fn server_can_restart_after_a_session_at_its_lock_limit_expires() {
+    keep_defaults();
     let mut server = Server::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(server.port()).unwrap();
-    let ours = isolated_locks(options(proxy.port()).session_timeout(ms(30_000)));
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(30_000)));
     let (mut guards, mut errors) = (Vec::new(), Vec::new());
     for _ in 0..35 {
         match ours.mutex(longest_name()).acquire().await {

@@ -8,6 +8,7 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Error, Guard, LockOptions, Locks, LossReason, Release, Result, Target};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_zookeeper::ZooKeeperBackend;
 
@@ -81,7 +82,7 @@ impl Backend for NoRenewals {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_hold_is_deleted_in_live_session() {
+async fn expired_hold_is_deleted_in_live_session_in_real_time() {
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("sweep"));
     let path = format!("/{name}");
@@ -110,6 +111,7 @@ async fn expired_hold_is_deleted_in_live_session() {
 /// The sweep also deletes the node of a slow release. The release must not take that deletion for a loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_release_does_not_report_a_loss() {
+    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = locks_with(options(proxy.port()).session_timeout(ms(12_000)));
     let mut guards = Vec::new();

@@ -6,6 +6,7 @@ use std::sync::Mutex;
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{HoldState, Locks, Primitive};
+use pilotman_testkit::client::keep_defaults;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -76,6 +77,7 @@ async fn throttled_check_of_rights_is_no_problem() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for a lease to end"]
 async fn throttled_read_does_not_count_as_a_renewal() {
+    keep_defaults();
     let (port, name) = (zookeeper(), unique("throttled"));
     let ours = throttled_locks(|request| request[4..8] == GET_DATA || request[4..8] == MULTI_READ).await;
     let guard = ours.mutex(&name).lease(ms(3000)).acquire().await.unwrap();

@@ -1,5 +1,6 @@
 //! Tests fencing token order on a slow connection.
 
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 
 use crate::common::{children, client, create_node, eventually, locks, locks_with, ms, options, unique, zookeeper};
@@ -9,6 +10,7 @@ use crate::common::{children, client, create_node, eventually, locks, locks_with
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: each reply takes 0.8 s"]
 async fn spare_permit_has_a_newer_token_than_earlier_holders() {
+    keep_defaults();
     let (client, name) = (client(zookeeper()).await, unique("spare"));
     let path = format!("/{name}");
     create_node(&client, &path).await;

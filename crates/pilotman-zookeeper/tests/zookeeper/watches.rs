@@ -1,14 +1,15 @@
 //! Tests watches that the driver can't restore on a new connection, and waits that must not spin.
 
 use pilotman_core::{Locks, Primitive, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{
-    WAIT_LIMIT, client, eventually, isolated_locks, locks, locks_with, ms, options, unique, wait_for_grant,
-    wait_for_queue, waiter, zookeeper,
+    WAIT_LIMIT, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter,
+    zookeeper,
 };
 
 /// Cuts the connection while `ours` is watching its holds, waiting for locks and observing an election.
@@ -45,6 +46,7 @@ async fn assert_survives_cut(proxy: &Proxy, ours: &Locks, others: &Locks, prefix
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts a server"]
 async fn holds_survive_a_cut_if_sasl_is_required() {
+    keep_defaults();
     let server = Server::start_with(Security::Sasl, &["fips-mode=false"]).unwrap();
     let proxy = Proxy::in_front_of(server.port()).unwrap();
     let [ours, others] = [proxy.port(), server.port()]
@@ -55,9 +57,10 @@ async fn holds_survive_a_cut_if_sasl_is_required() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the waiters fall back to polling"]
 async fn holds_survive_a_cut_if_watches_exceed_one_request() {
+    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
-    let ours = isolated_locks(options(proxy.port()).session_timeout(ms(20_000)));
-    let others = isolated_locks(options(zookeeper()));
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
+    let others = locks_with(options(zookeeper()));
     // With names this long, the watched paths exceed the 128 KiB that the driver can restore in one request.
     assert_survives_cut(&proxy, &ours, &others, &"x".repeat(50_000)).await;
 }
@@ -148,6 +151,7 @@ async fn changes_without_an_event_are_noticed_after_a_reconnection() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: the waiter checks its queue after 30 s"]
 async fn waiter_gets_the_lock_without_an_event() {
+    keep_defaults();
     let (ours, others, name) = (locks(relay_without_events().await), locks(zookeeper()), unique("timer"));
     let guard = others.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&ours.mutex(&name));
