@@ -238,8 +238,7 @@ fn misconfiguration_exits_with_78() {
 #[test]
 fn unwritable_directory_is_reported() {
     if nix::unistd::geteuid().is_root() {
-        // Root can write anywhere.
-        return;
+        return pilotman_testkit::harness::skip("root can write anywhere");
     }
     let scratch = Scratch::new();
     let locks = scratch.path("locks");

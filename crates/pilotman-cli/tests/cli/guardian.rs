@@ -92,7 +92,7 @@ pub(crate) fn killed_wrapper_ends_whole_tree_before_next_holder() {
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[test]
-pub(crate) fn killed_wrapper_ends_whole_tree_before_its_lease_ends() {
+pub(crate) fn killed_wrapper_ends_whole_tree_before_its_lease_ends_in_real_time() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=guardian-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&[]);
@@ -184,8 +184,9 @@ fn file_system_that_hangs_does_not_delay_time_limit() {
     command.args(["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_pilotman")]).stdin(Stdio::null());
     let output = command.current_dir(scratch.path("")).env("PILOTMAN_BACKEND", scratch.url()).output();
     match output.map(|output| if output.stderr.starts_with(b"unshare:") { Some(9) } else { output.status.code() }) {
-        // Skip the test if the mount failed: it needs root, and some containers forbid it.
-        Err(_) | Ok(Some(9)) => {}
+        Err(_) | Ok(Some(9)) => {
+            pilotman_testkit::harness::skip("needs root and unshare(1) to mount a FUSE file system")
+        }
         Ok(code) => assert_eq!(code, Some(0), "the job outlived its limit"),
     }
 }
@@ -227,7 +228,7 @@ fn lock_outlives_hidden_descendants_if_proc_is_not_mounted() {
         command.current_dir(scratch.path("")).output()
     };
     if !unshare("umount -l /proc").is_ok_and(|output| output.status.success()) {
-        return;
+        return pilotman_testkit::harness::skip("needs root and unshare(1)");
     }
     let binary = env!("CARGO_BIN_EXE_pilotman");
     let job = "setsid sh -c 'sleep 2; echo ended >ended' & sleep 600";
@@ -249,7 +250,7 @@ fn first_process_of_a_container_reaps_orphans() {
         command
     };
     if !unshare(&["true"]).output().is_ok_and(|output| output.status.success()) {
-        return;
+        return pilotman_testkit::harness::skip("needs root and unshare(1)");
     }
     let scratch = Scratch::new();
     let binary = env!("CARGO_BIN_EXE_pilotman");
@@ -266,7 +267,7 @@ fn first_process_of_a_container_reaps_orphans() {
 fn overrun_as_nobody(name: &str, script: &str) -> Option<std::process::Output> {
     use std::os::unix::fs::PermissionsExt;
 
-    if !nix::unistd::geteuid().is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         return None;
     }
     let directory = std::env::temp_dir().join(format!("pilotman-{name}-{}", std::process::id()));
@@ -360,7 +361,7 @@ fn killed_wrapper_ends_whole_tree_before_its_session_ends() {
 #[cfg(target_os = "linux")]
 #[test]
 fn killed_wrapper_ends_job_that_changed_its_credentials() {
-    if !nix::unistd::geteuid().is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         return;
     }
     let jobs = jobs_on_files();

@@ -22,6 +22,7 @@ pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     };
     let set_up = "mount -t tmpfs home /root; mount -t tmpfs tmp /var/tmp";
     if !root_home_is_standard || !unshare(set_up).is_ok_and(|output| output.status.success()) {
+        pilotman_testkit::harness::skip("needs unshare(1), user namespaces, and /root as the home of root");
         return None;
     }
     let output = unshare(&format!("{set_up}\n{script}")).unwrap();

@@ -29,7 +29,7 @@ impl SilentServer {
 
 #[cfg(feature = "redis")]
 #[test]
-fn wait_exits_with_69_at_its_limit_if_server_is_silent() {
+fn wait_exits_with_69_at_its_limit_if_server_is_silent_in_real_time() {
     let server = SilentServer::new();
     for command in [&["run", "-w", "300ms", "x", "--", "true"][..], &["wait", "-w", "300ms", "x"]] {
         let (output, took) = time_of(|| server.pilotman(command).output().unwrap());
@@ -40,7 +40,7 @@ fn wait_exits_with_69_at_its_limit_if_server_is_silent() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiter_exits_soon_after_sigterm_if_server_is_silent() {
+fn waiter_exits_soon_after_sigterm_if_server_is_silent_in_real_time() {
     use std::os::unix::process::ExitStatusExt;
 
     let server = SilentServer::new();
@@ -54,7 +54,7 @@ fn waiter_exits_soon_after_sigterm_if_server_is_silent() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn frozen_server_does_not_delay_exit_after_job() {
+fn frozen_server_does_not_delay_exit_after_job_in_real_time() {
     check_exit_after_job("run", SLACK);
 }
 
@@ -118,7 +118,7 @@ fn unreachable_backend_is_retried_only_with_retry_unreachable() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiter_exits_with_75_if_server_hangs_after_reporting_a_holder() {
+fn waiter_exits_with_75_if_server_hangs_after_reporting_a_holder_in_real_time() {
     check_wait_behind_holder(SLACK);
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn check_wait_behind_holder(slack: Duration) {
 /// A hand-off grants a third of the lease, which is less than this grace period. So the job has to wait for a renewal.
 #[cfg(feature = "redis")]
 #[test]
-fn wait_ends_at_its_limit_if_server_hangs_after_hand_off() {
+fn wait_ends_at_its_limit_if_server_hangs_after_hand_off_in_real_time() {
     use pilotman_testkit::proxy::{Flow, Proxy};
 
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -246,7 +246,7 @@ fn too_few_descriptors_are_an_error() {
 
 #[cfg(all(target_os = "linux", feature = "os"))]
 #[test]
-fn wait_exits_with_69_at_its_limit_while_another_process_resets_the_lock_table() {
+fn wait_exits_with_69_at_its_limit_while_another_process_resets_the_lock_table_in_real_time() {
     let scratch = Scratch::new();
     let url = format!("os://?directory={}", scratch.path("").display());
     assert_eq!(code(&scratch.run(&["--backend", &url, "run", "x", "true"])), 0);
@@ -275,7 +275,7 @@ fn end_of_hold_is_reported_without_free_descriptors() {
 }
 
 #[test]
-fn outage_is_not_contention() {
+fn outage_is_not_contention_in_real_time() {
     check_outages(SLACK);
 }
 

@@ -78,7 +78,7 @@ fn killed_wrapper_ends_whole_tree_under_load() {
     let _load = Load::new();
     for _ in 0..ROUNDS {
         crate::guardian::killed_wrapper_ends_whole_tree_before_next_holder();
-        crate::guardian::killed_wrapper_ends_whole_tree_before_its_lease_ends();
+        crate::guardian::killed_wrapper_ends_whole_tree_before_its_lease_ends_in_real_time();
     }
 }
 
@@ -86,7 +86,7 @@ fn killed_wrapper_ends_whole_tree_under_load() {
 #[ignore = "long: fifty rounds while all processors are busy"]
 fn full_stderr_does_not_delay_loss_under_load() {
     let _load = Load::new();
-    (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss());
+    (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss_in_real_time());
 }
 
 #[test]

@@ -22,7 +22,7 @@ impl Redis {
     }
 
     fn url(&self) -> String {
-        format!("{}?lease=2s&prefix={}", self.server.url(), self.prefix)
+        format!("{}?lease=2s&operation-timeout=20s&prefix={}", self.server.url(), self.prefix)
     }
 
     fn pilotman(&self, arguments: &[&str]) -> Command {
@@ -279,7 +279,7 @@ fn server_that_is_down_causes_status_69() {
 
 /// A hung server renews nothing, so the job must be dead before the lease ends.
 #[test]
-fn job_is_killed_before_lease_expires_if_server_freezes() {
+fn job_is_killed_before_lease_expires_if_server_freezes_in_real_time() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }

@@ -182,7 +182,7 @@ fn job_runs_while_majority_is_up() {
 }
 
 #[test]
-fn hung_node_does_not_delay_a_job() {
+fn hung_node_does_not_delay_a_job_in_real_time() {
     if is_skipped("redis") {
         return;
     }
@@ -200,7 +200,7 @@ fn hung_node_does_not_delay_a_job() {
 
 /// A minority can't renew the lease, so the job must be dead before the lease ends.
 #[test]
-fn losing_majority_ends_command_before_lease_expires() {
+fn losing_majority_ends_command_before_lease_expires_in_real_time() {
     if is_skipped("redis") {
         return;
     }

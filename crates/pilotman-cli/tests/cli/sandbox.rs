@@ -79,7 +79,7 @@ fn command_starts_if_optional_system_calls_are_refused() {
 /// Only root can grant the capability.
 #[test]
 fn command_that_only_a_capability_makes_executable_is_run() {
-    if !nix::unistd::geteuid().is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         return;
     }
     let scratch = Scratch::new();
@@ -156,7 +156,10 @@ fn doctor_warns_of_lock_table_on_overlayfs() {
     let script = "cd /var/tmp; mkdir -m 700 low up work both
         mount -t overlay -o lowerdir=low,upperdir=up,workdir=work overlay both || exit 0
         $PILOTMAN --backend 'os://?directory=/var/tmp/both' doctor";
-    let Some(text) = run_in_namespace(script).filter(|text| !text.is_empty()) else { return };
+    let Some(text) = run_in_namespace(script) else { return };
+    if text.is_empty() {
+        return pilotman_testkit::harness::skip("needs overlayfs");
+    }
     assert!(text.contains("warning  disk"), "{text}");
 }
 

@@ -76,7 +76,9 @@ fn systemd_accepts_the_unit() {
     let (_, text) = GUIDE.split_once("```ini\n").unwrap();
     let text = text.split_once("```").unwrap().0.replace("/usr/local/bin/pilotman", env!("CARGO_BIN_EXE_pilotman"));
     let unit = scratch.write("nightly.service", &text.replace("/usr/local/bin/backup.sh", "/bin/true"));
-    let Ok(output) = Command::new("systemd-analyze").arg("verify").arg(&unit).output() else { return };
+    let Ok(output) = Command::new("systemd-analyze").arg("verify").arg(&unit).output() else {
+        return pilotman_testkit::harness::skip("needs systemd-analyze");
+    };
     assert!(!err(&output).contains("nightly.service:"), "{output:?}");
 }
 

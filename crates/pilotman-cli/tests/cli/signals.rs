@@ -119,7 +119,7 @@ fn job_inherits_original_signal_state() {
 /// waiter's job runs, and the waiter's job must start within a second.
 #[cfg(target_os = "linux")]
 #[test]
-fn job_of_killed_wrapper_dies_before_next_holder() {
+fn job_of_killed_wrapper_dies_before_next_holder_in_real_time() {
     let scratch = Scratch::new();
     for _ in 0..5 {
         std::fs::write(scratch.path("beat"), "").unwrap();

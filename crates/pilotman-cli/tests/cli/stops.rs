@@ -60,7 +60,7 @@ fn ctrl_c_in_a_container_reaches_the_script_and_no_bystander() {
     const CONTAINER: &str = "unshare --pid --fork --mount-proc";
     // Only root can create the namespace, and some containers forbid it.
     if !std::process::Command::new("sh").args(["-c", &format!("{CONTAINER} true")]).output().unwrap().status.success() {
-        return;
+        return pilotman_testkit::harness::skip("needs root and unshare(1) to create a PID namespace");
     }
     let scratch = Scratch::new();
     let script = "trap 'echo interrupted' INT

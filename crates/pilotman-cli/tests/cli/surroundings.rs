@@ -214,7 +214,7 @@ fn install_for(user: u32, scratch: &Scratch) -> (std::path::PathBuf, std::path::
 fn finished_wait_does_not_count_against_the_process_limit() {
     // An unused user id.
     const USER: u32 = 64_377;
-    if !nix::unistd::geteuid().is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         return;
     }
     let scratch = Scratch::new();
@@ -238,7 +238,7 @@ fn finished_wait_does_not_count_against_the_process_limit() {
 fn process_limit_never_ends_running_job() {
     // An unused user id.
     const USER: u32 = 64_321;
-    if !nix::unistd::geteuid().is_root() {
+    if pilotman_testkit::harness::skip_unless_root() {
         return;
     }
     let scratch = Scratch::new();

@@ -9,7 +9,6 @@ use crate::checks::{InspectionSupport, check};
 /// Checks a backend on a testkit server, unless that server is skipped.
 fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl FnOnce(&Shared) -> String) {
     if is_skipped(server) {
-        eprintln!("skipping: {server} is not installed");
         return;
     }
     let server = shared(server).unwrap();

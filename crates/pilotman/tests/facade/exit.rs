@@ -6,13 +6,14 @@ use std::pin::pin;
 use std::process::{self, Command};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Wake, Waker};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use std::{env, thread};
 
 use pilotman::{Locks, Primitive, blocking};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Client, Node};
 use pilotman_testkit::servers::{Shared, is_skipped, shared_or_skip};
+use pilotman_testkit::wait::eventually;
 use pilotman_testkit::{Process, unique};
 use tokio::runtime::Runtime;
 
@@ -78,14 +79,6 @@ fn connect(url: &str) -> blocking::Locks {
 
 fn is_held(locks: &blocking::Locks, name: &str) -> bool {
     !locks.inspect(name, Primitive::Mutex).unwrap().holders.is_empty()
-}
-
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what}");
-        thread::sleep(Duration::from_millis(2));
-    }
 }
 
 /// Starts a proxy that delays requests, and returns it with its URL. It runs until the program has exited, and requests
@@ -196,7 +189,7 @@ fn assert_released(main: impl FnOnce(&str, &str)) {
 }
 
 #[test]
-fn leader_task_that_is_dropped_after_close_resigns() {
+fn leader_task_that_is_dropped_after_close_resigns_in_real_time() {
     assert_released(|url, name| {
         let (runtime, locks) = (Runtime::new().unwrap(), Locks::open(&slow_link(url).1).unwrap());
         let leadership = runtime.block_on(locks.election(name).campaign("me")).unwrap();
@@ -210,7 +203,7 @@ fn leader_task_that_is_dropped_after_close_resigns() {
 }
 
 #[test]
-fn release_outlives_the_runtime_that_borrowed_the_connection() {
+fn release_outlives_the_runtime_that_borrowed_the_connection_in_real_time() {
     assert_released(|url, name| {
         let (runtime, (proxy, url)) = (Runtime::new().unwrap(), slow_link(url));
         proxy.delay(Duration::ZERO, Duration::ZERO);
@@ -230,7 +223,7 @@ fn release_outlives_the_runtime_that_borrowed_the_connection() {
 }
 
 #[test]
-fn release_that_is_no_longer_polled_completes() {
+fn release_that_is_no_longer_polled_completes_in_real_time() {
     assert_released(|url, name| {
         let locks = connect(&slow_link(url).1);
         let guard = Runtime::new().unwrap().block_on(locks.as_async().mutex(name).acquire()).unwrap();
@@ -242,7 +235,7 @@ fn release_that_is_no_longer_polled_completes() {
 }
 
 #[test]
-fn grant_for_a_dropped_acquire_is_released() {
+fn grant_for_a_dropped_acquire_is_released_in_real_time() {
     assert_released(|url, name| {
         let ((proxy, slow_url), observer) = (slow_link(url), connect(url));
         let mutex = Locks::open(&slow_url).unwrap().mutex(name);
@@ -260,7 +253,7 @@ fn grant_for_a_dropped_acquire_is_released() {
 }
 
 #[test]
-fn releases_that_keep_coming_do_not_prolong_the_exit() {
+fn releases_that_keep_coming_do_not_prolong_the_exit_in_real_time() {
     assert_released(|url, name| {
         let locks = connect(&slow_link(url).1);
         for _ in 0..4 {
@@ -277,7 +270,7 @@ fn releases_that_keep_coming_do_not_prolong_the_exit() {
 }
 
 #[test]
-fn live_guard_stays_held_and_neither_it_nor_a_waiter_delays_the_exit() {
+fn live_guard_stays_held_and_neither_it_nor_a_waiter_delays_the_exit_in_real_time() {
     let main = |url: &str, name: &str| {
         let (proxy, slow_url) = slow_link(url);
         let (observer, waiter) = (connect(url), connect(&slow_url).mutex(name));
@@ -294,7 +287,7 @@ fn live_guard_stays_held_and_neither_it_nor_a_waiter_delays_the_exit() {
 }
 
 #[test]
-fn hung_server_does_not_delay_the_exit_if_nothing_is_pending() {
+fn hung_server_does_not_delay_the_exit_if_nothing_is_pending_in_real_time() {
     assert_released(|url, name| {
         let (proxy, url) = slow_link(url);
         let locks = connect(&url);
@@ -306,7 +299,7 @@ fn hung_server_does_not_delay_the_exit_if_nothing_is_pending() {
 }
 
 #[test]
-fn server_that_was_never_reached_does_not_delay_the_exit() {
+fn server_that_was_never_reached_does_not_delay_the_exit_in_real_time() {
     assert_released(|url, name| {
         let (proxy, url) = slow_link(url);
         proxy.refuse();
@@ -325,7 +318,7 @@ fn hang_release(url: &str, name: &str) -> blocking::Locks {
 }
 
 #[test]
-fn hung_servers_cost_one_wait_in_total() {
+fn hung_servers_cost_one_wait_in_total_in_real_time() {
     let main = |url: &str, _: &str| {
         (0..5).for_each(|_| drop(hang_release(url, &unique())));
         mark_end();
@@ -337,7 +330,7 @@ fn hung_servers_cost_one_wait_in_total() {
 }
 
 #[test]
-fn exit_waits_for_other_releases_but_not_for_those_that_close_gave_up_on() {
+fn exit_waits_for_other_releases_but_not_for_those_that_close_gave_up_on_in_real_time() {
     assert_released(|url, name| {
         let _guard = connect(&slow_link(url).1).mutex(name).acquire().unwrap();
         hang_release(url, &unique()).close();
@@ -346,7 +339,7 @@ fn exit_waits_for_other_releases_but_not_for_those_that_close_gave_up_on() {
 }
 
 #[test]
-fn exit_on_the_io_thread_does_not_wait_for_itself() {
+fn exit_on_the_io_thread_does_not_wait_for_itself_in_real_time() {
     struct Exit;
     impl Wake for Exit {
         fn wake(self: Arc<Self>) {

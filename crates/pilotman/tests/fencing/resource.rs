@@ -259,7 +259,11 @@ pub(crate) struct MsSql {
 #[cfg(feature = "mssql")]
 impl Resource for MsSql {
     fn is_available() -> bool {
-        std::env::var_os("PILOTMAN_TEST_MSSQL_URL").is_some()
+        let is_set = std::env::var_os("PILOTMAN_TEST_MSSQL_URL").is_some();
+        if !is_set {
+            pilotman_testkit::harness::skip("needs a SQL Server in PILOTMAN_TEST_MSSQL_URL");
+        }
+        is_set
     }
 
     async fn create() -> Self {
