@@ -110,10 +110,20 @@ pub(crate) fn wait_stopped(group: Pid) -> io::Result<()> {
 /// state, but doesn't run either.
 fn is_stopped(entry: &Entry, allow_d_state: bool) -> bool {
     let is_stopped = |state| matches!(state, 'T' | 't' | 'Z' | 'X') || allow_d_state && state == 'D';
-    let threads = || fs::read_dir(format!("/proc/{}/task", entry.id)).into_iter().flatten().flatten();
+    is_stopped(entry.state) && thread_states(entry.id).all(is_stopped)
+}
+
+/// Returns whether a thread of this process or of a descendant runs, or waits for a processor or a disk.
+pub(crate) fn is_busy(root: u32) -> bool {
+    let (Ok(root), Ok(all)) = (i32::try_from(root), processes()) else { return false };
+    let tree = descendants_of(&all, root).into_iter().map(|entry| entry.id).chain([root]);
+    tree.flat_map(thread_states).any(|state| matches!(state, 'R' | 'D'))
+}
+
+fn thread_states(id: i32) -> impl Iterator<Item = char> {
+    let threads = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
     // If a thread's state can't be read, it has exited.
-    let state = |thread: fs::DirEntry| Some(parse(0, &fs::read_to_string(thread.path().join("stat")).ok()?)?.state);
-    is_stopped(entry.state) && threads().filter_map(state).all(is_stopped)
+    threads.filter_map(|thread| Some(parse(0, &fs::read_to_string(thread.path().join("stat")).ok()?)?.state))
 }
 
 fn signal(id: i32, signal: Signal) -> io::Result<()> {

@@ -25,6 +25,8 @@ pub(super) struct Connection {
     is_stalled: AtomicBool,
     /// Whether replies are discarded, for [`super::Proxy::lose_reply`].
     is_dropping_replies: AtomicBool,
+    /// Whether the client has closed its side, and so waits for no reply.
+    has_client_left: AtomicBool,
     // Must be the last field, so that the connection counts as open until its sockets are closed.
     open_guard: OpenGuard,
 }
@@ -56,13 +58,18 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     }
     state.open_connections.fetch_add(1, Ordering::SeqCst);
-    let [is_cut, is_stalled, is_dropping_replies] = [(); 3].map(|()| AtomicBool::new(false));
+    if let Some(counter) = state.round_trips() {
+        // A server that speaks first answers the last packet of TCP's handshake.
+        counter.note_traffic(true);
+    }
+    let [is_cut, is_stalled, is_dropping_replies, has_client_left] = [(); 4].map(|()| AtomicBool::new(false));
     let connection = Arc::new(Connection {
         client,
         server,
         is_cut,
         is_stalled,
         is_dropping_replies,
+        has_client_left,
         open_guard: OpenGuard { state },
     });
     let started = start_threads(&connection);
@@ -131,7 +138,11 @@ impl Connection {
                 // Forward a reset as a reset.
                 Err(_) => return self.cut(Cut::Reset),
             };
-            let is_end = matches!(chunk, Chunk::End);
+            let (is_end, is_request) = (matches!(chunk, Chunk::End), direction == Direction::Requests);
+            self.has_client_left.fetch_or(is_end && is_request, Ordering::SeqCst);
+            if let Some(counter) = self.open_guard.state.round_trips() {
+                counter.note_traffic(is_request && !is_end);
+            }
             // If the connection was cut, the writer has already exited.
             if chunks.send(chunk).is_err() || is_end || self.is_cut() {
                 return;
@@ -188,11 +199,20 @@ impl Connection {
             let remaining = delay.saturating_sub(read_at.elapsed());
             match flow {
                 Flow::Drop => return Some(false),
+                Flow::Pass if direction == Direction::Replies && self.is_held_for_count(read_at) => {
+                    thread::sleep(POLL_INTERVAL);
+                }
                 Flow::Pass if remaining.is_zero() => return Some(true),
                 Flow::Pass => thread::sleep(remaining.min(POLL_INTERVAL)),
                 Flow::Hold => thread::sleep(POLL_INTERVAL),
             }
         }
+    }
+
+    /// Returns whether the reply that was read at `read_at` must wait for the end of a counted round trip.
+    fn is_held_for_count(&self, read_at: Instant) -> bool {
+        !self.has_client_left.load(Ordering::SeqCst)
+            && self.open_guard.state.round_trips().is_some_and(|counter| !counter.may_deliver(read_at))
     }
 
     /// Waits until a close can be forwarded. Returns `false` if the connection was cut.

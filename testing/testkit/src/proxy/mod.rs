@@ -1,6 +1,7 @@
 //! A TCP proxy with which a test drops, delays and cuts the traffic between a client and a server.
 
 mod connection;
+mod round_trips;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -10,6 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use connection::Connection;
+pub use round_trips::RoundTrips;
 
 /// How often an idle thread checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -51,6 +53,7 @@ struct Rules {
     flow: [Flow; 2],
     delay: [Duration; 2],
     lose_reply: Option<LoseReplyRule>,
+    round_trips: Option<RoundTrips>,
 }
 
 #[derive(Debug)]
@@ -138,6 +141,11 @@ impl Proxy {
     /// Sets the delay of each direction.
     pub fn delay(&self, requests: Duration, replies: Duration) {
         self.state.rules().delay = [requests, replies];
+    }
+
+    /// Counts round trips, until [`Self::pass`] is called. The proxies of a client's servers can share one counter.
+    pub fn count_round_trips(&self, counter: &RoundTrips) {
+        self.state.rules().round_trips = Some(counter.clone());
     }
 
     /// Delivers a request to the server but drops its reply. Of the requests that contain `needle`, the first `skip`
@@ -262,6 +270,10 @@ impl Drop for Proxy {
 impl State {
     fn rules(&self) -> MutexGuard<'_, Rules> {
         lock(&self.rules)
+    }
+
+    fn round_trips(&self) -> Option<RoundTrips> {
+        self.rules().round_trips.clone()
     }
 }
 

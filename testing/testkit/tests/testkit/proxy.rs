@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy, RoundTrips};
 use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -116,6 +116,29 @@ fn traffic_is_forwarded_and_counted() {
     eventually("the server sees both connections close", || server.closed_connections.load(Ordering::SeqCst) == 2);
     eventually("nothing is open", || proxy.open_connections() == 0);
     assert_eq!(proxy.connections(), 2);
+}
+
+#[test]
+fn only_requests_that_follow_a_reply_add_a_round_trip() {
+    let [(_first_server, first), (_second_server, second)] = [(); 2].map(|()| server_and_proxy());
+    let counter = RoundTrips::new(Duration::from_millis(500));
+    first.count_round_trips(&counter);
+    second.count_round_trips(&counter);
+    let mut clients = [&first, &first, &second].map(Client::connect);
+    for line in ["a\n", "b\n"] {
+        clients.iter_mut().for_each(|client| client.send(line));
+        // Without the counter, the replies would arrive before the next requests.
+        thread::sleep(Duration::from_millis(10));
+    }
+    clients.iter_mut().for_each(|client| assert_eq!(client.receive(4, TIMEOUT).unwrap(), "A\nB\n"));
+    assert_eq!(counter.count(), 1);
+    clients[0].request("c");
+    clients[2].request("d");
+    assert_eq!(counter.count(), 3);
+    clients[1].send("goodbye\n");
+    drop(clients);
+    eventually("nothing is open", || first.open_connections() == 0);
+    assert_eq!(counter.count(), 3);
 }
 
 #[test]
