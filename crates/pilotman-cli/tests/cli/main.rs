@@ -50,6 +50,8 @@ mod redis;
 mod redlock;
 #[cfg(all(target_os = "linux", feature = "azure", feature = "zookeeper"))]
 mod rollback;
+#[cfg(all(target_os = "linux", feature = "redis"))]
+mod round_trips;
 #[cfg(target_os = "linux")]
 mod sandbox;
 #[cfg(unix)]
