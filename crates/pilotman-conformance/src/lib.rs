@@ -15,4 +15,7 @@ mod runner;
 mod under_test;
 
 pub use runner::{main, main_all};
-pub use under_test::{LeaseCases, LoseHold, UnderTest, UnderTest as Fixture};
+pub use under_test::{LeaseCases, LoseHold, UnderTest};
+
+#[doc(no_inline)]
+pub use self::UnderTest as Fixture;

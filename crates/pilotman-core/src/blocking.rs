@@ -9,7 +9,7 @@
 //! # fn main() -> pilotman_core::Result<()> {
 //! let locks = Locks::from(pilotman_core::Locks::memory());
 //! let guard = locks.mutex("invoice:42").acquire()?;
-//! guard.release()?;
+//! guard.finish()?;
 //! # Ok(())
 //! # }
 //! ```
@@ -75,6 +75,7 @@ pub use election::{Candidate, Election, LeaderStatus, Leadership, Observer, Term
 pub use guard::{FencedGuard, Guard, MultiGuard, UpgradeableGuard};
 pub use job::{Job, JobRun, JobStart};
 
+#[doc(no_inline)]
 pub use self::Fenced as FencedLock;
 
 /// Blocks on a future. The library's own threads drive its timers and I/O.
@@ -105,14 +106,14 @@ fn cancelled() -> Error {
     Error::new(ErrorKind::Cancelled, "the wait was cancelled")
 }
 
-/// The blocking form of [`crate::Locks`].
+/// The blocking form of [`crate::Locks`]. Applications name `pilotman::blocking::Locks`, which dereferences to this.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
 /// # fn main() -> pilotman::Result<()> {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// let guard = locks.mutex("invoice:42").acquire()?;
-/// guard.release()?;
+/// guard.finish()?;
 /// # Ok(())
 /// # }
 /// ```
@@ -332,7 +333,13 @@ macro_rules! acquire_methods {
 macro_rules! option_setters {
     () => {
         setters!(Lock: lease(lease: Duration), retry(pause: Duration), hold_at_most(limit: Duration));
-        setters!(Lock: max_poll_interval(pause: Duration), retry_unreachable(), without_token());
+        setters!(Lock: retry_unreachable(), without_token());
+
+        /// An alias of [`retry`](Self::retry).
+        #[must_use]
+        pub fn max_poll_interval(self, pause: Duration) -> Self {
+            self.retry(pause)
+        }
     };
 }
 
@@ -457,6 +464,7 @@ impl Semaphore {
 /// # }
 /// ```
 #[derive(Debug, Clone)]
+#[doc(alias = "FencedLock")]
 pub struct Fenced {
     inner: crate::Fenced,
     cancel: Option<CancelToken>,

@@ -8,7 +8,7 @@
 //! let locks = pilotman_core::Locks::memory();
 //! let guard = locks.mutex("invoice:42").acquire().await?;
 //! assert!(locks.mutex("invoice:42").try_acquire().await?.is_none());
-//! guard.release().await?;
+//! guard.finish().await?;
 //! # Ok(())
 //! # }
 //! # pollster::block_on(example()).unwrap();
@@ -69,6 +69,6 @@ pub use provider::LockProvider;
 pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
 
-// Clearer names for the same items.
+// Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
 #[doc(no_inline)]
 pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};

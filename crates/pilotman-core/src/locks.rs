@@ -19,6 +19,8 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive
 /// In each process, create one `Locks` per backend, and clone it. Separate instances don't share their in-process
 /// queues.
 ///
+/// Applications name `pilotman::Locks`, which opens URLs and dereferences to this type.
+///
 /// ```
 /// # use pilotman_core as pilotman;
 /// # async fn example() -> pilotman::Result<()> {
@@ -28,7 +30,7 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive
 /// let connections = locks.semaphore("smtp", 5);    // up to five holders
 ///
 /// let guard = invoice.acquire().await?;
-/// guard.release().await?;
+/// guard.finish().await?;
 /// # Ok(())
 /// # }
 /// # pollster::block_on(example()).unwrap();

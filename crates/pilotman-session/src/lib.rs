@@ -64,7 +64,7 @@ mod tokens;
 mod url;
 mod waits;
 
-pub use driver::{Attempted, Driver, Driver as SessionFactory, Granted, Request, Session, Stop};
+pub use driver::{Attempted, Driver, Granted, Request, Session, Stop};
 pub use environment::EnvironmentCell;
 pub use inline::allow_inline;
 pub use object_name::ObjectNames;
@@ -84,3 +84,6 @@ pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 /// Used by [`delegate_to_sessions`].
 #[doc(hidden)]
 pub use pilotman_core as core;
+
+#[doc(no_inline)]
+pub use self::Driver as SessionFactory;

@@ -13,9 +13,9 @@ async fn main() -> pilotman::Result<()> {
     // Wait until no other process holds the lock.
     let guard = mutex.acquire().await?;
     println!("sending invoice 42");
-    guard.release().await?; // dropping the guard releases the lock, too
+    guard.finish().await?; // releases the lock, and fails if it was lost meanwhile
 
-    // Wait for ten seconds at most.
+    // Wait for ten seconds at most. Dropping the guard releases the lock, too.
     match mutex.try_acquire_for(Duration::from_secs(10)).await? {
         Some(_guard) => println!("archiving invoice 42"),
         None => println!("invoice 42 is in use"),

@@ -15,16 +15,17 @@ async fn main() -> pilotman::Result<()> {
     drop(guard);
 
     // Try once, or for a limited time. `None`: others hold the lock.
+    // `finish` releases the lock, and fails if it was lost meanwhile.
     if let Some(guard) = mutex.try_acquire().await? {
-        guard.release().await?;
+        guard.finish().await?;
     }
     if let Some(guard) = mutex.try_acquire_for(Duration::from_secs(10)).await? {
-        guard.release().await?;
+        guard.finish().await?;
     }
 
     // The same time limit, with an error instead of `None`.
     let guard = mutex.acquire_timeout(Duration::from_secs(10)).await?;
-    guard.release().await?;
+    guard.finish().await?;
 
     // Cancel the work when the lock is lost.
     let sum = mutex.run(async |_held| 40 + 2).await?;
@@ -33,19 +34,19 @@ async fn main() -> pilotman::Result<()> {
     // Get a fencing token: a number greater than that of every earlier holder.
     let guard = mutex.fenced()?.acquire().await?;
     println!("write to the storage with token {}", guard.token());
-    guard.release().await?;
+    guard.finish().await?;
 
     // Many readers, or one writer.
     let catalogue = locks.rw_lock("catalogue");
-    catalogue.read().await?.release().await?;
-    catalogue.write().await?.release().await?;
+    catalogue.read().await?.finish().await?;
+    catalogue.write().await?.finish().await?;
 
     // Up to five holders.
     let permit = locks.semaphore("smtp", 5).acquire().await?;
-    permit.release().await?;
+    permit.finish().await?;
 
     // Several locks, all or none. The order of the names does not matter.
     let both = locks.acquire_all(["account:1", "account:2"]).await?;
-    both.release().await?;
+    both.finish().await?;
     Ok(())
 }

@@ -4,10 +4,12 @@ use std::ops::Deref;
 
 use pilotman_core::Result;
 pub use pilotman_core::blocking::{
-    CancelToken, Candidate, Election, Fenced, FencedGuard, FencedLock, Guard, Job, JobRun, JobStart, LeaderStatus,
-    Leadership, Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
+    CancelToken, Candidate, Election, Fenced, FencedGuard, Guard, Job, JobRun, JobStart, LeaderStatus, Leadership,
+    Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 
+#[doc(no_inline)]
+pub use self::Fenced as FencedLock;
 use crate::Builder;
 
 /// The blocking form of [`crate::Locks`]. Dereferences to [`pilotman_core::blocking::Locks`].
@@ -16,7 +18,7 @@ use crate::Builder;
 /// # fn main() -> pilotman::Result<()> {
 /// let locks = pilotman::blocking::Locks::connect("memory://")?;
 /// let guard = locks.mutex("invoice:42").acquire()?;
-/// guard.release()?;
+/// guard.finish()?;
 /// # Ok(())
 /// # }
 /// ```

@@ -5,11 +5,11 @@
 
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
-    Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedLock, Fencing,
-    Guard, Held, HoldHandle, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader,
-    LeaderStatus, Leadership, LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name,
-    NameRule, Observer, Primitive, Release, ReleaseOutcome, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting,
-    address, backend, clock, memory, random, testing,
+    Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held,
+    HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader, LeaderStatus, Leadership,
+    LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule, Observer,
+    Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting, address, backend, clock, memory,
+    random, testing,
 };
 
 #[cfg(feature = "azure")]
@@ -50,3 +50,7 @@ pub use locks::{BACKEND_VARIABLE, Locks};
 pub use registry::{BackendInfo, backends, plain_url};
 #[doc(hidden)]
 pub use registry::{find as url_format, is_local_url};
+
+// Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
+#[doc(no_inline)]
+pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};

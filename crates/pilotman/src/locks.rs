@@ -19,7 +19,7 @@ pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 /// # async fn example() -> pilotman::Result<()> {
 /// let locks = pilotman::Locks::connect("memory://").await?;
 /// let guard = locks.mutex("invoice:42").acquire().await?;
-/// guard.release().await?;
+/// guard.finish().await?;
 /// # Ok(())
 /// # }
 /// # tokio::runtime::Runtime::new().unwrap().block_on(example()).unwrap();

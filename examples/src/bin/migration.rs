@@ -35,7 +35,7 @@ async fn start(instance: u32, url: String) -> Result<(), examples::Error> {
     let before = applied_count(&pool).await;
     migrator.run(&pool).await?;
     println!("instance {instance}: {} migrations applied", applied_count(&pool).await - before);
-    guard.release().await?;
+    guard.finish().await?;
 
     println!("instance {instance}: started");
     Ok(())

@@ -56,7 +56,7 @@ async fn main() -> Result<(), Error> {
     let guard = locks.mutex("schema").acquire().await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     create_table(&pool).await?;
-    guard.release().await?;
+    guard.finish().await?;
 
     let shutdown = cancel_on_signal()?;
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;

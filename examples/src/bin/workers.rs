@@ -24,7 +24,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             println!("mail {mail}: sending");
             time::sleep(Duration::from_millis(300)).await;
             println!("mail {mail}: sent");
-            permit.release().await
+            permit.finish().await
         });
     }
     while let Some(worker) = workers.join_next().await {

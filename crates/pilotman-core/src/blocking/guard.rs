@@ -35,7 +35,7 @@ macro_rules! guard_methods {
 /// let guard = locks.mutex("import").acquire()?;
 /// // Between two steps of the work: was the lock lost?
 /// assert!(guard.lost_within(Duration::ZERO).is_none());
-/// guard.release()?;
+/// guard.finish()?;
 /// # Ok(())
 /// # }
 /// ```
@@ -88,7 +88,7 @@ impl UpgradeableGuard {
 /// # fn main() -> pilotman::Result<()> {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// let accounts = locks.acquire_all(["account:1", "account:2"])?;
-/// accounts.release()?;
+/// accounts.finish()?;
 /// # Ok(())
 /// # }
 /// ```

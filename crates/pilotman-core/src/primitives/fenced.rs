@@ -28,6 +28,7 @@ use crate::{Fence, Result};
 /// # pollster::block_on(example()).unwrap();
 /// ```
 #[derive(Debug, Clone)]
+#[doc(alias = "FencedLock")]
 pub struct Fenced(pub(super) Lock);
 
 impl Fenced {

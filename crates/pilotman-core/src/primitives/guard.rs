@@ -38,6 +38,7 @@ impl HoldState {
 
 /// The result of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[doc(alias = "ReleaseOutcome")]
 pub enum Release {
     /// The lock was held until now, and is released.
     Released,
@@ -46,7 +47,8 @@ pub enum Release {
 }
 
 /// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
-/// that. [`release`](Self::release) waits for the release to finish, and returns its result.
+/// that. [`finish`](Self::finish) waits for the release, and fails if the lock was lost while the guard lived.
+/// [`release`](Self::release) reports such a loss in its result instead.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
 /// no thread. In a child process made by `fork`, they do nothing.
@@ -60,8 +62,7 @@ pub enum Release {
 ///
 /// let guard = locks.mutex("report").acquire().await?;
 /// write_report(&guard);
-/// guard.ensure_held()?; // an error if the lock was lost
-/// guard.release().await?;
+/// guard.finish().await?; // an error if the lock was lost
 /// # Ok(())
 /// # }
 /// # pollster::block_on(example()).unwrap();
@@ -225,6 +226,7 @@ impl fmt::Debug for Guard {
 /// # pollster::block_on(example()).unwrap();
 /// ```
 #[derive(Clone)]
+#[doc(alias = "HoldHandle")]
 pub struct Held {
     hold: Arc<Hold>,
     /// Distinguishes this handle's owner from later owners of the same hold, after local hand-offs.
