@@ -1,5 +1,9 @@
 //! Metrics, reported through the [`metrics`](https://docs.rs/metrics) facade. Everything here is a no-op without the
 //! `metrics` feature. `metrics.md` lists the names.
+//!
+//! The `acquired` calls equal the samples in `pilotman_hold_seconds` plus the live guards. Upgrades don't count, and
+//! neither do calls that are rejected before any attempt. A call for a free lock counts as a wait if it can't send its
+//! request at once, because it then joins the local queue.
 
 use std::time::Duration;
 

@@ -1,4 +1,25 @@
 //! The handle through which a test starts and controls the stand-in.
+//!
+//! What it serves:
+//!
+//! - **Connect.** Accepts the connection with protocol version 318 and the client's packet size, and never redirects
+//!   the client. An unknown service is refused with error 12514.
+//! - **Negotiation of the protocol and data types.** Uses the message fields of Oracle Database 19c (field version 12).
+//!   In that version, replies have no end-of-response flag, and a login takes two messages.
+//! - **Login.** Checks the password with the 12c verifier (PBKDF2, SHA-512, AES-256). A wrong password is refused with
+//!   ORA-01017. `Settings::has_old_password` and `Settings::demands_encryption` make the server require features that
+//!   some drivers lack.
+//! - **Execute, re-execute.** Runs anonymous blocks with IN, OUT and IN OUT binds of VARCHAR2, CHAR and NUMBER (64-bit
+//!   integers). Answers queries on DUAL, directly or through a `REF CURSOR`. Also runs ALTER SESSION SET, CREATE
+//!   SEQUENCE, ALTER SEQUENCE and ALTER SYSTEM KILL SESSION.
+//! - **Ping, commit, rollback, logoff.** Answers all four. There are no transactions, so commit and rollback only free
+//!   the locks requested with `release_on_commit`.
+//! - **Piggybacks (data sent along with a call).** Reads the list of closed cursors, and session labels such as the
+//!   module and the action.
+//! - **Markers (packets that interrupt or reset a call).** An interrupt ends the running call. The server answers with
+//!   a break marker, waits for the client's reset, and then sends ORA-01013. `Settings::marks_errors` decides whether a
+//!   marker also precedes other errors.
+//! - **Messages that span several packets.** Receives and sends such messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;

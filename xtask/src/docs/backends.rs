@@ -140,7 +140,7 @@ fn join_enabled<const N: usize>(all: [(bool, &str); N]) -> String {
 
 /// Formats a duration in the largest unit that needs no fraction, falling back to milliseconds.
 fn format_duration(ms: f64) -> String {
-    let units = [(86_400_000.0, "days"), (60_000.0, "min"), (1000.0, "s")];
+    let units = [(86_400_000.0, if ms == 86_400_000.0 { "day" } else { "days" }), (60_000.0, "min"), (1000.0, "s")];
     let unit = units.into_iter().find(|(length, _)| ms >= *length && ms % length == 0.0);
     let (length, unit) = unit.unwrap_or((1.0, "ms"));
     format!("{} {unit}", ms / length)

@@ -10,7 +10,7 @@ const GUIDE: &str = include_str!("../../../../docs/deployment.md");
 
 /// Returns the settings of the guide's unit.
 fn unit() -> HashMap<&'static str, &'static str> {
-    let (_, unit) = GUIDE.split_once("```ini\n").expect("the guide has a unit");
+    let (_, unit) = GUIDE.split_once("```ini,tested\n").expect("the guide has a unit");
     let (unit, _) = unit.split_once("```").unwrap();
     unit.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('=')).collect()
 }
@@ -73,7 +73,7 @@ fn watchdog_sigabrt_reaches_job() {
 #[test]
 fn systemd_accepts_the_unit() {
     let scratch = Scratch::new();
-    let (_, text) = GUIDE.split_once("```ini\n").unwrap();
+    let (_, text) = GUIDE.split_once("```ini,tested\n").unwrap();
     let text = text.split_once("```").unwrap().0.replace("/usr/local/bin/pilotman", env!("CARGO_BIN_EXE_pilotman"));
     let unit = scratch.write("nightly.service", &text.replace("/usr/local/bin/backup.sh", "/bin/true"));
     let Ok(output) = Command::new("systemd-analyze").arg("verify").arg(&unit).output() else {
