@@ -20,7 +20,7 @@ use crate::lock::{AcquireMode, Kind, RedisLock, Reply, millis};
 use crate::node::Node;
 use crate::options::RedisNode;
 use crate::scripts::Script;
-use crate::{doctor, dotnet, inspect, process, scripts, waiting};
+use crate::{doctor, dotnet, inspect, process, records, scripts, waiting};
 
 /// The maximum number of holds that one script call renews. A larger batch would block the server for too long.
 const BATCH_SIZE: usize = 128;
@@ -46,6 +46,7 @@ impl RedisBackend {
     pub fn new(node: RedisNode) -> Result<Self> {
         node.check().map_err(|error| error.with_backend("redis"))?;
         let mut scripts = scripts::all().to_vec();
+        scripts.extend(records::scripts());
         if node.dotnet_rw {
             scripts.extend(dotnet::all());
         }

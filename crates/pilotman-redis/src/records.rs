@@ -24,6 +24,11 @@ static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
 });
 
+/// Returns the scripts that a new connection loads.
+pub(crate) fn scripts() -> [&'static Script; 3] {
+    [&READ, &WRITE, &WATCH]
+}
+
 /// The longest expiry of a record, in ms. The server refuses an expiry that overflows when added to the current time.
 const LONGEST_EXPIRY: u64 = 1 << 62;
 

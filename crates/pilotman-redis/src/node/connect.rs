@@ -23,21 +23,28 @@ use super::{Conn, Exchange, Live, Node, Session, exchange, lock, sentinel};
 use crate::failure::{code, connect_error, failed};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
+use crate::scripts::Script;
 
 /// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A new connection and the identity of its server.
+/// A new connection that has logged in.
 pub(super) struct NewConnection {
     pub(super) connection: MultiplexedConnection,
     lender: Option<Lender>,
     pub(super) server: String,
+    /// `None` until the server is identified, or if the user lacks permission to do that.
     pub(super) identity: Option<ServerIdentity>,
     pub(super) generation: u64,
     pub(super) connector: Connector,
 }
 
 impl NewConnection {
+    async fn identify(&self) -> Result<Option<ServerIdentity>> {
+        let identity = health::identify(&self.connection).await;
+        identity.map_err(|error| connect_error(error, &self.server, self.connector.is_tls()))
+    }
+
     /// Returns the server's run id, which is empty if the user lacks permission to read it.
     fn run_id(&self) -> &str {
         self.identity.as_ref().map_or("", |identity| &identity.run_id)
@@ -51,7 +58,12 @@ impl Node {
             match &self.spec.topology {
                 Topology::Cluster(_) | Topology::ClusterClient(_) => self.connect_cluster().await,
                 Topology::Existing(existing) => self.adopt(existing).await,
-                _ => self.set_up(self.find().await?).await,
+                // With only one server to choose from, the setup's own check of the role is enough.
+                Topology::Endpoints(endpoints) if endpoints.len() == 1 => {
+                    self.set_up(self.log_in(Connector::for_server(endpoints[0].clone(), &self.spec)?).await?).await
+                }
+                Topology::Client(client) => self.set_up(self.log_in(Connector::for_client(client)).await?).await,
+                Topology::Endpoints(_) | Topology::Sentinel { .. } => self.set_up(self.find().await?).await,
             }
         };
         with_timeout(&self.spec, limit, work).await
@@ -136,28 +148,43 @@ impl Node {
     }
 
     async fn connect_via(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
+        let opened = self.log_in(connector).await?;
+        Ok(NewConnection { identity: opened.identify().await?, ..opened })
+    }
+
+    async fn log_in(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let (node, push_source) = (Arc::downgrade(self), server.clone());
         let (connection, lender) =
             connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
-        let identity =
-            health::identify(&connection).await.map_err(|error| connect_error(error, &server, connector.is_tls()))?;
-        Ok(NewConnection { connection, lender, server, identity, generation, connector })
+        Ok(NewConnection { connection, lender, server, identity: None, generation, connector })
     }
 
-    /// Makes a connection to the primary ready for use.
-    async fn set_up(self: &Arc<Self>, reached: NewConnection) -> Result<Arc<Live>> {
+    /// Checks that a connection leads to a primary, and makes it ready for use.
+    async fn set_up(self: &Arc<Self>, opened: NewConnection) -> Result<Arc<Live>> {
+        let (connection, sent) = (&opened.connection, self.now());
+        // These share one round trip, because none of them does harm on a server that turns out to be the wrong one.
+        let (identity, (), subscribed, session, missing_scripts, marker) = tokio::join!(
+            opened.identify(),
+            set_name(connection, &self.spec),
+            self.subscribe(connection),
+            identify_session(connection),
+            self.missing_scripts(connection),
+            self.ensure_flush_marker(connection)
+        );
+        let silence = Silence::new(self.now().since(sent));
+        let reached = self.check_role(NewConnection { identity: identity?, ..opened })?;
         let run_id = reached.run_id().to_owned();
         let NewConnection { connection, lender, server, identity, generation, connector } = reached;
-        let ((), subscribed, (), session, has_loaded_all) = tokio::join!(
-            set_name(&connection, &self.spec),
-            self.subscribe(&connection),
+        let ((), has_loaded_all) = tokio::join!(
             self.kill_previous_connection(&connection, &run_id),
-            identify_session(&connection, &run_id),
-            self.load_scripts(&connection)
+            load_scripts(&connection, &missing_scripts)
         );
-        *lock(&self.last_session) = session;
+        // Client ids start over with each run of the server, so an id needs the run id or the address to be unique.
+        *lock(&self.last_session) = session
+            .filter(|(_, address)| address.is_some() || !run_id.is_empty())
+            .map(|(id, address)| Session { run_id: run_id.clone(), id, address });
         let is_subscribed = match subscribed {
             Ok(()) => true,
             // A full Redis 8 refuses subscriptions, but still renews and releases. Health checks subscribe later.
@@ -173,9 +200,7 @@ impl Node {
             None => None,
         };
         self.compare_identity(&server, identity.as_ref());
-        let sent = self.now();
-        self.ensure_flush_marker(&connection).await;
-        let silence = Silence::new(self.now().since(sent));
+        self.remember_flush_marker(marker);
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
             conn: Conn::SingleServer(Dispatcher::new(connection, lender)),
@@ -191,14 +216,23 @@ impl Node {
         }))
     }
 
-    /// Preloads the scripts, and returns whether the server has loaded all. Any other is loaded on first use.
-    pub(super) async fn load_scripts(&self, connection: &impl Exchange) -> bool {
-        let loads = join_all(self.scripts.iter().map(|script| async move {
-            let body = &self.variant_of(script).body;
-            let loaded = exchange(connection, redis::cmd("SCRIPT").arg("LOAD").arg(body)).await;
-            loaded.inspect_err(|error| tracing::debug!(%error, script = script.name, "can't preload a script"))
-        }));
-        loads.await.iter().all(Result::is_ok)
+    /// Returns the scripts that the server may lack. Sending all of them would take several of TCP's first windows.
+    pub(super) async fn missing_scripts(&self, connection: &impl Exchange) -> Vec<&'static Script> {
+        let scripts = || self.scripts.iter().copied().map(|script| self.variant_of(script));
+        let mut exists = redis::cmd("SCRIPT");
+        exists.arg("EXISTS").arg(scripts().map(|script| &script.hash).collect::<Vec<_>>());
+        let found = match exchange(connection, &exists).await {
+            Ok(Value::Array(found)) => found,
+            reply => {
+                tracing::debug!(?reply, "can't find out which scripts the server has");
+                Vec::new()
+            }
+        };
+        scripts()
+            .enumerate()
+            .filter(|(nth, _)| found.get(*nth) != Some(&Value::Int(1)))
+            .map(|(_, script)| script)
+            .collect()
     }
 
     /// Subscribes to this process's notifications on a single server.
@@ -226,9 +260,17 @@ fn part_of_cluster(server: &str) -> Error {
         .with_advice("use redis-cluster:// instead of redis://")
 }
 
-/// Returns what identifies a connection on its server. Client ids start over with each run of the server, so an id is
-/// only unique together with the run id or the client's address.
-async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> Option<Session> {
+/// Preloads scripts, and returns whether the server has loaded all. Any other is loaded on first use.
+pub(super) async fn load_scripts(connection: &impl Exchange, scripts: &[&'static Script]) -> bool {
+    let loads = join_all(scripts.iter().map(|script| async move {
+        let loaded = exchange(connection, redis::cmd("SCRIPT").arg("LOAD").arg(&script.body)).await;
+        loaded.inspect_err(|error| tracing::debug!(%error, script = script.name, "can't preload a script"))
+    }));
+    loads.await.iter().all(Result::is_ok)
+}
+
+/// Returns a connection's client id, and its address as the server sees it.
+async fn identify_session(connection: &MultiplexedConnection) -> Option<(i64, Option<String>)> {
     let query =
         |subcommand: &'static str| async move { exchange(connection, redis::cmd("CLIENT").arg(subcommand)).await };
     let (Ok(Value::Int(id)), info) = tokio::join!(query("ID"), query("INFO")) else { return None };
@@ -236,11 +278,7 @@ async fn identify_session(connection: &MultiplexedConnection, run_id: &str) -> O
     // All clients of a Unix socket have the same address, with port 0.
     let address =
         info.split(' ').find_map(|field| field.strip_prefix("addr=")).filter(|address| !address.ends_with(":0"));
-    (address.is_some() || !run_id.is_empty()).then(|| Session {
-        run_id: run_id.to_owned(),
-        id,
-        address: address.map(str::to_owned),
-    })
+    Some((id, address.map(str::to_owned)))
 }
 
 /// Handles a push message from a single server.

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, unconstrained};
 
+use super::connect::load_scripts;
 use super::health::{self, ServerIdentity};
 use super::silence::Silence;
 use super::{Conn, Exchange, Live, Node};
@@ -88,10 +89,13 @@ impl Node {
             return Err(Error::misconfigured("a quorum can't detect a restart behind this connection without INFO")
                 .with_advice("allow its user +info"));
         }
-        self.load_scripts(&forwarder).await;
-        self.compare_identity(&server, identity.as_ref());
         let sent = self.now();
-        self.ensure_flush_marker(&forwarder).await;
+        let (missing_scripts, marker) =
+            tokio::join!(self.missing_scripts(&forwarder), self.ensure_flush_marker(&forwarder));
+        let silence = Silence::new(self.now().since(sent));
+        load_scripts(&forwarder, &missing_scripts).await;
+        self.compare_identity(&server, identity.as_ref());
+        self.remember_flush_marker(marker);
         let expected_server = identity.filter(|_| self.spec.checks_server()).map(|identity| identity.for_scripts());
         Ok(Arc::new(Live {
             conn: Conn::Existing { forwarder, expected_server },
@@ -104,7 +108,7 @@ impl Node {
             accepts_scripts: false,
             confirmer: None,
             last_check: AtomicU64::new(self.now().as_nanos()),
-            silence: Silence::new(self.now().since(sent)),
+            silence,
         }))
     }
 }

@@ -171,8 +171,8 @@ impl Node {
         }
     }
 
-    /// Creates the marker key that reveals a flush, or reads the existing one.
-    pub(super) async fn ensure_flush_marker(&self, connection: &impl Exchange) {
+    /// Creates the marker key that reveals a flush, unless it exists. Returns its value.
+    pub(super) async fn ensure_flush_marker(&self, connection: &impl Exchange) -> Option<Vec<u8>> {
         let key = format!("{}mark", self.spec.key_format.internal_prefix());
         let (mut set, mut get) = (redis::cmd("SET"), redis::cmd("GET"));
         set.arg(&key).arg(format!("{:016x}", self.random())).arg("NX");
@@ -183,8 +183,13 @@ impl Node {
             // unnoticed.
             tracing::debug!(%error, "can't write the flush marker");
         }
-        if let Ok(Value::BulkString(marker)) = get {
-            lock(&self.health.0).marker = Some(marker);
+        if let Ok(Value::BulkString(marker)) = get { Some(marker) } else { None }
+    }
+
+    /// Call this after [`Self::compare_identity`], which forgets the marker of a server that has restarted.
+    pub(super) fn remember_flush_marker(&self, marker: Option<Vec<u8>>) {
+        if marker.is_some() {
+            lock(&self.health.0).marker = marker;
         }
     }
 
@@ -259,7 +264,7 @@ impl Node {
             self.report(&live.server, IncidentKind::Flushed);
         }
         if was_flushed || matches!(marker, Ok(Value::Nil)) {
-            self.ensure_flush_marker(connection).await;
+            self.remember_flush_marker(self.ensure_flush_marker(connection).await);
         }
     }
 

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use crate::dotnet;
 use crate::scripts::{MUTEX_RENEW, RELEASE_BATCH, RELEASED, SHARED_RENEW, SHOWN, Script};
+use crate::{dotnet, records};
 
 macro_rules! lua {
     ($name:literal) => {
@@ -99,6 +99,7 @@ impl Scripts {
 /// Returns the scripts that a new connection loads.
 pub(super) fn all(dotnet_rw: bool) -> Vec<&'static Script> {
     let mut all: Vec<&'static Script> = vec![&MEMBERSHIP];
+    all.extend(records::scripts());
     for layout in [Layout::Mutex, Layout::Shared].into_iter().chain(dotnet_rw.then_some(Layout::DotnetRw)) {
         let Scripts { acquire, release, renew, fill, raise, next_token, inspect, force_release } = layout.scripts();
         all.extend([acquire, release, *renew, fill, raise, next_token, inspect, force_release]);

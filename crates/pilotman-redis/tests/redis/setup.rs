@@ -307,3 +307,15 @@ fn connection_string_for_the_tls_port_of_azure_uses_tls_by_default() {
         assert_eq!(shown.contains("tls: true"), uses_tls, "{shown}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_connection_uploads_the_scripts() {
+    let node = Node::start(&[]).unwrap();
+    locks(at(node.port())).check().await.unwrap();
+    node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+    let job = locks(at(node.port())).mutex("m").job().at_least(LONG);
+    assert!(!job.run(|_| async {}).await.unwrap().is_skipped());
+    let stats = node.cli(&["INFO", "commandstats"]).unwrap().to_string();
+    assert!(stats.contains("cmdstat_evalsha:"), "{stats}");
+    assert!(!stats.contains("cmdstat_script|load:") && !stats.contains("cmdstat_eval:"), "{stats}");
+}
