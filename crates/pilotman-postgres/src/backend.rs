@@ -2,10 +2,12 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordKey, RecordKind,
+    RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, delegate_to_sessions};
@@ -63,6 +65,13 @@ impl PostgresBackend {
                 Ok(PostgresKey::for_target(&target, rule == NameRule::Strict))
             }
         }
+    }
+
+    /// Returns the lock of a job, if the session that holds it can serve the job's record. Behind a pooler, a record
+    /// needs the checks of an idle session. A direct session ends before its server can become a standby.
+    pub(crate) fn job_lock(&self, record: &RecordKey) -> Option<PostgresKey> {
+        let is_served = record.kind == RecordKind::Job && !self.connector.postgres.trusts_pooler;
+        self.key(&Target { name: record.name.clone(), primitive: Primitive::Mutex }).ok().filter(|_| is_served)
     }
 
     /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.
@@ -145,6 +154,9 @@ impl Backend for PostgresBackend {
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         let scope = self.connector.postgres.scope;
         self.connector.sole_lock.add(&target.name);
+        if options.token {
+            self.connector.sequence.is_wanted.store(true, Ordering::Relaxed);
+        }
         Ok(Arc::new(PostgresRequest::new(target, self.key(target)?, options.token, scope)))
     }
 

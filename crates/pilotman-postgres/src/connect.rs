@@ -1,14 +1,13 @@
-//! Opens and configures sessions, and rejects standbys and unsafe poolers.
+//! Opens connections and logs in.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_core::address::secret::explain_refusal;
-use pilotman_core::backend::within;
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, allow_inline, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -18,34 +17,16 @@ use tokio_postgres::tls::NoTlsStream;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
 
 use crate::failure;
-use crate::options::{Postgres, Scope, TlsMode};
-use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives, parse_notice_interval};
+use crate::options::{Postgres, TlsMode};
+use crate::statements::parse_notice_interval;
 use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 
 pub(crate) mod client_name;
+mod setup;
 use client_name::SoleLock;
-
-/// Session settings that disable the server's timeouts. Settings that need a newer server version follow below.
-const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
-                        set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice";
-const SETTINGS_14: &str = "set idle_session_timeout=0;set client_connection_check_interval=2000";
-const SETTINGS_17: &str = "set transaction_timeout=0";
-
-/// The time limit for the extra connection that tests whether a pooler shares sessions between clients.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
-
-/// The role's default isolation level may be *serializable*, which a standby refuses. A serializable transaction that
-/// is read-only and deferrable also waits for other clients' transactions.
-const IDENTITY_QUERY: &str = "set transaction isolation level read committed;\
-                        select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
-                        pg_catalog.current_setting('server_version_num'), \
-                        (extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8, \
-                        (select backend_start::text from pg_catalog.pg_stat_activity \
-                        where pid=pg_catalog.pg_backend_pid()), \
-                        pg_catalog.current_setting('default_transaction_read_only')";
 
 /// The state that sessions share.
 pub(crate) struct Connector {
@@ -53,7 +34,7 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
     pub(crate) sole_lock: SoleLock,
-    /// Whether [`Self::is_server_process_shared`] has returned `false`. The test then isn't repeated.
+    /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
 }
 
@@ -61,6 +42,8 @@ pub(crate) struct Connector {
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
     pub(crate) tokens: Tokens,
+    /// Whether the client has a lock that needs tokens.
+    pub(crate) is_wanted: AtomicBool,
     /// Whether the sequence exists and is valid.
     pub(crate) is_validated: AtomicBool,
     /// Whether the sequence can't be *raised*, that is, advanced to the server's time: the role lacks `UPDATE` on it,
@@ -79,6 +62,8 @@ pub(crate) struct Connection {
     /// The time until the server's next `NOTICE`. During a wait, the server sends notices as a sign of life, and each
     /// one announces this interval.
     pub(crate) notice_interval: watch::Receiver<Duration>,
+    /// The major version that the server announced at login, in the form of `server_version_num`.
+    announced_version: Option<i32>,
 }
 
 /// The task that drives a connection. Dropping it closes the connection, even with unanswered statements.
@@ -133,7 +118,8 @@ impl Connector {
 
     async fn open(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<(Host, Connection, Identity)> {
         let (connection, key, address) = self.dial(&host, address).await?;
-        self.set_up_session(&host, connection, key, address).await
+        let identity = self.set_up_session(&host, &connection, key, address).await?;
+        Ok((host, connection, identity))
     }
 
     /// Connects and logs in.
@@ -163,6 +149,7 @@ impl Connector {
             Some(handshake_error) if is_refused => error.with_source(handshake_error),
             _ => error,
         })?;
+        let announced_version = connection.parameter("server_version").and_then(setup::parse_major_version);
         let (closed_sender, closed) = watch::channel(false);
         let (notices, notice_interval) = watch::channel(Duration::ZERO);
         let notified = Arc::new(Notify::new());
@@ -187,8 +174,8 @@ impl Connector {
             }
             let _ = closed_sender.send(true);
         }));
-        let connection =
-            Connection { client, task: ConnectionTask(task.abort_handle()), closed, notified, notice_interval };
+        let task = ConnectionTask(task.abort_handle());
+        let connection = Connection { client, task, closed, notified, notice_interval, announced_version };
         Ok((connection, key_slot.key(), address))
     }
 
@@ -217,17 +204,6 @@ impl Connector {
         Ok((client, connection, key_slot))
     }
 
-    /// Opens a second connection, and returns whether the server process `process` serves that one too.
-    async fn is_server_process_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
-        let other = async {
-            let (other, ..) = self.dial(host, address).await.ok()?;
-            let messages = other.client.simple_query("select pg_catalog.pg_backend_pid()").await.ok()?;
-            first_row(&messages)?.get(0)?.parse::<i32>().ok()
-        };
-        // A pooler without a free session makes the second connection wait, so a timeout counts as "not shared".
-        Ok(within(&self.environment.get()?.clock, PROBE_TIMEOUT, other).await.flatten() == Some(process))
-    }
-
     fn config(&self) -> Result<Config> {
         let postgres = &self.postgres;
         let mut config = Config::new();
@@ -248,73 +224,5 @@ impl Connector {
             config.options(options);
         }
         Ok(config)
-    }
-
-    /// Identifies the server process, and applies the session's settings.
-    async fn set_up_session(
-        self: &Arc<Self>,
-        host: &Host,
-        connection: Connection,
-        key: Option<SessionKey>,
-        address: Option<SocketAddr>,
-    ) -> Result<(Host, Connection, Identity)> {
-        let client = &connection.client;
-        let failed = |error| failure::connect_error(&host.to_string(), "", error);
-        let messages = client.simple_query(IDENTITY_QUERY).await.map_err(failed)?;
-        let row = first_row(&messages);
-        let column = |index: usize| row.and_then(|row| row.get(index)).unwrap_or_default();
-        let number = |index: usize| column(index).parse::<i32>();
-        let (Ok(process), Ok(version)) = (number(0), number(2)) else {
-            return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
-        };
-        if column(1) == "t" {
-            return Err(failure::standby(host));
-        }
-        if self.postgres.skips_read_only && column(5) == "on" {
-            return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
-        }
-        let scope = self.postgres.scope;
-        let is_pooled = key.map(SessionKey::process) != Some(process);
-        if scope == Scope::Session && is_pooled && !self.postgres.trusts_pooler {
-            return Err(Error::misconfigured(format!(
-                "{host} is behind a pooler, which may give a session's locks to others"
-            ))
-            .with_advice(
-                "connect to the server itself, or hold locks in transactions (scope=transaction); if the pooler gives \
-                 each connection a server session of its own (pool_mode=session), set pooler=session",
-            ));
-        }
-        if scope == Scope::Session && is_pooled {
-            if !self.is_pooler_checked.load(Ordering::Acquire)
-                && self.is_server_process_shared(host, address, process).await?
-            {
-                return Err(failure::shared_session());
-            }
-            self.is_pooler_checked.store(true, Ordering::Release);
-        }
-        // Behind a pooler in transaction mode, session settings would affect other clients.
-        let owns_server_session = scope == Scope::Session || !is_pooled;
-        if owns_server_session {
-            client.batch_execute(&format!("{SETTINGS}{}", keepalives("set"))).await.map_err(failed)?;
-            if version >= VERSION_14
-                && let Err(error) = client.batch_execute(SETTINGS_14).await
-            {
-                // Not all operating systems support `client_connection_check_interval`.
-                tracing::debug!(%error, "the server doesn't support a setting");
-                client.batch_execute("set idle_session_timeout=0").await.map_err(failed)?;
-            }
-        }
-        if owns_server_session && version >= VERSION_17 {
-            client.batch_execute(SETTINGS_17).await.map_err(failed)?;
-        }
-        let identity = Identity {
-            process,
-            started: column(4).to_owned(),
-            began_micros: column(3).parse().unwrap_or(0),
-            version,
-            key,
-            address,
-        };
-        Ok((host.clone(), connection, identity))
     }
 }

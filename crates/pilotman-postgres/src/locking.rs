@@ -237,7 +237,7 @@ impl Session for PostgresSession {
 
     fn attempts_at_once(&self) -> usize {
         match self.scope() {
-            Scope::Session => 32,
+            Scope::Session => 64,
             _ => 1,
         }
     }

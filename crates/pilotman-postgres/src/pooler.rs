@@ -8,6 +8,18 @@ use crate::failure::SHARED_SESSION_MESSAGE;
 use crate::options::Scope;
 use crate::session::PostgresSession;
 
+/// Returns a statement that fails unless it runs in this server process, and otherwise yields no rows. `or_else` is
+/// empty, or `or` with another condition for the failure.
+///
+/// The statement forces the error with an invalid cast. A `DO` block could raise the error directly, but would add an
+/// entry to `pg_stat_statements` for each combination of process and lock.
+pub(crate) fn check_process(process: i32, or_else: &str) -> String {
+    format!(
+        "select where (case \
+         when pg_catalog.pg_backend_pid()<>{process}{or_else} then '{SHARED_SESSION_MESSAGE}' end)::int4=0;"
+    )
+}
+
 impl PostgresSession {
     /// Returns whether the session is behind a *trusted* pooler: one that, according to `pooler=session`, doesn't share
     /// sessions between clients.
@@ -18,9 +30,6 @@ impl PostgresSession {
     /// Returns a statement that fails if the session is shared, and otherwise yields no rows. With `lock_condition`, it
     /// also fails if the session has a matching row in `pg_locks`. The text is empty unless the session is behind a
     /// trusted pooler.
-    ///
-    /// The statement forces the error with an invalid cast. A `DO` block could raise the error directly, but would add
-    /// an entry to `pg_stat_statements` for each combination of process and lock.
     pub(crate) fn pooler_check(&self, lock_condition: Option<&str>) -> String {
         if !self.is_behind_trusted_pooler() {
             return String::new();
@@ -31,11 +40,7 @@ impl PostgresSession {
                  and {lock_condition})"
             )
         });
-        let process = self.identity.process;
-        format!(
-            "select where (case \
-             when pg_catalog.pg_backend_pid()<>{process}{held} then '{SHARED_SESSION_MESSAGE}' end)::int4=0;"
-        )
+        check_process(self.identity.process, &held)
     }
 
     /// Returns a `DO` block that runs [`Self::pooler_check`]. The closure `block` receives the PL/pgSQL that runs the

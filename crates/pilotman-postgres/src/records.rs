@@ -98,12 +98,19 @@ impl PostgresSession {
 
 impl RecordStore for PostgresBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let key = key.clone();
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { session.read_record(&key).await })))
+        let (lock, key) = (self.job_lock(key), key.clone());
+        Box::pin(
+            self.sessions
+                .visit_holder(lock, move |session, _| Box::pin(async move { session.read_record(&key).await })),
+        )
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let (key, record) = (key.clone(), record.clone());
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { session.write_record(&key, &record).await })))
+        let (lock, key, record) = (self.job_lock(key), key.clone(), record.clone());
+        Box::pin(
+            self.sessions.visit_holder(lock, move |session, _| {
+                Box::pin(async move { session.write_record(&key, &record).await })
+            }),
+        )
     }
 }

@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering;
 
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::TokenFloor;
+use tokio_postgres::SimpleQueryMessage;
 
-use crate::connect::Sequence;
+use crate::connect::{Connector, Sequence};
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::Scope;
@@ -25,20 +26,43 @@ pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
 /// only a comparison with the clock reveals a restore.
 const MAX_LAG_MICROS: i64 = 1_000_000;
 
+impl Connector {
+    /// Returns the sequence's name, escaped for a string literal.
+    fn sequence_name(&self) -> String {
+        self.postgres.quoted_sequence().replace('\'', "''")
+    }
+
+    /// Returns the query for [`Sequence::validate`]. It yields no row if the sequence is missing.
+    pub(crate) fn sequence_query(&self) -> String {
+        format!(
+            "select {IS_INCREASING}, {FITS_CLOCK} and pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') \
+             from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}')",
+            self.sequence_name()
+        )
+    }
+}
+
+impl Sequence {
+    /// Records the result of [`Connector::sequence_query`]. Returns whether the sequence exists and can give tokens.
+    pub(crate) fn validate(&self, found: &[SimpleQueryMessage]) -> bool {
+        let is_true = |index: usize| statements::first_row(found).and_then(|row| row.get(index)) == Some("t");
+        if is_true(0) {
+            self.is_unraisable.store(!is_true(1), Ordering::Release);
+            self.is_validated.store(true, Ordering::Release);
+        }
+        is_true(0)
+    }
+}
+
 impl PostgresSession {
     fn sequence(&self) -> &Sequence {
         &self.connector.sequence
     }
 
-    /// Returns the sequence's name, escaped for a string literal.
-    fn sequence_name(&self) -> String {
-        self.connector.postgres.quoted_sequence().replace('\'', "''")
-    }
-
     /// Returns the key of the lock that protects the sequence. Sessions share that lock while they draw a number, and
     /// [`Self::raise`] takes it exclusively.
     pub(crate) fn sequence_lock(&self) -> PostgresKey {
-        PostgresKey::for_sequence(&self.sequence_name())
+        PostgresKey::for_sequence(&self.connector.sequence_name())
     }
 
     /// Returns an expression whose value is the next number and the server's time, separated by a space. The
@@ -51,7 +75,7 @@ impl PostgresSession {
              else coalesce(pg_catalog.nextval(pg_catalog.to_regclass('{}')),-1)::text||' '||{NOW_MICROS}::text end",
             self.lock_timeout_sql(),
             self.sequence_lock().arguments(),
-            self.sequence_name()
+            self.connector.sequence_name()
         )
     }
 
@@ -66,26 +90,19 @@ impl PostgresSession {
         if self.sequence().is_validated.load(Ordering::Acquire) {
             return Ok(());
         }
-        let sql = format!(
-            "select {IS_INCREASING}, {FITS_CLOCK} and pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') \
-             from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}')",
-            self.sequence_name()
-        );
+        let sql = self.connector.sequence_query();
         let mut found = self.query(&sql).await.map_err(failure::statement_error)?;
         if statements::first_row(&found).is_none() {
             self.create_sequence().await?;
             found = self.query(&sql).await.map_err(failure::statement_error)?;
         }
-        let is_true = |index: usize| statements::first_row(&found).and_then(|row| row.get(index)) == Some("t");
-        if !is_true(0) {
+        if !self.sequence().validate(&found) {
             return Err(Error::misconfigured(format!(
                 "the sequence {} can't be used for fencing tokens",
                 self.connector.postgres.quoted_sequence()
             ))
             .with_advice("use a sequence that increases from 0 or more, without a cycle and with a cache of 1"));
         }
-        self.sequence().is_unraisable.store(!is_true(1), Ordering::Release);
-        self.sequence().is_validated.store(true, Ordering::Release);
         Ok(())
     }
 
@@ -185,7 +202,7 @@ impl PostgresSession {
     /// The exclusive lock keeps other sessions from drawing a number meanwhile. Otherwise, a delayed `setval` could set
     /// the sequence back, and a number that another session has drawn would be drawn again.
     async fn raise(&self, floor: TokenFloor) -> Result<u64> {
-        let sequence = self.sequence_name();
+        let sequence = self.connector.sequence_name();
         let lock = self.sequence_lock().arguments();
         let sql = format!(
             "select {};select pg_catalog.pg_advisory_lock({lock});\

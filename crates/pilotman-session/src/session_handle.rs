@@ -104,8 +104,13 @@ impl<S: Session> SessionHandle<S> {
 
     /// Sends a command other than an attempt. Returns `false` if the session has ended.
     pub(crate) fn send(&self, command: Command<S>) -> bool {
+        self.send_if(|_| true, command)
+    }
+
+    /// Sends a command other than an attempt if the session's state suits it. Returns whether it did.
+    pub(crate) fn send_if(&self, is_suitable: impl FnOnce(&State<S>) -> bool, command: Command<S>) -> bool {
         let mut state = self.state();
-        self.send_locked(&mut state, command)
+        is_suitable(&state) && self.send_locked(&mut state, command)
     }
 
     /// Sends an attempt if the session is still suitable, and returns whether it did. Other attempts may have made the
@@ -221,6 +226,11 @@ impl<S: Session> State<S> {
 
     pub(crate) fn has_holds(&self) -> bool {
         !self.holds.is_empty()
+    }
+
+    /// Returns whether the session holds this lock, and has no other hold or attempt.
+    pub(crate) fn holds_only(&self, key: &Key<S>) -> bool {
+        self.holds.len() == 1 && self.keys.contains_key(key) && self.pending.is_empty() && !self.needs_own_session()
     }
 
     pub(crate) fn held(&self, id: AttemptId) -> Option<&Held<S>> {

@@ -1,5 +1,7 @@
 //! Chooses sessions for attempts, and runs the operations of a backend on them.
 
+mod visit;
+
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
@@ -451,58 +453,6 @@ impl<D: Driver> Sessions<D> {
     pub fn observe(&self, hold: &Holding) {
         if let (Some(reason), Ok(environment)) = (self.verify(hold), self.0.environment.get()) {
             environment.events.lost(hold.attempt.id, reason);
-        }
-    }
-
-    /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
-    /// unchanged. If a session's connection ended while it was idle, another session is used.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error of `visit`, or `Unavailable` if no session is available or the session ends during the call.
-    ///
-    /// # Cancel safety
-    ///
-    /// The session completes the function even if the future is dropped.
-    ///
-    /// # Cost
-    ///
-    /// One round trip beyond the cost of `visit`.
-    pub async fn visit<T, F>(&self, visit: F) -> Result<T>
-    where
-        T: Send + 'static,
-        F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
-    {
-        let mut visit = visit;
-        let mut skipped = 0;
-        loop {
-            let (handle, is_idle) = self.0.session_to_visit().await?;
-            let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
-            let budget = Budget::current();
-            let command = Command::Visit(Box::new(move |session: &mut D::Session| {
-                Box::pin(async move {
-                    let checked = if is_idle { session.check_idle().await } else { session.ping().await };
-                    let answer = match checked.inspect(|()| budget.restart()) {
-                        Ok(()) => Ok(visit(session).await),
-                        Err(error) => Err((visit, error)),
-                    };
-                    drop(reply.send(answer));
-                })
-            }));
-            let sent = handle.send(command);
-            match answer.await {
-                Ok(Ok(visited)) => return visited,
-                Ok(Err((unused_visit, _))) if skipped < self.0.max_tries() => {
-                    visit = unused_visit;
-                    skipped += 1;
-                }
-                Ok(Err((_, error))) => return Err(error),
-                Err(_) => {
-                    return Err(Error::unavailable("the session ended before the query completed")
-                        .with_advice("check whether the server restarted or hangs; if it is only slow, raise heartbeat")
-                        .no_effect(!sent));
-                }
-            }
         }
     }
 

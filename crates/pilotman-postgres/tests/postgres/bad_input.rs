@@ -6,12 +6,14 @@ use std::time::Instant;
 
 use pilotman_core::ErrorKind;
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres as Cluster};
 
 use crate::common::{
     Server, TIMEOUT, assert_error, client, count_locks, count_sessions, locks, ms, options_for_port, session_options,
-    unique, within,
+    unique, value, within,
 };
+use crate::pooler::run_on_console;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_password_is_refused() {
@@ -119,6 +121,25 @@ async fn sessions_behind_a_pooler_are_refused() {
     let guard = trusted.mutex("m").acquire().await.unwrap();
     assert!(locks(options_for_port(server.port())).mutex("m").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
+}
+
+/// A session sends its settings before it knows whether it is behind a pooler.
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_session_leaves_no_settings_for_other_clients() {
+    let server = Cluster::start(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
+    run_on_console(&pool, "set default_pool_size=1").await;
+    // The pooler discards a server session whose client leaves during a request. So the client must stay until the
+    // server has run all that it was sent.
+    let proxy = Proxy::in_front_of(pool.port()).unwrap();
+    proxy.delay(ms(0), ms(50));
+    assert_error(
+        &locks(options_for_port(proxy.port())).check().await.unwrap_err(),
+        ErrorKind::Misconfigured,
+        &["pooler"],
+    );
+    let sql = "select count(*) from pg_settings where source='session' and name~'timeout|interval'";
+    assert_eq!(value(&client(pool.port()).await, sql).await.unwrap(), "0");
 }
 
 /// A malformed reply causes an error, not a hang or a panic.

@@ -1,0 +1,102 @@
+//! Runs a backend's own queries on the pool's sessions.
+
+use pilotman_core::backend::{BoxFuture, Budget};
+use pilotman_core::{Error, ErrorKind, Result};
+use tokio::sync::oneshot;
+
+use super::Sessions;
+use crate::driver::{Driver, Request, Session};
+use crate::session_handle::Command;
+
+impl<D: Driver> Sessions<D> {
+    /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
+    /// unchanged. If a session's connection ended while it was idle, another session is used.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `visit`, or `Unavailable` if no session is available or the session ends during the call.
+    ///
+    /// # Cancel safety
+    ///
+    /// The session completes the function even if the future is dropped.
+    ///
+    /// # Cost
+    ///
+    /// One round trip beyond the cost of `visit`.
+    pub async fn visit<T, F>(&self, visit: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
+    {
+        let mut visit = visit;
+        let mut skipped = 0;
+        loop {
+            let (handle, is_idle) = self.0.session_to_visit().await?;
+            let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+            let budget = Budget::current();
+            let command = Command::Visit(Box::new(move |session: &mut D::Session| {
+                Box::pin(async move {
+                    let checked = if is_idle { session.check_idle().await } else { session.ping().await };
+                    let answer = match checked.inspect(|()| budget.restart()) {
+                        Ok(()) => Ok(visit(session).await),
+                        Err(error) => Err((visit, error)),
+                    };
+                    drop(reply.send(answer));
+                })
+            }));
+            let sent = handle.send(command);
+            match answer.await {
+                Ok(Ok(visited)) => return visited,
+                Ok(Err((unused_visit, _))) if skipped < self.0.max_tries() => {
+                    visit = unused_visit;
+                    skipped += 1;
+                }
+                Ok(Err((_, error))) => return Err(error),
+                Err(_) => return Err(interrupted_error().no_effect(!sent)),
+            }
+        }
+    }
+
+    /// Runs a function on the session whose only hold is `lock`. That needs no second connection, and a failure loses
+    /// no other lock. If there is no such session, or the function fails there as `Unavailable`, falls back to
+    /// [`Self::visit`]. So the function must be safe to repeat.
+    ///
+    /// The function's second argument says whether [`Session::check_idle`] or a ping has just passed. If not, the
+    /// function must make those checks in its own request.
+    #[doc(hidden)]
+    pub async fn visit_holder<T, F>(
+        &self,
+        lock: Option<<<D::Session as Session>::Request as Request>::Key>,
+        visit: F,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Clone + Send + 'static,
+    {
+        let mut has_no_effect = true;
+        // If each hold needs its own session, the hold is a transaction, which a query must not join.
+        if let Some(lock) = lock.filter(|_| self.0.driver.shares_sessions()) {
+            let ((reply, answer), unchecked) = (oneshot::channel(), visit.clone());
+            let command = Command::Visit(Box::new(move |session: &mut D::Session| {
+                Box::pin(async move { drop(reply.send(unchecked(session, false).await)) })
+            }));
+            let holder = self.0.registry.handles().iter().find(|handle| handle.state().holds_only(&lock)).cloned();
+            if let Some(holder) = holder {
+                let _caller = holder.callers.join();
+                if holder.send_if(|state| state.holds_only(&lock), command) {
+                    match answer.await.unwrap_or_else(|_| Err(interrupted_error().may_have_taken_effect())) {
+                        Err(error) if error.kind() == ErrorKind::Unavailable => has_no_effect = error.has_no_effect(),
+                        visited => return visited,
+                    }
+                }
+            }
+        }
+        let visited = self.visit(move |session| visit(session, true)).await;
+        visited.map_err(|error| if has_no_effect { error } else { error.may_have_taken_effect() })
+    }
+}
+
+fn interrupted_error() -> Error {
+    Error::unavailable("the session ended before the query completed")
+        .with_advice("check whether the server restarted or hangs; if it is only slow, raise heartbeat")
+}
