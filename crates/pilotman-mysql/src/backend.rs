@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordKey, RecordKind,
+    RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, delegate_to_sessions};
@@ -60,6 +61,12 @@ impl MySqlBackend {
             true => LockName::new(target.name.as_str(), *names),
             false => LockName::new(&format!("{prefix}{}", target.name.as_str()), *names),
         }
+    }
+
+    /// Returns the lock that protects a record, if that is a job's.
+    pub(crate) fn job_lock(&self, record: &RecordKey) -> Option<LockName> {
+        let lock = self.name(&Target { name: record.name.clone(), primitive: Primitive::Mutex });
+        lock.ok().filter(|_| record.kind == RecordKind::Job)
     }
 
     async fn end_holders(&self, target: &Target, only_holders: Option<Vec<Holder>>) -> Result<Vec<Holder>> {

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Row};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
@@ -14,7 +14,8 @@ use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 use crate::failure::{self, catch_panic};
 use crate::login::{Transport, log_out};
 use crate::options::MySql;
-use crate::statements::{is_on, number, text};
+use crate::session::rows_of_each;
+use crate::statements::{check_session, is_on, number, text};
 
 /// The `wait_timeout` of sessions, in seconds. About 24 days: the longest value that works on every platform.
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
@@ -112,7 +113,16 @@ impl Connector {
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
         let (mut conn, host) = (self.log_in(&server).await?, &server.host);
         let failed = |error| failure::connect_error(&host.to_string(), &self.mysql.user_name(), error);
-        let row: Option<Row> = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?;
+        // The settings go out with the identity query, for the version in the handshake. MariaDB's begin at 10.
+        let announced = <[u16; 3]>::from(conn.server_version()).map(u32::from);
+        let early_settings = self.settings(announced, announced[0] >= 10);
+        let mut sql = vec![IDENTITY_QUERY.to_owned()];
+        if !self.mysql.trusts_proxy {
+            // The check keeps the settings from the other clients of a proxy.
+            sql.extend([check_session(conn.id().into()), early_settings.clone()]);
+        }
+        let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
+        let row = results.next().transpose().map_err(failed)?.and_then(|rows| rows.into_iter().next());
         let not_mysql = || {
             Error::misconfigured(format!("{host} is not a MySQL or MariaDB server"))
                 .with_advice("check the port")
@@ -138,21 +148,10 @@ impl Connector {
             )
             .no_effect(true));
         }
-        let disable_statement_timeout = match version_numbers(&version) {
-            version if is_mariadb && version >= [10, 1, 1] => ", SESSION max_statement_time=0",
-            version if !is_mariadb && version >= [5, 7, 8] => ", SESSION max_execution_time=0",
-            _ => "",
-        };
-        // If somebody has locked the token table, the token request must fail before a missed heartbeat ends the
-        // session and its holds.
-        let lock_timeout = (self.mysql.sessions.heartbeat / 2).as_secs().max(1);
-        let settings = format!(
-            "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT_SECONDS}, \
-             SESSION interactive_timeout={IDLE_TIMEOUT_SECONDS}, \
-             SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
-             SESSION innodb_lock_wait_timeout={lock_timeout}{disable_statement_timeout}"
-        );
-        catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
+        let settings = self.settings(version_numbers(&version), is_mariadb);
+        if settings != early_settings || !matches!(results.nth(1), Some(Ok(_))) {
+            catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
+        }
         if self.mysql.trusts_proxy {
             // Read the identity again: a proxy might not assign a session until the client changes a setting.
             row = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
@@ -161,6 +160,24 @@ impl Connector {
         let identity =
             Identity { id, client: text(&row, 4).unwrap_or_default(), began_seconds, is_mariadb, is_shared: false };
         Ok((server, conn, identity))
+    }
+
+    /// Returns the statement that configures a session on this version.
+    fn settings(&self, version: [u32; 3], is_mariadb: bool) -> String {
+        let disable_statement_timeout = match is_mariadb {
+            true if version >= [10, 1, 1] => ", SESSION max_statement_time=0",
+            false if version >= [5, 7, 8] => ", SESSION max_execution_time=0",
+            _ => "",
+        };
+        // If somebody has locked the token table, the token request must fail before a missed heartbeat ends the
+        // session and its holds.
+        let lock_timeout = (self.mysql.sessions.heartbeat / 2).as_secs().max(1);
+        format!(
+            "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT_SECONDS}, \
+             SESSION interactive_timeout={IDLE_TIMEOUT_SECONDS}, \
+             SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
+             SESSION innodb_lock_wait_timeout={lock_timeout}{disable_statement_timeout}"
+        )
     }
 
     /// Rejects old versions, in which a second `GET_LOCK` releases the session's first lock.

@@ -3,6 +3,8 @@
 //! The server grants a lock even to a stopped process. So a waiter lowers `wait_timeout` to one heartbeat, and restores
 //! it before it returns the guard. If it doesn't, the server ends the session, which has no other holds.
 
+mod batch;
+
 use std::fmt;
 use std::future;
 use std::sync::Arc;
@@ -22,6 +24,8 @@ use crate::session::{LockStatement, MySqlSession};
 use crate::statements::{self, ALREADY_HELD, IS_READ_ONLY, READ_ONLY, text};
 use crate::tokens;
 
+/// The maximum number of attempts in one request.
+const MAX_ATTEMPTS: usize = 64;
 /// The maximum number of locks that one statement releases.
 const MAX_RELEASES: usize = 200;
 /// The ping interval of a session with holds. It is short enough to report a killed session within a second, even on a
@@ -51,6 +55,29 @@ impl Driver for MySqlDriver {
 }
 
 impl MySqlSession {
+    /// Reads the answer to [`statements::attempt`]. A grant has no token yet.
+    ///
+    /// Closes the session if the statement may have failed after the grant. The client can't release the lock
+    /// afterwards: the session may have another hold whose name the server treats as equal to this one.
+    fn read_attempt(&mut self, answer: mysql_async::Result<Option<String>>) -> Result<Attempted<()>> {
+        let answer = answer.map_err(|error| {
+            let was_refused = failure::is_account_limit(&error);
+            let error = failure::statement_error(error);
+            self.is_lost |= !was_refused && error.kind() == ErrorKind::Unavailable;
+            error
+        })?;
+        match answer.as_deref() {
+            Some("1") => Ok(Attempted::Granted(Granted { cookie: (), token: None })),
+            Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
+            // Retry in a new session, which reaches the primary or reports why it can't. This session keeps its holds.
+            Some(READ_ONLY) => Ok(Attempted::Elsewhere),
+            _ => {
+                self.is_lost = true;
+                Err(Error::unavailable("the server returned no result for the attempt").no_effect(true))
+            }
+        }
+    }
+
     /// Restores the long idle timeout, which was shortened for the wait. A grant counts only after this succeeds,
     /// because until then the server may have ended the session.
     async fn finish_wait(&mut self, request: &MySqlRequest, granted: Result<bool>) -> Result<Option<Granted<()>>> {
@@ -111,29 +138,22 @@ impl Session for MySqlSession {
     type Request = MySqlRequest;
     type Cookie = ();
 
-    /// Closes the session if the statement may have failed after the grant. The client can't release the lock
-    /// afterwards: the session may have another hold whose name the server treats as equal to this one.
     async fn try_lock(&mut self, request: &MySqlRequest, _: &[()]) -> Result<Attempted<()>> {
-        let name = self.physical_name(request);
-        let answer = match self.run_lock_statement(LockStatement::Attempt, name).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                let was_refused = failure::is_account_limit(&error);
-                let error = failure::statement_error(error);
-                self.is_lost |= !was_refused && error.kind() == ErrorKind::Unavailable;
-                return Err(error);
-            }
-        };
-        match answer.as_deref() {
-            Some("1") => self.complete_grant(request).await.map(Attempted::Granted),
-            Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
-            // Retry in a new session, which reaches the primary or reports why it can't. This session keeps its holds.
-            Some(READ_ONLY) => Ok(Attempted::Elsewhere),
-            _ => {
-                self.is_lost = true;
-                Err(Error::unavailable("the server returned no result for the attempt").no_effect(true))
-            }
+        let answer = self.run_lock_statement(LockStatement::Attempt, self.physical_name(request)).await;
+        match self.read_attempt(answer)? {
+            Attempted::Granted(_) => self.complete_grant(request).await.map(Attempted::Granted),
+            refused => Ok(refused),
         }
+    }
+
+    async fn try_lock_each(&mut self, requests: &[(MySqlRequest, Vec<()>)]) -> Vec<Result<Attempted<()>>> {
+        // Boxing keeps the future of the session's task small.
+        Box::pin(self.try_batch(requests)).await
+    }
+
+    fn attempts_at_once(&self) -> usize {
+        // Behind a proxy, each grant needs its own check of the session.
+        if self.mysql().trusts_proxy { 1 } else { MAX_ATTEMPTS }
     }
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {

@@ -10,19 +10,33 @@ use pilotman_session::{from_hex, hex, record_id};
 use crate::backend::MySqlBackend;
 use crate::failure;
 use crate::session::MySqlSession;
-use crate::statements::{number, text};
+use crate::statements::{self, number, text};
 use crate::tokens::NOW_MICROS;
 
 mod prune;
 
-async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Record>> {
+/// Runs statements in one round trip. Returns the rows of the last one, or the first error and the index of its
+/// statement. Unless the session `is_checked`, they run only if it is still on the primary.
+async fn run(
+    session: &mut MySqlSession,
+    is_checked: bool,
+    sql: &[&str],
+) -> Result<Vec<Row>, (usize, mysql_async::Error)> {
+    let check = (!is_checked).then(|| statements::check_session(session.id()));
+    let all: Vec<_> = check.into_iter().chain(sql.iter().map(|sql| (*sql).to_owned())).collect();
+    let mut results = session.rows_of_each(&all).await;
+    let last = results.pop().unwrap_or(Ok(Vec::new()));
+    last.map_err(|error| (results.len().saturating_sub(all.len() - sql.len()), error))
+}
+
+async fn read(session: &mut MySqlSession, is_checked: bool, key: RecordKey) -> Result<Option<Record>> {
     let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();
     let sql = format!("SELECT token,revision,since,{NOW_MICROS},HEX(value) FROM {table} WHERE id='{}'", record_id(key));
-    let rows = match session.rows(&sql).await {
+    let rows = match run(session, is_checked, &[&sql]).await {
         Ok(rows) => rows,
-        Err(error) if failure::is_missing_table(&error) => return Ok(None),
-        Err(error) => return Err(failure::statement_error(error)),
+        Err((_, error)) if failure::is_missing_table(&error) => return Ok(None),
+        Err((_, error)) => return Err(failure::statement_error(error)),
     };
     let Some(row) = only_row(&rows)? else { return Ok(None) };
     let record = || {
@@ -37,7 +51,7 @@ async fn read(session: &mut MySqlSession, key: RecordKey) -> Result<Option<Recor
         .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
 }
 
-async fn write(session: &mut MySqlSession, key: RecordKey, record: &NewRecord) -> Result<bool> {
+async fn write(session: &mut MySqlSession, is_checked: bool, key: RecordKey, record: &NewRecord) -> Result<bool> {
     let key = &with_prefix(session, key)?;
     let table = session.mysql().quoted_record_table();
     let (id, NewRecord { version: RecordVersion { token, revision }, value, .. }) = (record_id(key), record);
@@ -53,8 +67,9 @@ async fn write(session: &mut MySqlSession, key: RecordKey, record: &NewRecord) -
         hex(key.name.as_str().as_bytes()),
         hex(value.as_bytes())
     );
-    let written = match session.rows(&sql).await {
-        Err(error) if failure::is_missing_table(&error) => {
+    let read_back = format!("SELECT token,revision FROM {table} WHERE id='{id}'");
+    let found = match run(session, is_checked, &[&sql, &read_back]).await {
+        Err((0, error)) if failure::is_missing_table(&error) => {
             let create_table = format!(
                 "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL \
                  PRIMARY KEY, name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, \
@@ -68,13 +83,14 @@ async fn write(session: &mut MySqlSession, key: RecordKey, record: &NewRecord) -
                 );
                 failure::create_table_error(error, advice)
             })?;
-            session.rows(&sql).await
+            run(session, is_checked, &[&sql, &read_back]).await
         }
-        written => written,
+        found => found,
     };
-    written.map_err(failure::statement_error)?;
-    let found = session.rows(&format!("SELECT token,revision FROM {table} WHERE id='{id}'")).await;
-    let found = found.map_err(|error| failure::statement_error(error).may_have_taken_effect())?;
+    let found = found.map_err(|(index, error)| match index {
+        0 => failure::statement_error(error),
+        _ => failure::statement_error(error).may_have_taken_effect(),
+    })?;
     let found = only_row(&found).map_err(Error::may_have_taken_effect)?;
     let column_equals = |index: usize, expected: u64| found.and_then(|row| number(row, index)) == Some(expected);
     Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))
@@ -100,12 +116,14 @@ fn with_prefix(session: &MySqlSession, key: RecordKey) -> Result<RecordKey> {
 
 impl RecordStore for MySqlBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let key = key.clone();
-        Box::pin(self.sessions.visit(move |session| Box::pin(read(session, key))))
+        let (lock, key) = (self.job_lock(key), key.clone());
+        Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| Box::pin(read(session, is_checked, key))))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let (key, record) = (key.clone(), record.clone());
-        Box::pin(self.sessions.visit(move |session| Box::pin(async move { write(session, key, &record).await })))
+        let (lock, key, record) = (self.job_lock(key), key.clone(), record.clone());
+        Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| {
+            Box::pin(async move { write(session, is_checked, key, &record).await })
+        }))
     }
 }

@@ -43,6 +43,22 @@ struct WaitResult {
     was_cancelled: bool,
 }
 
+/// Runs statements in one round trip, and returns the rows of each. The server stops at the first error, which is then
+/// the last result.
+pub(crate) async fn rows_of_each(conn: &mut Conn, statements: &[String]) -> Vec<mysql_async::Result<Vec<Row>>> {
+    let mut results = Vec::with_capacity(statements.len());
+    let work = async {
+        let mut answer = conn.query_iter(statements.join(";")).await?;
+        for _ in statements {
+            results.push(Ok(answer.collect::<Row>().await?));
+        }
+        Ok(())
+    };
+    let error = catch_panic(work).await.err();
+    results.extend(error.map(Err));
+    results
+}
+
 impl MySqlSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
         let (server, conn, identity) = connector.connect_to_any_host().await?;
@@ -93,6 +109,14 @@ impl MySqlSession {
     pub(crate) async fn rows(&mut self, sql: &str) -> mysql_async::Result<Vec<Row>> {
         let answer = catch_panic(self.conn.query(sql)).await;
         self.mark_lost_if_fatal(answer)
+    }
+
+    /// Calls [`rows_of_each`] on this session.
+    pub(crate) async fn rows_of_each(&mut self, statements: &[String]) -> Vec<mysql_async::Result<Vec<Row>>> {
+        let mut results = rows_of_each(&mut self.conn, statements).await;
+        let last = results.pop().map(|last| self.mark_lost_if_fatal(last));
+        results.extend(last);
+        results
     }
 
     /// Runs a statement, and returns the first column of its first row as text.

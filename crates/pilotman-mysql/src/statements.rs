@@ -47,6 +47,12 @@ pub(crate) fn wait(name: &str) -> String {
     get_lock(&literal(name), MAX_WAIT_SECONDS)
 }
 
+/// Returns a statement that fails if the server is read-only, or if it doesn't run in the session with this id. The
+/// server then skips the rest of the request. `SIGNAL` has no condition, so an overflow forces the error.
+pub(crate) fn check_session(id: u64) -> String {
+    format!("SELECT {}+({IS_READ_ONLY} OR CONNECTION_ID()<>{id}) LIMIT 1", u64::MAX)
+}
+
 /// Returns the SQL that releases a lock if this session has it.
 pub(crate) fn release_if_held(name: &str) -> String {
     let name = literal(name);

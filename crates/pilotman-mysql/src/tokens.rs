@@ -3,11 +3,16 @@
 //! The table can lose tokens in a crash, a failover or a restore, or if somebody drops it. So each token is
 //! at least the server's time in microseconds since 1970. Tokens therefore keep increasing unless that clock goes back.
 
+use std::collections::HashMap;
+
+use mysql_async::Row;
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::{from_hex, hex};
 
 use crate::failure;
+use crate::request::MySqlRequest;
 use crate::session::MySqlSession;
-use crate::statements::{literal, number};
+use crate::statements::{literal, number, text};
 
 /// The server's time in microseconds since 1970. It uses UTC, because local time goes back once a year.
 pub(crate) const NOW_MICROS: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) AS UNSIGNED)";
@@ -57,6 +62,50 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
     }
 }
 
+/// Returns the statements that create a token for each of these locks that the session then holds. They make one
+/// durable write. [`read_batch`] reads their results.
+pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&MySqlRequest]) -> Result<Vec<String>> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    if session.is_first_token() {
+        check_for_lost_tokens(session).await?;
+    }
+    let (table, floor) = (session.mysql().quoted_token_table(), floor_sql(session.tokens().last()));
+    let row_name = |request: &&MySqlRequest| format!("X'{}'", hex(request.name.as_str().as_bytes()));
+    let if_held = |request: &&MySqlRequest| {
+        let lock = literal(session.physical_name(request));
+        format!("SELECT {} AS held FROM DUAL WHERE IS_USED_LOCK({lock})=CONNECTION_ID()", row_name(request))
+    };
+    let held = requests.iter().map(if_held).collect::<Vec<_>>().join(" UNION ALL ");
+    let names = requests.iter().map(row_name).collect::<Vec<_>>().join(",");
+    Ok(vec![
+        format!("SELECT {floor}"),
+        format!(
+            "INSERT INTO {table} (name, token) SELECT held,{floor} FROM ({held}) AS locks \
+             ON DUPLICATE KEY UPDATE token=IF(token<{floor},{floor},token+1)"
+        ),
+        // Only a holder writes a lock's row, so the rows still have the new tokens.
+        format!("SELECT HEX(name),token FROM {table} WHERE name IN ({names})"),
+    ])
+}
+
+/// Returns the new tokens by name, from the results of [`batch_statements`]. The entry of a lock that the session
+/// doesn't hold means nothing. Fails only if the table is locked: after other errors, [`next`] may still succeed.
+pub(crate) fn read_batch(mut results: Vec<mysql_async::Result<Vec<Row>>>) -> Result<HashMap<String, u64>> {
+    let rows = match results.pop() {
+        Some(Ok(rows)) => rows,
+        Some(Err(error)) if failure::is_lock_timeout(&error) => return Err(failure::statement_error(error)),
+        _ => Vec::new(),
+    };
+    let floor = results.first().and_then(|rows| number(rows.as_ref().ok()?.first()?, 0)).unwrap_or(u64::MAX);
+    // A smaller number is not the new token, for example because the column is too small for it.
+    let read = |row: &Row| {
+        Some((String::from_utf8(from_hex(&text(row, 0)?)?).ok()?, number(row, 1).filter(|token| *token >= floor)?))
+    };
+    Ok(rows.iter().filter_map(read).collect())
+}
+
 /// Runs the statement that creates a token, and returns its `LAST_INSERT_ID`.
 async fn write(session: &mut MySqlSession, sql: &str) -> mysql_async::Result<Option<u64>> {
     match session.insert(sql).await? {
@@ -69,10 +118,15 @@ async fn write(session: &mut MySqlSession, sql: &str) -> mysql_async::Result<Opt
     }
 }
 
-/// Returns the statement that creates a token: the server's time, or one more than the greatest known token if that is
-/// larger.
+/// Returns an expression for the least new token: the server's time, or one more than the greatest known token if that
+/// is larger.
+fn floor_sql(last: Option<(String, u64)>) -> String {
+    format!("GREATEST({NOW_MICROS},{})", last.map_or(1, |(_, last)| last.saturating_add(1)))
+}
+
+/// Returns the statement that creates a token.
 fn next_token_sql(table: &str, name: &str, last: Option<(String, u64)>) -> String {
-    let floor = format!("GREATEST({NOW_MICROS},{})", last.map_or(1, |(_, last)| last.saturating_add(1)));
+    let floor = floor_sql(last);
     // Use `IF`, because MariaDB compares signed numbers in a three-argument `GREATEST`.
     format!(
         "INSERT INTO {table} (name, token) VALUES ({},LAST_INSERT_ID({floor})) \

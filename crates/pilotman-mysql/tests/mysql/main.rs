@@ -3,6 +3,7 @@
 #![cfg(target_os = "linux")]
 
 mod bad_input;
+mod batches;
 mod common;
 mod doctor;
 mod dotnet;

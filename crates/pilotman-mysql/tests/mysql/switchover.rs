@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_mysql::{MySql, SessionOptions};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::servers::mysql::{DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
+use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{SqlSession, assert_error, locks, locks_with, mariadb, options, unique, until, with_timeout};
@@ -131,4 +131,21 @@ async fn full_pool_moves_to_the_new_primary() {
     assert_eq!(kept.release().await.unwrap(), pilotman_core::Release::Released);
     let _guard = locks.mutex(&name).try_acquire().await.unwrap().expect("it is free");
     assert!(SqlSession::admin(mariadb()).await.holder(&name).await.is_some());
+}
+
+/// The job's own session stays on the old primary, where an administrator could still write.
+#[tokio::test]
+#[ignore = "long: starts its own server"]
+async fn job_records_its_end_on_the_new_primary() {
+    let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("job"));
+    let primary = Arc::new(AtomicU16::new(old.port()));
+    let as_admin = options(start_virtual_ip(primary.clone()).await).user(ADMIN).password(ADMIN_PASSWORD);
+    let job = locks_with(as_admin).mutex(&name).job().at_least(std::time::Duration::from_secs(3600));
+    let switch_over = async |_| {
+        old.sql("SET GLOBAL read_only=1").unwrap();
+        primary.store(mariadb(), Ordering::SeqCst);
+    };
+    assert!(!job.run(switch_over).await.unwrap().is_skipped());
+    let last_run = locks(mariadb()).mutex(&name).job().last_run().await.unwrap();
+    assert_eq!(last_run.and_then(|run| run.succeeded), Some(true));
 }
