@@ -1,17 +1,22 @@
-//! The round trips to PostgreSQL and MariaDB.
+//! The round trips to PostgreSQL and MariaDB. The URLs prefer TLS, which these servers don't have.
 
 use pilotman_testkit::servers::shared;
 
 use super::{Bounds, Servers};
 
+/// `run`: the request for TLS, three for the SCRAM login, the setup, the lock and the release. A job also raises the
+/// token sequence to the server's clock, reads its record, and writes it twice. `--all` sends the other names in one
+/// or two batches.
 #[test]
 fn postgres() {
-    let bounds = Bounds { run: 9, job: 24, all: 59 };
+    let bounds = Bounds { run: 7, job: 11, all: 57 };
     Servers::at(shared("postgres").unwrap().url()).assert_round_trips(bounds, bounds);
 }
 
+/// `run`: a greeting that offers no TLS, the greeting of a second connection, the login, the setup, the lock and the
+/// release. A job also creates its token, reads its record, and writes it twice.
 #[test]
 fn mariadb() {
-    let bounds = Bounds { run: 7, job: 21, all: 57 };
+    let bounds = Bounds { run: 6, job: 10, all: 56 };
     Servers::at(shared("mariadb").unwrap().url()).assert_round_trips(bounds, bounds);
 }
