@@ -215,6 +215,30 @@ impl Locks {
         Ok(wait(cancel, self.0.try_acquire_all_for(names, limit))?.map(MultiGuard))
     }
 
+    /// See [`crate::Locks::acquire_all_as`].
+    pub fn acquire_all_as<I>(&self, names: I, primitive: Primitive) -> Result<MultiGuard>
+    where
+        I: IntoIterator + Send,
+        I::Item: AsRef<str>,
+    {
+        block_on(self.0.acquire_all_as(names, primitive)).map(MultiGuard)
+    }
+
+    /// See [`crate::Locks::try_acquire_all_as`]. A [`CancelToken`] can end the wait with `Cancelled`.
+    pub fn try_acquire_all_as<I>(
+        &self,
+        names: I,
+        primitive: Primitive,
+        limit: Duration,
+        cancel: Option<&CancelToken>,
+    ) -> Result<Option<MultiGuard>>
+    where
+        I: IntoIterator + Send,
+        I::Item: AsRef<str>,
+    {
+        Ok(wait(cancel, self.0.try_acquire_all_as(names, primitive, limit))?.map(MultiGuard))
+    }
+
     /// See [`crate::Locks::backend_kind`].
     pub fn backend_kind(&self) -> &'static str {
         self.0.backend_kind()

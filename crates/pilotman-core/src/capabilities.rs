@@ -85,7 +85,8 @@ pub struct Capabilities {
     /// How long a process pauses when it lets the waiters of other processes go first. `None`: the longest poll
     /// interval if waiters poll, and 1 ms otherwise.
     pub yield_pause: Option<Duration>,
-    /// The most holds or attempts in one call of `renew`, `release` or `abandon`. `None`: 1000.
+    /// The most holds or attempts in one call of `renew`, `release` or `abandon`. `None`: 1000. It also limits the
+    /// concurrent attempts of one [`acquire_all`](crate::Locks::acquire_all).
     pub batch_size: Option<usize>,
     /// Renewals and releases need the program's runtime, because the backend uses the program's connections. A hold is
     /// lost if that runtime is blocked until the deadline. Close the locks before the runtime ends.
@@ -127,6 +128,9 @@ pub struct Capabilities {
     /// Closing makes durable writes, so it can take much longer than a release.
     #[doc(hidden)]
     pub slow_close: bool,
+    /// Concurrent attempts share their round trips, so many of them take hardly longer than one.
+    #[doc(hidden)]
+    pub pipelines_attempts: bool,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }

@@ -198,14 +198,14 @@ impl Locks {
     ///
     /// # Cost
     ///
-    /// One acquire per lock, in sequence.
+    /// One acquire for the first lock, and then concurrent attempts on the others. If one is taken, the call releases
+    /// the later ones before it waits.
     pub async fn acquire_all<I>(&self, names: I) -> Result<MultiGuard>
     where
         I: IntoIterator + Send,
         I::Item: AsRef<str>,
     {
-        let all = crate::primitives::acquire_all(self, names, Wait::Forever).await?;
-        all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait with no timeout ended without the locks"))
+        self.acquire_all_as(names, Primitive::Mutex).await
     }
 
     /// Tries once to acquire several mutexes. If any is held already, returns `None` and holds none of them.
@@ -214,7 +214,7 @@ impl Locks {
         I: IntoIterator + Send,
         I::Item: AsRef<str>,
     {
-        crate::primitives::acquire_all(self, names, Wait::No).await
+        self.try_acquire_all_as(names, Primitive::Mutex, Duration::ZERO).await
     }
 
     /// Waits up to `limit` in total for several mutexes. On timeout, returns `None` and holds none of them.
@@ -223,7 +223,44 @@ impl Locks {
         I: IntoIterator + Send,
         I::Item: AsRef<str>,
     {
-        crate::primitives::acquire_all(self, names, limit.into()).await
+        self.try_acquire_all_as(names, Primitive::Mutex, limit).await
+    }
+
+    /// Like [`Self::acquire_all`], for any primitive: a read lock, a write lock or one permit for each name.
+    ///
+    /// ```
+    /// # use pilotman_core as pilotman;
+    /// # async fn example() -> pilotman::Result<()> {
+    /// # let locks = pilotman::Locks::memory();
+    /// use pilotman::Primitive;
+    ///
+    /// let tables = locks.acquire_all_as(["orders", "items"], Primitive::Read).await?;
+    /// assert!(locks.rw_lock("items").try_write().await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// # pollster::block_on(example()).unwrap();
+    /// ```
+    pub async fn acquire_all_as<I>(&self, names: I, primitive: Primitive) -> Result<MultiGuard>
+    where
+        I: IntoIterator + Send,
+        I::Item: AsRef<str>,
+    {
+        let all = crate::primitives::acquire_all(self, names, primitive, Wait::Forever).await?;
+        all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait with no timeout ended without the locks"))
+    }
+
+    /// Like [`Self::try_acquire_all_for`], for any primitive. With a limit of zero, makes one attempt.
+    pub async fn try_acquire_all_as<I>(
+        &self,
+        names: I,
+        primitive: Primitive,
+        limit: Duration,
+    ) -> Result<Option<MultiGuard>>
+    where
+        I: IntoIterator + Send,
+        I::Item: AsRef<str>,
+    {
+        crate::primitives::acquire_all(self, names, primitive, limit.into()).await
     }
 
     /// Returns the kind of backend, such as `"redis"`.

@@ -1,33 +1,50 @@
-//! Acquires several mutexes within one time limit: all or none.
+//! Acquires several locks within one time limit: all or none.
 //!
-//! Acquiring in byte order of the names prevents deadlocks, provided that each lock has only one name. On some backends
-//! a lock has aliases: its physical name, its name in a different letter case, or another spelling of its path. If a
-//! name may be an alias, the call never waits while holding a lock. Instead, when it finds a lock taken, it releases
-//! everything, waits for that lock, and then tries the others without waiting.
+//! The call acquires the first lock alone, which decides between two callers with the same names. It tries the others
+//! in concurrent groups, and waits for one lock at a time.
+//!
+//! A waiting call holds only locks whose names come earlier in byte order. That prevents deadlocks, provided that each
+//! lock has only one name. On some backends a lock has aliases: its physical name, its name in a different letter case,
+//! or another spelling of its path. If a name may be an alias, the call holds no lock while it waits.
 
 use std::collections::{BTreeSet, HashSet};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use super::all::MultiGuard;
 use super::guard::Guard;
-use super::lock::Mutex;
+use super::lock::Lock;
+use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
 use crate::engine::select::within;
-use crate::engine::{Engine, Wait};
-use crate::{Error, ErrorKind, Locks, Result};
+use crate::engine::{Engine, Ownership, Wait};
+use crate::{Error, ErrorKind, Locks, Primitive, Release, Result};
 
 /// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.
 const GRACE: Duration = Duration::from_millis(20);
 /// The initial and the maximum backoff before the call starts over.
 const INITIAL_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
+/// How often to check whether the background retries have released a lock.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(20);
+/// The most concurrent attempts on a backend that pipelines them, and on any other backend.
+const MAX_PIPELINED_ATTEMPTS: usize = 128;
+const MAX_SEPARATE_ATTEMPTS: usize = 16;
+/// The round trips that one attempt may take on a backend that doesn't pipeline, with a margin.
+const ROUND_TRIPS_PER_ATTEMPT: u128 = 8;
 /// A sequence of this many hexadecimal digits may be a numeric lock key.
 const MIN_KEY_DIGITS: usize = 16;
 /// A sequence of this many letters and digits may be a hash.
 const MIN_HASH_LENGTH: usize = 32;
 
-pub(crate) async fn acquire_all<I>(locks: &Locks, names: I, wait: Wait) -> Result<Option<MultiGuard>>
+pub(crate) async fn acquire_all<I>(
+    locks: &Locks,
+    names: I,
+    primitive: Primitive,
+    wait: Wait,
+) -> Result<Option<MultiGuard>>
 where
     I: IntoIterator + Send,
     I::Item: AsRef<str>,
@@ -35,19 +52,19 @@ where
     let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
     let engine = locks.engine().clone();
     let started = engine.clock.now();
-    let mut call =
-        AcquireAll { engine, wait, started, mutexes: Vec::new(), held: MultiGuard::new(), is_contended: false };
-    let may_have_aliases = call.prepare(locks, names)?;
+    let mut call = AcquireAll { engine, wait, started, locks: Vec::new(), guards: Vec::new(), is_contended: false };
+    let may_have_aliases = call.prepare(locks, names, primitive)?;
     let acquired = match may_have_aliases {
         true => call.acquire_with_rollback().await,
         false => call.acquire_in_order().await,
     };
+    let held = call.take_guards(0);
     // An earlier lock may have been lost during the wait for a later one.
-    let acquired = acquired.and_then(|has_all| call.held.ensure_held().map(|()| has_all));
+    let acquired = acquired.and_then(|has_all| held.ensure_held().map(|()| has_all));
     if let Ok(true) = acquired {
-        return Ok(Some(call.held));
+        return Ok(Some(held));
     }
-    call.roll_back().await;
+    call.roll_back(held).await;
     acquired.map(|_| None)
 }
 
@@ -56,15 +73,32 @@ struct AcquireAll {
     engine: Arc<Engine>,
     wait: Wait,
     started: Time,
-    mutexes: Vec<Mutex>,
-    held: MultiGuard,
+    /// In name order.
+    locks: Vec<Lock>,
+    /// One for each lock.
+    guards: Vec<Option<Guard>>,
     /// Whether a timeout would be due to contention, as opposed to an outage.
     is_contended: bool,
 }
 
+/// The first lock of a group that was not granted.
+struct Miss {
+    index: usize,
+    /// `None` if others hold the lock.
+    error: Option<Error>,
+    /// Whether any attempt of the group has failed, and so may have left a grant behind.
+    has_failures: bool,
+}
+
+impl Miss {
+    fn into_result(self) -> Result<bool> {
+        self.error.map_or(Ok(false), Err)
+    }
+}
+
 impl AcquireAll {
-    /// Creates one mutex per distinct lock, in name order. Returns whether any name may be an alias.
-    fn prepare(&mut self, locks: &Locks, names: BTreeSet<String>) -> Result<bool> {
+    /// Creates one handle per distinct lock, in name order. Returns whether any name may be an alias.
+    fn prepare(&mut self, locks: &Locks, names: BTreeSet<String>, primitive: Primitive) -> Result<bool> {
         if names.is_empty() {
             return Err(Error::misconfigured("no names were given, so there is nothing to acquire")
                 .with_backend(self.engine.kind));
@@ -77,21 +111,22 @@ impl AcquireAll {
         // relative ones in its fallback directory too.
         let (absolute, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.starts_with('/'));
         for name in others.into_iter().chain(absolute) {
-            let mutex = locks.mutex(&name);
+            let lock = locks.lock(&name, primitive);
             // Report invalid names before acquiring anything.
-            mutex.prepare()?;
+            lock.prepare()?;
             if count > 1 {
-                let physical = mutex.physical_name()?;
+                let physical = lock.physical_name()?;
                 may_have_aliases |= self.engine.capabilities.may_ignore_case && physical != physical.to_lowercase();
                 may_have_aliases |= may_lead_through_link(&name, &physical);
                 if !physical_names.insert(physical) {
                     continue;
                 }
             }
-            self.mutexes.push(mutex);
+            self.locks.push(lock);
         }
-        self.mutexes.sort_by(|one, other| one.name().cmp(other.name()));
-        Ok(self.mutexes.len() > 1 && (may_have_aliases || self.mutexes.len() < count))
+        self.locks.sort_by(|one, other| one.name().cmp(other.name()));
+        self.guards.resize_with(self.locks.len(), || None);
+        Ok(self.locks.len() > 1 && (may_have_aliases || self.locks.len() < count))
     }
 
     /// Returns the remaining time, or `None` if there is no limit.
@@ -108,38 +143,163 @@ impl AcquireAll {
         }
     }
 
-    /// Acquires one of the mutexes. Returns `false` if someone else holds it.
-    async fn acquire(&mut self, index: usize, wait: Wait) -> Result<bool> {
-        // If more than half the time is left, waiting for the earlier locks is not the main cause of a later timeout.
-        // So forget that they were contended.
+    async fn acquire_in_order(&mut self) -> Result<bool> {
+        let (count, mut next, mut size) = (self.locks.len(), 0, MAX_PIPELINED_ATTEMPTS);
+        while next < count {
+            if !self.acquire(next).await? {
+                return Ok(false);
+            }
+            next += 1;
+            loop {
+                let group: Vec<_> = (next..count).take(size.min(self.max_group_size())).collect();
+                if group.len() < 2 {
+                    break;
+                }
+                let Some(miss) = self.try_together(&group).await else {
+                    (next, size) = (next + group.len(), group.len() * 2);
+                    continue;
+                };
+                // A caller with overlapping names may have got this lock, but missed an earlier one of the group and
+                // given up. So even a call that doesn't wait tries again, or both could fail.
+                let may_be_split = self.wait == Wait::No && miss.error.is_none() && miss.index > next;
+                if !may_be_split && !self.can_wait_after(&miss) {
+                    return miss.into_result();
+                }
+                if !self.release_before_wait(miss.index + 1, &miss).await? {
+                    return Ok(false);
+                }
+                // If many locks are taken, large groups would acquire and release the same locks again and again.
+                (next, size) = (miss.index, ((miss.index - next) * 2).max(2));
+                break;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn acquire_with_rollback(&mut self) -> Result<bool> {
+        let (mut awaited_index, mut pause) = (0, INITIAL_PAUSE);
+        loop {
+            if !self.acquire(awaited_index).await? {
+                return Ok(false);
+            }
+            let others: Vec<_> = (0..self.locks.len()).filter(|index| *index != awaited_index).collect();
+            let mut groups = others.chunks(self.max_group_size());
+            let miss = loop {
+                let Some(group) = groups.next() else { return Ok(true) };
+                if let Some(miss) = self.try_together(group).await {
+                    break miss;
+                }
+            };
+            if !self.can_wait_after(&miss) {
+                return miss.into_result();
+            }
+            if !self.release_before_wait(0, &miss).await? {
+                return Ok(false);
+            }
+            awaited_index = miss.index;
+            // Back off with jitter to avoid a livelock between two calls.
+            let jitter = Duration::from_nanos(self.engine.random.next() % pause.as_nanos() as u64);
+            Sleep::new(self.engine.clock.clone(), jitter.min(self.remaining().unwrap_or(jitter))).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// Returns how many attempts can run at once, so that the last of them still ends within the operation timeout.
+    fn max_group_size(&self) -> usize {
+        let Engine { capabilities, adapter, pace, .. } = &*self.engine;
+        let size = if !adapter.has_outages {
+            // A local backend has no round trips to save.
+            1
+        } else if capabilities.pipelines_attempts {
+            MAX_PIPELINED_ATTEMPTS
+        } else {
+            // The backend may send the attempts one after the other.
+            let attempt = (pace.round_trip().as_nanos() * ROUND_TRIPS_PER_ATTEMPT).max(1);
+            let fitting = self.locks[0].operation_timeout().as_nanos() / attempt;
+            usize::try_from(fitting).unwrap_or(usize::MAX).min(MAX_SEPARATE_ATTEMPTS)
+        };
+        size.min(capabilities.batch_size.unwrap_or(size)).max(1)
+    }
+
+    /// Acquires one of the locks, and waits for it if the call may. Returns `false` if someone else holds it.
+    async fn acquire(&mut self, index: usize) -> Result<bool> {
+        let wait = match self.remaining() {
+            // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
+            Some(Duration::ZERO) => return self.try_together(&[index]).await.map_or(Ok(true), Miss::into_result),
+            Some(remaining) => Wait::For(remaining),
+            None => self.wait,
+        };
+        self.forget_early_contention();
+        let answer = self.locks[index].acquire_ownership(wait).await;
+        self.note_contention(index, Some(&answer));
+        self.store(index, Some(answer))
+    }
+
+    /// Makes one attempt on each of these locks, concurrently, and keeps all grants.
+    async fn try_together(&mut self, group: &[usize]) -> Option<Miss> {
+        self.forget_early_contention();
+        let mut answers: Vec<_> = group.iter().map(|_| None).collect();
+        {
+            let mut attempts: Vec<_> =
+                group.iter().map(|index| Box::pin(self.locks[*index].acquire_ownership(Wait::No))).collect();
+            let all = poll_fn(|cx| {
+                for (attempt, answer) in attempts.iter_mut().zip(&mut answers).filter(|(_, answer)| answer.is_none()) {
+                    if let Poll::Ready(result) = attempt.as_mut().poll(cx) {
+                        *answer = Some(result);
+                    }
+                }
+                if answers.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
+            });
+            self.until_timeout(GRACE, all).await;
+        }
+        let has_failures = answers.iter().any(|answer| !matches!(answer, Some(Ok(_))));
+        group.iter().zip(&answers).for_each(|(index, answer)| self.note_contention(*index, answer.as_ref()));
+        let mut first_miss = None;
+        for (&index, answer) in group.iter().zip(answers) {
+            let stored = self.store(index, answer);
+            if !matches!(stored, Ok(true)) {
+                first_miss.get_or_insert(Miss { index, error: stored.err(), has_failures });
+            }
+        }
+        first_miss
+    }
+
+    /// Runs `work` until `grace` after the call's timeout, if it has one.
+    async fn until_timeout<F: Future>(&self, grace: Duration, work: F) -> Option<F::Output> {
+        match self.remaining_with_grace(grace) {
+            Some(remaining) => within(&self.engine.clock, remaining, work).await,
+            None => Some(work.await),
+        }
+    }
+
+    /// If more than half the time is left, waiting for the earlier locks is not the main cause of a later timeout.
+    fn forget_early_contention(&mut self) {
         if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
             self.is_contended = false;
         }
-        let mutex = &self.mutexes[index];
-        let acquired = match (self.remaining(), wait) {
-            // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
-            (Some(Duration::ZERO), _) | (Some(_), Wait::No) => {
-                let remaining = self.remaining_with_grace(GRACE).unwrap_or_default();
-                match within(&self.engine.clock, remaining, mutex.acquire_ownership(Wait::No)).await {
-                    Some(acquired) => acquired,
-                    None => return self.timeout_result(),
+    }
+
+    fn note_contention(&mut self, index: usize, answer: Option<&Result<Option<Ownership>>>) {
+        self.is_contended |= matches!(answer, Some(Ok(None))) || self.locks[index].was_contended_since(self.started);
+    }
+
+    /// Keeps a grant, and returns whether there is one. `None` means that the timeout came before the answer.
+    fn store(&mut self, index: usize, answer: Option<Result<Option<Ownership>>>) -> Result<bool> {
+        match answer {
+            Some(Ok(ownership)) => {
+                self.guards[index] = ownership.map(Guard);
+                Ok(self.guards[index].is_some())
+            }
+            // There was no time left for a reply. If contention used up the time, don't report an outage.
+            Some(Err(error)) if error.kind() == ErrorKind::Unavailable && self.remaining() == Some(Duration::ZERO) => {
+                if self.is_contended && self.engine.adapter.has_outages {
+                    Ok(false)
+                } else {
+                    Err(error)
                 }
             }
-            (Some(remaining), _) => mutex.acquire_ownership(Wait::For(remaining)).await,
-            (None, wait) => mutex.acquire_ownership(wait).await,
-        };
-        self.is_contended |= matches!(acquired, Ok(None)) || mutex.was_contended_since(self.started);
-        match acquired {
-            Ok(Some(ownership)) => {
-                self.held.push(Guard(ownership));
-                Ok(true)
-            }
-            Ok(None) => Ok(false),
-            // There was no time left for a reply. If contention used up the time, don't report an outage.
-            Err(error) if error.kind() == ErrorKind::Unavailable && self.remaining() == Some(Duration::ZERO) => {
-                if self.is_contended && self.engine.adapter.has_outages { Ok(false) } else { Err(error) }
-            }
-            Err(error) => Err(error),
+            Some(Err(error)) => Err(error),
+            None => self.timeout_result(),
         }
     }
 
@@ -152,54 +312,74 @@ impl AcquireAll {
             .with_backend(self.engine.kind))
     }
 
-    async fn acquire_in_order(&mut self) -> Result<bool> {
-        for index in 0..self.mutexes.len() {
-            if !self.acquire(index, self.wait).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+    /// Returns whether to wait for the lock that was missed. That wait decides how long to tolerate an outage.
+    fn can_wait_after(&self, miss: &Miss) -> bool {
+        let may_pass = |error: &Error| {
+            self.locks[miss.index].should_retry(error)
+                || error.is_outage() && self.engine.adapter.has_outages
+                // A wait outlasts a split vote or a quarantine.
+                || error.kind() == ErrorKind::NoQuorum
+        };
+        self.wait != Wait::No && self.remaining() != Some(Duration::ZERO) && miss.error.as_ref().is_none_or(may_pass)
     }
 
-    async fn acquire_with_rollback(&mut self) -> Result<bool> {
-        let (mut awaited_index, mut pause) = (0, INITIAL_PAUSE);
-        'restart: loop {
-            if !self.acquire(awaited_index, self.wait).await? {
-                return Ok(false);
+    fn take_guards(&mut self, start: usize) -> MultiGuard {
+        MultiGuard::new(self.guards[start..].iter_mut().filter_map(Option::take).collect())
+    }
+
+    /// Releases the locks from `start` on, and waits for the backend's confirmation: a wait that still held one of them
+    /// could deadlock. Returns `false` if the call must end because others hold a lock.
+    async fn release_before_wait(&mut self, start: usize, miss: &Miss) -> Result<bool> {
+        let later = self.take_guards(start);
+        let confirmed = async {
+            // `AlreadyLost` hides the errors of the other releases.
+            match later.release().await {
+                Ok(Release::Released) if !miss.has_failures => Ok(true),
+                _ if self.wait == Wait::No => Ok(false),
+                _ => self.await_background_releases(start).await.map(|()| true),
             }
-            for index in (0..self.mutexes.len()).filter(|index| *index != awaited_index) {
-                let acquired = self.acquire(index, Wait::No).await;
-                let can_wait = self.wait != Wait::No && self.remaining() != Some(Duration::ZERO);
-                match acquired {
-                    Ok(true) => continue,
-                    Ok(false) if can_wait => {}
-                    Err(error) if can_wait && self.mutexes[index].should_retry(&error) => {}
-                    // A wait outlasts a split vote or a quarantine.
-                    Err(error) if can_wait && error.kind() == ErrorKind::NoQuorum => {}
-                    failed => return failed,
-                }
-                self.roll_back().await;
-                awaited_index = index;
-                // Back off with jitter to avoid a livelock between two calls.
-                let jitter = Duration::from_nanos(self.engine.random.next() % pause.as_nanos() as u64);
-                Sleep::new(self.engine.clock.clone(), jitter.min(self.remaining().unwrap_or(jitter))).await;
-                pause = (pause * 2).min(MAX_PAUSE);
-                continue 'restart;
+        };
+        self.until_timeout(Duration::ZERO, confirmed).await.unwrap_or_else(|| match &miss.error {
+            Some(error) if !self.is_contended => Err(error.clone()),
+            _ => self.timeout_result(),
+        })
+    }
+
+    /// Waits until no lock from `start` on has a failed release or attempt that may still hold it.
+    async fn await_background_releases(&self, start: usize) -> Result<()> {
+        let clock = &self.engine.clock;
+        let began = clock.now();
+        loop {
+            let names = self.engine.unconfirmed.names(clock.now());
+            let is_unconfirmed = |lock: &&Lock| names.binary_search_by(|name| name.as_str().cmp(lock.name())).is_ok();
+            let Some(lock) = self.locks[start..].iter().find(is_unconfirmed) else { return Ok(()) };
+            let error = Error::unavailable("the backend did not confirm the release that must precede a wait")
+                .with_advice("check that it is running and reachable")
+                .with_lock(lock.name())
+                .with_backend(self.engine.kind)
+                .may_have_taken_effect();
+            if clock.now().since(began) >= SHORT_OUTAGE && !lock.should_retry(&error) {
+                return Err(error);
             }
-            self.held.sort();
-            return Ok(true);
+            Sleep::new(clock.clone(), CONFIRMATION_INTERVAL).await;
         }
     }
 
-    /// Releases the locks acquired so far. Waits for the releases, so that a program that then exits leaves nothing
+    /// Releases the locks of a failed call. Waits for the releases, so that a program that then exits leaves nothing
     /// behind. The wait has a timeout, in case the server hangs.
-    async fn roll_back(&mut self) {
+    async fn roll_back(&self, held: MultiGuard) {
         let limit = self.engine.operation_timeout();
         let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
-        let held = std::mem::replace(&mut self.held, MultiGuard::new());
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {
             tracing::debug!(%error, "rolling back a partial acquire failed; retrying in the background");
         }
+    }
+}
+
+impl Drop for AcquireAll {
+    /// Releases the locks of a cancelled call together.
+    fn drop(&mut self) {
+        drop(self.take_guards(0));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The guard for several mutexes acquired together.
+//! The guard for several locks acquired together.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use crate::{ErrorKind, LossReason, Result};
 /// With more guards than this, the releases go out in batches.
 const MAX_SINGLE_RELEASES: usize = 16;
 
-/// Several mutexes, held together. Dropping the guard releases all of them, in reverse order.
+/// Several locks, held together. Dropping the guard releases all of them, in reverse order.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -33,17 +33,9 @@ pub struct MultiGuard {
 }
 
 impl MultiGuard {
-    pub(super) const fn new() -> Self {
-        Self { guards: Vec::new() }
-    }
-
-    pub(super) fn push(&mut self, guard: Guard) {
-        self.guards.push(guard);
-    }
-
-    /// Sorts the guards by name, since they may have been acquired out of order.
-    pub(super) fn sort(&mut self) {
-        self.guards.sort_by(|one, other| one.name().cmp(other.name()));
+    /// `guards` must be sorted by name.
+    pub(super) const fn new(guards: Vec<Guard>) -> Self {
+        Self { guards }
     }
 
     /// Returns the guards, sorted by name in byte order.

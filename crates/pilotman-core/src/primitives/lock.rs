@@ -119,6 +119,11 @@ impl Lock {
         crate::backend::operation_timeout(Some(setting), None)
     }
 
+    /// Returns the time limit for one request about this lock.
+    pub(super) fn operation_timeout(&self) -> Duration {
+        self.lock_queue().map_or_else(|_| self.engine.operation_timeout(), |queue| queue.spec.operation_timeout())
+    }
+
     pub(super) fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }

@@ -1,12 +1,14 @@
 //! Tests of the operation timeout, batches and closing, on a slow backend and on simulated time.
 
+mod all;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Holding, Outcome, Prepared, Released, Renewal,
+    Attempt, Backend, BoxFuture, Budget, Environment, Holding, Inspection, Outcome, Prepared, Released, Renewal,
 };
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::memory::MemoryBackend;
@@ -44,6 +46,9 @@ struct Server {
     /// Whether the backend uses its [`Budget`].
     reports: bool,
     batch_size: Option<usize>,
+    pipelines_attempts: bool,
+    /// If present, attempts take turns on this connection.
+    connection: Option<tokio::sync::Mutex<()>>,
     min_poll_interval: Option<Duration>,
     yield_pause: Option<Duration>,
     hangs: AtomicBool,
@@ -79,6 +84,7 @@ impl Backend for Slow {
         let mut capabilities = self.0.capabilities();
         capabilities.waiting = Waiting::Poll;
         capabilities.batch_size = self.1.batch_size;
+        capabilities.pipelines_attempts = self.1.pipelines_attempts;
         capabilities.min_poll_interval = self.1.min_poll_interval;
         capabilities.yield_pause = self.1.yield_pause;
         capabilities
@@ -101,9 +107,17 @@ impl Backend for Slow {
         Box::pin(self.1.exchange(false))
     }
 
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        self.0.inspect(target)
+    }
+
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
             self.1.attempts.lock().unwrap().push(Instant::now());
+            let _turn = match &self.1.connection {
+                Some(connection) => Some(connection.lock().await),
+                None => None,
+            };
             for _ in 0..=self.1.preliminaries {
                 self.1.exchange(false).await?;
             }
