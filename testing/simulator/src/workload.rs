@@ -192,7 +192,7 @@ impl Program {
     async fn use_lock(&self, locks: &Locks, workload: Workload) {
         let private = format!("private-{}", self.process);
         let (name, lock, mode) = match (workload, self.world.below(10)) {
-            (Workload::Mutexes, 0) => return self.use_both_mutexes(locks).await,
+            (Workload::Mutexes, 0) => return self.use_several_mutexes(locks).await,
             (Workload::Mutexes, 1) if !self.plan.is_quiet => ("b", locks.lock("b", Primitive::Mutex), Mode::Exclusive),
             (Workload::Mutexes, _) => ("a", locks.lock("a", Primitive::Mutex), Mode::Exclusive),
             (Workload::ReadersAndWriters, 0 | 1) if locks.capabilities().upgradeable => {
@@ -239,10 +239,13 @@ impl Program {
         self.world.after(self.world.any_up_to(ms(500)), Timer::Outside(Box::new(arrive)));
     }
 
-    async fn use_both_mutexes(&self, locks: &Locks) {
+    async fn use_several_mutexes(&self, locks: &Locks) {
+        // The locks after the first are tried together. The lists overlap, so a call that kept a later lock during its
+        // wait would deadlock.
+        let names: &[&str] = self.world.pick(&[&["a", "b", "c"][..], &["a", "b", "c", "d"], &["b", "c", "d"]]);
         let limit = self.choose_limit();
-        let mut calls = ["a", "b"].map(|name| self.call(name, Mode::Exclusive, limit));
-        let result = self.unless_dropped(locks.try_acquire_all_for(["b", "a"], limit.unwrap_or(Duration::MAX))).await;
+        let mut calls: Vec<_> = names.iter().map(|name| self.call(name, Mode::Exclusive, limit)).collect();
+        let result = self.unless_dropped(locks.try_acquire_all_for(names, limit.unwrap_or(Duration::MAX))).await;
         // `None` doesn't say which lock was taken, and an error may be the end of a `hold_at_most` during the wait. So
         // such calls count as cancelled.
         let Some(Ok(Some(guards))) = result else { return };

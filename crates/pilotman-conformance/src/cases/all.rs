@@ -1,10 +1,13 @@
-//! Tests acquiring several mutexes at once.
+//! Tests acquiring several locks at once.
 
+use std::num::NonZeroU32;
+use std::sync::Barrier;
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, HoldState, Release};
+use pilotman_core::{ErrorKind, HoldState, Primitive, Release, blocking};
 
 use super::{only, test_case};
+use crate::api::{Api, Client, Kind};
 use crate::case::{Case, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -13,6 +16,10 @@ pub(super) const CASES: &[Case] = &[
     test_case("all", "all_or_nothing", &["mutex"], all_or_nothing),
     test_case("all", "one_deadline_for_all", &["mutex"], one_deadline_for_all),
     test_case("all", "opposite_orders_do_not_deadlock", &["mutex"], opposite_orders_do_not_deadlock),
+    test_case("all", "later_locks_are_free_during_a_wait", &["mutex"], later_locks_are_free_during_a_wait),
+    test_case("all", "one_of_two_attempts_wins", &["mutex"], one_of_two_attempts_wins),
+    test_case("all", "readers_share_and_exclude_writers", &["rw_lock"], readers_share_and_exclude_writers),
+    test_case("all", "one_permit_of_each_semaphore", &["semaphore"], one_permit_of_each_semaphore),
     test_case("all", "loss_of_one_is_told", &["mutex", "loss", "lose"], loss_of_one_is_told),
     only(
         Forms::Async,
@@ -83,6 +90,92 @@ fn opposite_orders_do_not_deadlock(ctx: &Ctx) {
             });
         }
     });
+}
+
+/// Returns new names in byte order.
+fn sorted_names<const N: usize>(ctx: &Ctx, kind: &Kind) -> [String; N] {
+    let mut names = [(); N].map(|()| ctx.name_for(kind.clone()));
+    names.sort_unstable();
+    names
+}
+
+fn later_locks_are_free_during_a_wait(ctx: &Ctx) {
+    let (one, other) = (ctx.client(), ctx.client());
+    let [a, b, c, d] = sorted_names(ctx, &Kind::Mutex);
+    let blocker = other.mutex(&b).take();
+    let waiter = one.all(&[&a, &b, &c, &d]).start_waiting();
+    // This would deadlock if the waiter kept a later lock.
+    let later = other.all(&[&c, &d]).take();
+    blocker.release();
+    later.release();
+    let (all, _) = waiter.hold_within(STEP_TIMEOUT);
+    [a, b, c, d].iter().for_each(|name| other.mutex(name).assert_contended());
+    all.release();
+}
+
+fn one_of_two_attempts_wins(ctx: &Ctx) {
+    let (clients, start) = ([ctx.client(), ctx.client()], Barrier::new(2));
+    for _ in 0..5 {
+        let [a, b, c, d] = sorted_names(ctx, &Kind::Mutex);
+        let attempt = |client: &Client| {
+            let all = client.all(&[&a, &b, &c, &d]);
+            start.wait();
+            all.try_once()
+        };
+        let holds = std::thread::scope(|scope| {
+            let rival = scope.spawn(|| attempt(&clients[0]));
+            [attempt(&clients[1]), rival.join().expect("the rival's attempt failed")]
+        });
+        assert_eq!(holds.iter().flatten().count(), 1, "exactly one attempt should get the free locks");
+        for hold in holds.into_iter().flatten() {
+            hold.release();
+        }
+    }
+}
+
+/// Acquires all of `names` within `limit`. Returns a function that releases them.
+fn acquire_as(client: &Client, names: &[String], primitive: Primitive, limit: Duration) -> Option<Box<dyn FnOnce()>> {
+    match client.api.clone() {
+        Api::Async(handle) => {
+            let all = handle.block_on(client.locks.try_acquire_all_as(names, primitive, limit)).unwrap()?;
+            Some(Box::new(move || assert_eq!(handle.block_on(all.release()).unwrap(), Release::Released)))
+        }
+        Api::Blocking => {
+            let locks = blocking::Locks::from(client.locks.clone());
+            let all = locks.try_acquire_all_as(names, primitive, limit, None).unwrap()?;
+            Some(Box::new(move || assert_eq!(all.release().unwrap(), Release::Released)))
+        }
+    }
+}
+
+fn readers_share_and_exclude_writers(ctx: &Ctx) {
+    let (one, other) = (ctx.client(), ctx.client());
+    let names: [_; 3] = sorted_names(ctx, &Kind::Writer);
+    let read = |client| acquire_as(client, &names, Primitive::Read, STEP_TIMEOUT).expect("readers should share");
+    let (release_first, release_second) = (read(&one), read(&other));
+    names.iter().for_each(|name| other.writer(name).assert_contended());
+    release_first();
+    release_second();
+
+    let reader = other.reader(&names[1]).take();
+    assert!(acquire_as(&one, &names, Primitive::Write, Duration::ZERO).is_none());
+    reader.release();
+    let release = acquire_as(&one, &names, Primitive::Write, STEP_TIMEOUT).expect("the locks should be free");
+    names.iter().for_each(|name| other.reader(name).assert_contended());
+    release();
+}
+
+fn one_permit_of_each_semaphore(ctx: &Ctx) {
+    const PERMITS: NonZeroU32 = NonZeroU32::new(2).unwrap();
+    let (one, other) = (ctx.client(), ctx.client());
+    let names: [_; 3] = sorted_names(ctx, &Kind::Permit(PERMITS.get()));
+    let acquire = |client, limit| acquire_as(client, &names, Primitive::Permit(PERMITS), limit);
+    let release = acquire(&one, STEP_TIMEOUT).expect("the permits should be free");
+    let last_permit = other.semaphore(&names[1], PERMITS.get()).take();
+    assert!(acquire(&other, Duration::ZERO).is_none());
+    last_permit.release();
+    acquire(&other, STEP_TIMEOUT).expect("each semaphore should have a permit left")();
+    release();
 }
 
 /// The guard reports the loss of any one of its locks.

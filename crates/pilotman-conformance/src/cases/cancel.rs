@@ -13,6 +13,7 @@ use crate::context::{Ctx, STEP_TIMEOUT};
 pub(super) const CASES: &[Case] = &[
     only(Forms::Async, exclusive("cancel", "storm", &[], storm)),
     only(Forms::Async, test_case("cancel", "storm_of_readers", &["rw_lock"], storm_of_readers)),
+    only(Forms::Async, test_case("cancel", "storm_of_several_locks", &["mutex"], storm_of_several_locks)),
     only(Forms::Async, test_case("cancel", "storm_of_upgrades", &["upgradeable"], storm_of_upgrades)),
     only(Forms::Async, test_case("cancel", "storm_of_releases", &["mutex"], storm_of_releases)),
     test_case("cancel", "storm_of_waiters", &["mutex"], storm_of_waiters),
@@ -121,6 +122,21 @@ fn storm_of_readers(ctx: &Ctx) {
     let name = ctx.name_for(Kind::Writer);
     run_cancel_storm(ctx, &Kind::Reader, &name, &|client| client.writer(&name).take());
     run_cancel_storm(ctx, &Kind::Writer, &name, &|client| client.reader(&name).take());
+}
+
+/// Drops `acquire_all` during its concurrent attempts, and during the release of the later locks.
+fn storm_of_several_locks(ctx: &Ctx) {
+    let (one, other) = (ctx.client(), ctx.client());
+    let mut names = [(); 4].map(|()| ctx.mutex_name());
+    names.sort_unstable();
+    let _runtime_guard = ctx.handle().enter();
+    let blocker = other.mutex(&names[2]).take();
+    for polls in 1..=MAX_POLLS / 2 {
+        let all = acquire(&one, &Kind::MultiMutex(names[1..].to_vec()), &names[0], Wait::Forever);
+        assert!(!poll_and_drop(all, polls), "one of the locks is taken");
+    }
+    blocker.release();
+    other.all(&names.each_ref().map(String::as_str)).take().release();
 }
 
 fn storm_of_upgrades(ctx: &Ctx) {
