@@ -1,118 +1,90 @@
-//! Statistics, clocks and output shared by the benchmarks.
+//! Measures pilotman beside the bare commands and other lock libraries.
 
+#![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
+// Rows are set up on the main thread. Only the workloads run in tasks.
+#![allow(clippy::future_not_send)]
 
-use std::time::Duration;
-
+mod backends;
 mod comparison;
-pub mod contend;
-pub mod history;
+mod figure;
+mod rows;
+mod scale;
+mod service;
+mod usage;
+mod workload;
 
-pub use comparison::{Comparison, micros_per_pair};
+use std::process::Command;
 
-/// An error that aborts a benchmark.
-pub type Failure = Box<dyn std::error::Error + Send + Sync>;
+use pilotman_testkit::servers;
+use serde_json::json;
 
-/// Prints one result in the format that `cargo xtask bench` parses.
-pub fn figure(name: &str, value: f64, unit: &str) {
-    println!("{}", serde_json::json!({ "name": name, "value": value, "unit": unit }));
+use crate::figure::Figure;
+use crate::rows::Row;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const USAGE: &str = "usage: bench [--short] [--only=SIDE] [--json] [--list] [PART OF A ROW'S NAME]...";
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Options {
+    /// Whether to run a third of the rounds.
+    is_short: bool,
+    /// The only side to run, so that a profile shows no other.
+    only: Option<&'static str>,
+    is_json: bool,
 }
 
-/// Releases a guard of the blocking API.
+/// Runs the rows that the command line selects, and prints their figures.
 ///
 /// # Errors
 ///
-/// If the release fails or the lock was lost, which invalidates the measurement.
-pub fn release_blocking(guard: pilotman::blocking::Guard) -> Result<(), Failure> {
-    check_released(guard.release()?)
-}
-
-/// Releases a guard.
-///
-/// # Errors
-///
-/// If the release fails or the lock was lost, which invalidates the measurement.
-pub async fn release(guard: pilotman::Guard) -> Result<(), Failure> {
-    check_released(guard.release().await?)
-}
-
-fn check_released(release: pilotman::Release) -> Result<(), Failure> {
-    match release {
-        pilotman::Release::Released => Ok(()),
-        pilotman::Release::AlreadyLost(reason) => Err(format!("the lock was lost: {reason:?}").into()),
-    }
-}
-
-/// Returns the value below which the given `share` (0 to 1) of the values lie.
-///
-/// # Panics
-///
-/// If there are no values.
-pub fn quantile(values: &[f64], share: f64) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted[((sorted.len() - 1) as f64 * share).round() as usize]
-}
-
-/// Returns the median.
-///
-/// # Panics
-///
-/// If there are no values.
-pub fn median(values: &[f64]) -> f64 {
-    quantile(values, 0.5)
-}
-
-/// Converts a duration to milliseconds.
-pub fn milliseconds(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
-}
-
-/// Returns the time since boot, which is comparable across processes.
-#[cfg(unix)]
-pub fn machine_time() -> Duration {
-    clock(rustix::time::ClockId::Monotonic)
-}
-
-/// Returns the CPU time used by all threads of this process.
-#[cfg(unix)]
-pub fn processor_time() -> Duration {
-    clock(rustix::time::ClockId::ProcessCPUTime)
-}
-
-/// Returns the CPU time used by the calling thread.
-#[cfg(unix)]
-pub fn thread_time() -> Duration {
-    clock(rustix::time::ClockId::ThreadCPUTime)
-}
-
-#[cfg(unix)]
-fn clock(id: rustix::time::ClockId) -> Duration {
-    let time = rustix::time::clock_gettime(id);
-    // These clocks start at zero and only go forward.
-    Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quantiles_are_not_interpolated() {
-        let values = [5.0, 1.0, 3.0, 2.0, 4.0];
-        assert_eq!((quantile(&values, 0.0), median(&values), quantile(&values, 1.0)), (1.0, 3.0, 5.0));
-        assert_eq!(median(&[7.0]), 7.0);
-    }
-
-    #[cfg(unix)]
-    #[test]
-    fn processor_time_and_machine_time_advance() {
-        let (machine, processor) = (machine_time(), processor_time());
-        let mut sum = 0_u64;
-        for i in 0..1_000_000_u64 {
-            sum = std::hint::black_box(sum ^ i);
+/// Fails if an argument is unknown or a row fails. The other rows still run.
+pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
+    let (flags, patterns): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
+    let (rows, mut options) = (rows::select(&patterns)?, Options::default());
+    for flag in &flags {
+        match flag.split_once('=').unwrap_or((flag, "")) {
+            ("--short", "") => options.is_short = true,
+            ("--json", "") => options.is_json = true,
+            ("--only", side) => options.only = Some(side.to_owned().leak()),
+            ("--list", "") => {
+                rows.iter().for_each(|row| println!("{}", row.name));
+                return Ok(());
+            }
+            _ => return Err(USAGE.into()),
         }
-        assert!(processor_time() > processor);
-        assert!(machine_time() > machine);
     }
+    if let [row] = rows[..] {
+        return measure(row, options).map_err(|error| format!("{}: {error}", row.name).into());
+    }
+    // Each row gets a new process, so that it inherits no threads, connections or freed memory.
+    let mut failed = Vec::new();
+    for row in rows {
+        if !Command::new(std::env::current_exe()?).args(&flags).arg(row.name).status()?.success() {
+            failed.push(row.name);
+        }
+    }
+    if failed.is_empty() { Ok(()) } else { Err(format!("these rows failed: {}", failed.join(", ")).into()) }
+}
+
+fn measure(row: &Row, options: Options) -> Result<()> {
+    let server =
+        row.server.map(|name| servers::find(name).ok_or("the test kit doesn't know the server")).transpose()?;
+    if let Some(program) = server.and_then(|server| servers::missing(server, &servers::search()).pop()) {
+        let reason = format!("the package {} is not installed", program.package);
+        match options.is_json {
+            true => println!("{}", json!({ "name": row.name, "skipped": reason })),
+            false => println!("{}: skipped: {reason}", row.name),
+        }
+        return Ok(());
+    }
+    let figures = tokio::runtime::Runtime::new()?.block_on((row.measure)(options))?;
+    if options.is_json {
+        let figures: Vec<_> = figures.iter().map(Figure::to_json).collect();
+        println!("{}", json!({ "name": row.name, "figures": figures }));
+    } else {
+        figures.iter().for_each(|figure| println!("{} {figure}", row.name));
+    }
+    Ok(())
 }

@@ -1,0 +1,105 @@
+//! The list of rows. Each row is one measurement, which yields one or more figures.
+
+use futures_util::future::LocalBoxFuture;
+
+use crate::backends::{azure, kubernetes, local, mariadb, postgres, redis, s3, zookeeper};
+use crate::figure::Figure;
+use crate::service::{self, FAR};
+use crate::workload::Workload::{Contention, Pair, Tasks};
+use crate::{Options, Result, scale};
+
+pub(crate) struct Row {
+    pub(crate) name: &'static str,
+    /// The test kit's name for the server that the row starts.
+    pub(crate) server: Option<&'static str>,
+    pub(crate) measure: Measure,
+}
+
+type Measure = fn(Options) -> LocalBoxFuture<'static, Result<Vec<Figure>>>;
+
+const fn row(name: &'static str, server: Option<&'static str>, measure: Measure) -> Row {
+    Row { name, server, measure }
+}
+
+const REDIS: Option<&str> = Some("redis");
+const POSTGRES: Option<&str> = Some("postgres");
+const MARIADB: Option<&str> = Some("mariadb");
+const KUBERNETES: Option<&str> = Some("kubernetes");
+const NO_TOKENS: &str = "?tokens=false";
+
+const ROWS: &[Row] = &[
+    row("service-redis-near", REDIS, |o| Box::pin(service::on_redis(o, None))),
+    row("service-redis-far", REDIS, |o| Box::pin(service::on_redis(o, Some(FAR)))),
+    row("service-postgres-near", POSTGRES, |o| Box::pin(service::on_postgres(o, None))),
+    row("service-postgres-far", POSTGRES, |o| Box::pin(service::on_postgres(o, Some(FAR)))),
+    row("pair-file", None, |o| Box::pin(local::file(o, Pair))),
+    row("pair-os", None, |o| Box::pin(local::os(o, Pair))),
+    row("pair-redis", REDIS, |o| Box::pin(redis::compare(o, Pair, 1, ""))),
+    row("pair-quorum", REDIS, |o| Box::pin(redis::compare(o, Pair, 5, ""))),
+    row("pair-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Pair))),
+    row("pair-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Pair))),
+    row("pair-zookeeper", Some("zookeeper"), |o| Box::pin(zookeeper::pair(o))),
+    row("pair-azure", Some("azurite"), |o| Box::pin(azure::pair(o))),
+    row("pair-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::pair(o))),
+    row("pair-s3", Some("minio"), |o| Box::pin(s3::pair(o))),
+    row("pair-table-postgres", POSTGRES, |o| Box::pin(postgres::table(o))),
+    row("pair-table-mariadb", MARIADB, |o| Box::pin(mariadb::table(o))),
+    row("command", None, |o| Box::pin(local::command(o))),
+    row("tasks-redis-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, ""))),
+    row("tasks-redis-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, NO_TOKENS))),
+    row("tasks-quorum-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, ""))),
+    row("tasks-quorum-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, NO_TOKENS))),
+    row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
+    row("contention-file", None, |o| Box::pin(local::file(o, Contention(16)))),
+    row("contention-os", None, |o| Box::pin(local::os(o, Contention(16)))),
+    row("contention-redis", REDIS, |o| Box::pin(redis::compare(o, Contention(16), 1, ""))),
+    row("contention-quorum", REDIS, |o| Box::pin(redis::compare(o, Contention(16), 3, ""))),
+    row("contention-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Contention(16)))),
+    row("contention-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Contention(16)))),
+    row("contention-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::hand_off(o))),
+    row("scale-waiters", REDIS, |o| Box::pin(scale::waiters(o))),
+    row("scale-hung-node", REDIS, |o| Box::pin(scale::hung_node(o))),
+    row("scale-renewal", REDIS, |_| Box::pin(scale::renewal())),
+    row("scale-memory", None, |_| Box::pin(scale::memory())),
+];
+
+/// Returns the rows whose names contain one of the patterns, or all rows if there is no pattern.
+pub(crate) fn select(patterns: &[String]) -> Result<Vec<&'static Row>> {
+    if let Some(pattern) = patterns.iter().find(|pattern| ROWS.iter().all(|row| !row.name.contains(*pattern))) {
+        let names: Vec<_> = ROWS.iter().map(|row| row.name).collect();
+        return Err(format!("no row matches {pattern:?} (known: {})", names.join(", ")).into());
+    }
+    let is_selected = |row: &&Row| patterns.is_empty() || patterns.iter().any(|pattern| row.name.contains(pattern));
+    Ok(ROWS.iter().filter(is_selected).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(pattern: &str) -> Result<Vec<&'static str>> {
+        Ok(select(&[pattern.to_owned()])?.iter().map(|row| row.name).collect())
+    }
+
+    /// Otherwise the process for one row would start itself again and again.
+    #[test]
+    fn a_full_name_selects_only_its_row() {
+        for row in ROWS {
+            assert_eq!(names(row.name).unwrap(), [row.name]);
+        }
+    }
+
+    #[test]
+    fn a_pattern_must_match_a_row() {
+        assert_eq!(names("service-redis").unwrap(), ["service-redis-near", "service-redis-far"]);
+        assert!(names("files").unwrap_err().to_string().contains("pair-file"));
+        assert_eq!(select(&[]).unwrap().len(), ROWS.len());
+    }
+
+    #[test]
+    fn the_test_kit_knows_every_server() {
+        for server in ROWS.iter().filter_map(|row| row.server) {
+            assert!(pilotman_testkit::servers::find(server).is_some(), "{server}");
+        }
+    }
+}
