@@ -15,7 +15,6 @@ use pilotman_azure::azure_storage_blob::models::{BlobServiceProperties, LeaseSta
 use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::{ErrorKind, HoldState, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::findings::assert_all_findings_listed;
 use pilotman_testkit::servers::azurite::{ACCOUNT, Azurite, KEY, Mode};
 
@@ -391,7 +390,6 @@ async fn lease_is_released_even_if_its_blob_is_unreadable() {
 
 #[tokio::test]
 async fn container_sas_with_create_container_survives_a_lost_response() {
-    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "probe").await, proxy_in_front_of(&endpoint));
     proxy.lose_reply("pilotman-check", 0);
@@ -402,7 +400,6 @@ async fn container_sas_with_create_container_survives_a_lost_response() {
 
 #[tokio::test]
 async fn doctor_survives_a_lost_response() {
-    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "retry").await, proxy_in_front_of(&endpoint));
     proxy.lose_reply("x-ms-lease-action: release", 0);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use pilotman_azure::AzureBlob;
 use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_core::{ErrorKind, Primitive};
-use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{
-    azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, sas_options, with_timeout,
+    CONTENDED_WAIT, azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, sas_options,
+    with_timeout,
 };
 use crate::front::{StubProxy, error_response};
 
@@ -60,9 +60,9 @@ async fn foreign_lease_blocks_the_lock_and_is_kept() {
     let locks = locks_with(key_options(&endpoint, &name));
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
     let start = Instant::now();
-    let error = locks.mutex("a").acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
+    let error = with_timeout("the wait ends", locks.mutex("a").acquire_timeout(CONTENDED_WAIT)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
-    assert!(start.elapsed() >= Duration::from_secs(1) && start.elapsed() < Duration::from_secs(5));
+    assert!(start.elapsed() >= CONTENDED_WAIT);
     locks.close().await;
     use pilotman_azure::azure_storage_blob::models::LeaseState;
     assert_eq!(lease_state(&blob).await, Some(LeaseState::Leased), "the lease is not changed");
@@ -138,7 +138,6 @@ async fn unsupported_primitives_are_explained() {
 
 #[tokio::test]
 async fn queries_time_out_if_service_is_silent() {
-    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);

@@ -16,6 +16,9 @@ pub(crate) use pilotman_testkit::wait::{until_async as wait_until, with_timeout}
 
 use crate::shared::account_sas;
 
+/// The timeout of a wait that must report contention. Without an answer in that time, it reports an outage.
+pub(crate) const CONTENDED_WAIT: Duration = Duration::from_secs(5);
+
 /// Returns the endpoint of the Azurite that all tests share.
 pub(crate) fn azurite() -> String {
     endpoint_of(shared("azurite").unwrap().url()).expect("the URL contains the endpoint").to_owned()

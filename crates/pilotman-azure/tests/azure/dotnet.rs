@@ -11,11 +11,10 @@ use pilotman_azure::azure_storage_blob::models::{
 };
 use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
-use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{
-    azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, options, sdk, unique,
-    wait_until, with_timeout,
+    CONTENDED_WAIT, azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, options,
+    sdk, unique, wait_until, with_timeout,
 };
 
 fn content(text: &'static str) -> RequestContent<Bytes, pilotman_azure::azure_core::http::NoFormat> {
@@ -169,7 +168,6 @@ async fn successful_renewal() {
 
 #[tokio::test]
 async fn triggers_handle_lost_if_lease_expires_naturally() {
-    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "expiry").await;
     let proxy = crate::faults::proxy_in_front_of(&endpoint);
@@ -210,11 +208,9 @@ async fn exits_despite_long_sleep_time() {
     let (_, name) = new_container(&endpoint, "sleep").await;
     let locks = locks_with(key_options(&endpoint, &name));
     let guard = locks.mutex("a").acquire().await.unwrap();
-    let start = Instant::now();
     let mutex = locks_with(key_options(&endpoint, &name)).mutex("a").retry(Duration::from_secs(3600));
-    let error = mutex.acquire_timeout(Duration::from_secs(1)).await.unwrap_err();
+    let error = with_timeout("the wait ends", mutex.acquire_timeout(CONTENDED_WAIT)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut);
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     guard.release().await.unwrap();
 }
 

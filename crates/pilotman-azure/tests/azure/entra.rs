@@ -10,7 +10,6 @@ use pilotman_azure::azure_core::Result;
 use pilotman_azure::azure_core::credentials::{AccessToken, TokenCredential, TokenRequestOptions};
 use pilotman_core::ErrorKind;
 use pilotman_testkit::certificates::Certificates;
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::azurite::{Azurite, Mode};
 
 use crate::common::{azurite, key_options, locks_with};
@@ -128,7 +127,6 @@ impl TokenCredential for SilentCredential {
 
 #[tokio::test]
 async fn timeout_error_mentions_the_missing_token() {
-    keep_defaults();
     let azure = tls_options(&azurite(), &some_ca()).credential(Arc::new(SilentCredential));
     let error = locks_with(azure.connect_timeout(Duration::from_millis(50))).mutex("a").acquire().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("Entra ID token"), "{error}");

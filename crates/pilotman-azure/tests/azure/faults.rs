@@ -129,7 +129,6 @@ async fn operations_survive_cut_connections() {
 
 #[tokio::test]
 async fn lost_responses_are_retried() {
-    keep_defaults();
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "answers").await;
     for needle in ["x-ms-lease-action: acquire", "if-none-match: *", "DELETE /"] {
@@ -276,7 +275,6 @@ async fn denied_release_is_retried() {
 
 #[tokio::test]
 async fn force_release_recognizes_its_success_after_lost_response() {
-    keep_defaults();
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "forced").await;
     let (proxy, holder) = (proxy_in_front_of(&endpoint), locks(&endpoint, &name));
@@ -324,7 +322,6 @@ async fn second_address_is_used_if_the_first_is_silent() {
 
 #[tokio::test]
 async fn container_is_created_despite_lost_response() {
-    keep_defaults();
     let endpoint = azurite();
     let proxy = proxy_in_front_of(&endpoint);
     proxy.lose_reply("restype=container", 0);
@@ -334,7 +331,6 @@ async fn container_is_created_despite_lost_response() {
 
 #[tokio::test]
 async fn lost_response_does_not_hide_a_broken_lease() {
-    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "hidden").await, proxy_in_front_of(&endpoint));
     let (ours, others) = (locks(&with_port(&endpoint, proxy.port()), &name), locks(&endpoint, &name));
@@ -364,7 +360,6 @@ async fn all_silent_connections_are_replaced_after_one_timeout() {
 
 #[tokio::test]
 async fn listing_is_retried_after_a_lost_response() {
-    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "relist").await, proxy_in_front_of(&endpoint));
     proxy.lose_reply("comp=list", 0);
@@ -374,7 +369,6 @@ async fn listing_is_retried_after_a_lost_response() {
 
 #[tokio::test]
 async fn listing_reports_a_silent_service_after_the_limit_for_one_page() {
-    keep_defaults();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}/devstoreaccount1", silent.local_addr().unwrap());
     let (clock, skip_ahead) = clock();

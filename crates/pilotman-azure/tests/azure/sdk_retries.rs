@@ -30,7 +30,6 @@ async fn slow_release_still_reports_that_the_lease_was_lost() {
 
 #[tokio::test]
 async fn release_retried_by_the_backend_instead_of_the_sdk_reports_no_loss() {
-    keep_defaults();
     let endpoint = azurite();
     let ((_, name), proxy) = (new_container(&endpoint, "release").await, proxy_in_front_of(&endpoint));
     let url = sdk(&with_port(&endpoint, proxy.port()), &name).url().clone();

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use pilotman_core::Locks;
 use pilotman_mssql::TlsMode;
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_mssql::{Fault, StandIn};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -111,7 +110,6 @@ async fn wait_is_dropped_during_a_delayed_grant() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_is_dropped_during_an_incomplete_grant() {
-    keep_defaults();
     drop_wait_during_grant(Fault::StallAfter).await;
 }
 
@@ -157,7 +155,6 @@ async fn drop_wait_with_faulty_acknowledgement(fault: impl Fn(usize) -> Fault) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_wait_survives_an_incomplete_acknowledgement() {
-    keep_defaults();
     drop_wait_with_faulty_acknowledgement(Fault::StallAfter).await;
 }
 
@@ -174,7 +171,6 @@ async fn cancelled_wait_survives_a_damaged_acknowledgement() {
 /// If the reply never completes, the session is closed and the wait starts again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_continues_after_an_incomplete_reply() {
-    keep_defaults();
     let server = server();
     let (holder, waiter) = (locks(&server), with_short_heartbeat(&server));
     for byte in [1, 8, 9, 20] {

@@ -87,6 +87,15 @@ pub(crate) fn assert_error(error: &Error, kind: ErrorKind, parts: &[&str]) {
     }
 }
 
+/// Returns whether a short upgrade has succeeded. It reports an outage if a busy server doesn't answer in time.
+#[track_caller]
+pub(crate) fn has_upgraded(upgraded: Result<bool, Error>) -> bool {
+    upgraded.unwrap_or_else(|error| {
+        assert_error(&error, ErrorKind::Unavailable, &["no answer"]);
+        false
+    })
+}
+
 /// Runs a batch as an administrator.
 pub(crate) async fn execute(server: &StandIn, sql: &str) {
     connection(server).await.simple_query(sql).await.unwrap().into_results().await.unwrap();

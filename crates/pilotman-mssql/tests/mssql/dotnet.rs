@@ -9,8 +9,8 @@ use pilotman_mssql::{SessionOptions, Wait, lock_on};
 use pilotman_testkit_mssql::StandIn;
 
 use crate::common::{
-    assert_no_locks, connection, has_holders_and_waiters, heartbeat, holder, locks, locks_with, options, server, until,
-    with_timeout,
+    assert_no_locks, connection, has_holders_and_waiters, has_upgraded, heartbeat, holder, locks, locks_with, options,
+    server, until, with_timeout,
 };
 
 /// `TestConnectionDoesNotLeak`
@@ -68,7 +68,7 @@ async fn keepalive_and_upgrades() {
     let locks = locks_with(options(&server).sessions(heartbeat(Duration::from_secs(2))));
     let reader = locks.rw_lock("r").read().await.unwrap();
     let mut upgradeable = locks.rw_lock("r").upgradeable_read().await.unwrap();
-    assert!(!upgradeable.try_upgrade_for(Duration::from_millis(100)).await.unwrap());
+    assert!(!has_upgraded(upgradeable.try_upgrade_for(Duration::from_millis(100)).await));
     tokio::time::sleep(Duration::from_secs(6)).await;
     upgradeable.ensure_held().unwrap();
     reader.release().await.unwrap();

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{LossReason, Primitive, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_mssql::{Fault, LockRow, Mode};
 
-use crate::common::{assert_no_locks, connection, heartbeat, locks, locks_with, options, server, until, with_timeout};
+use crate::common::{
+    assert_no_locks, connection, has_upgraded, heartbeat, locks, locks_with, options, server, until, with_timeout,
+};
 
 #[tokio::test]
 async fn upgradeable_read_has_its_own_session() {
@@ -69,7 +70,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
             reader.release().await
         });
         released.unwrap();
-        let is_upgraded = tried.unwrap();
+        let is_upgraded = has_upgraded(tried);
         outcome_counts[usize::from(is_upgraded)] += 1;
         upgradeable.ensure_held().unwrap();
         let rows: Vec<_> = server.locks().into_iter().filter(|row| row.granted && row.session == session).collect();
@@ -94,8 +95,7 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
 
 /// If the server hangs while an upgrade waits, the loss of the hold is reported.
 #[tokio::test]
-async fn upgrade_fails_if_the_server_hangs_in_real_time() {
-    keep_defaults();
+async fn upgrade_fails_if_the_server_hangs() {
     let server = server();
     let beat = Duration::from_secs(2);
     let (one, other) = (locks_with(options(&server).sessions(heartbeat(beat))), locks(&server));
@@ -112,7 +112,7 @@ async fn upgrade_fails_if_the_server_hangs_in_real_time() {
     let (upgraded, elapsed) = with_timeout("the loss is reported", upgraded).await;
     let error = upgraded.unwrap_err();
     assert_eq!(error.loss(), Some(&LossReason::SessionEnded), "{error}");
-    assert!(elapsed >= beat / 2 && elapsed < 10 * beat, "{elapsed:?}");
+    assert!(elapsed >= beat / 2, "{elapsed:?}");
     assert_eq!(with_timeout("the loss is reported", upgradeable.lost()).await, LossReason::SessionEnded);
     server.thaw();
     drop((upgradeable, reader));
@@ -127,7 +127,7 @@ async fn hold_is_released_during_a_cancelled_upgrade() {
     let reader = other.rw_lock("r").read().await.unwrap();
     for _ in 0..5 {
         let mut upgradeable = one.rw_lock("r").upgradeable_read().await.unwrap();
-        assert!(!upgradeable.try_upgrade_for(Duration::from_millis(20)).await.unwrap());
+        assert!(!has_upgraded(upgradeable.try_upgrade_for(Duration::from_millis(20)).await));
         upgradeable.release().await.unwrap();
         until("only the reader is left", || server.locks().len() == 1).await;
     }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -113,7 +112,6 @@ async fn doctor_finds_no_problem() {
 
 #[tokio::test]
 async fn silent_host_does_not_block_the_next() {
-    keep_defaults();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hosts = [silent.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", mariadb())];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).connect_timeout(TIMEOUT);
@@ -355,7 +353,7 @@ async fn one_session_has_many_holds() {
     // A wait in the server's queue needs a session without holds, but the only session has holds.
     let other = locks_with(options(port));
     let taken = other.mutex(unique("taken")).acquire().await.unwrap();
-    let error = locks.mutex(taken.name()).acquire_timeout(Duration::from_millis(500)).await.unwrap_err();
+    let error = locks.mutex(taken.name()).acquire_timeout(Duration::from_secs(3)).await.unwrap_err();
     assert_error(&error, ErrorKind::TimedOut, "held");
     assert!(guards.iter().all(|guard| guard.ensure_held().is_ok()));
     // So the waiter polls until the lock is free.

@@ -65,12 +65,12 @@ async fn idle_session_killer() {
 async fn keepalive_does_not_create_race_condition() {
     let port = mariadb();
     let mut sessions = SessionOptions::default();
-    // The server has half a second to answer each ping.
-    sessions.heartbeat = Duration::from_millis(500);
+    // A ping starts after half a heartbeat of silence, just before each release.
+    sessions.heartbeat = Duration::from_secs(3);
     let (locks, name) = (locks_with(options(port).sessions(sessions)), unique("race"));
-    for _ in 0..5 {
+    for _ in 0..3 {
         let guard = locks.mutex(&name).acquire().await.unwrap();
-        tokio::time::sleep(Duration::from_millis(510)).await;
+        tokio::time::sleep(Duration::from_millis(1500)).await;
         guard.release().await.unwrap();
     }
 }

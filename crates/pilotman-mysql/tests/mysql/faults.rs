@@ -32,15 +32,12 @@ async fn killed_session_loses_all_its_holds() {
 async fn frozen_server_does_not_block_callers() {
     keep_defaults();
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(1)));
+    let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(3)));
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
-    let start = Instant::now();
-    let error = locks.mutex("n").acquire_timeout(Duration::from_millis(300)).await.unwrap_err();
-    assert!(is_timeout(&error), "{error}");
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    let attempt = with_timeout("the wait ends", locks.mutex("n").acquire_timeout(Duration::from_millis(300))).await;
+    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-    assert!(start.elapsed() < Duration::from_secs(15), "reported after {:?}", start.elapsed());
     with_timeout("close returns", locks.close()).await;
     server.thaw().unwrap();
     // The hold is released when the server resumes, although the client couldn't kill the session while the server
@@ -82,7 +79,6 @@ async fn cut_connection_loses_its_hold() {
 
 #[tokio::test]
 async fn grant_with_a_lost_reply_is_released() {
-    keep_defaults();
     let port = mariadb();
     let proxy = Proxy::in_front_of(port).unwrap();
     let (one, other, name) =

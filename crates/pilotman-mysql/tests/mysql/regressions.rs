@@ -277,9 +277,8 @@ async fn disconnected_wait_continues_in_another_session() {
     let port = mariadb();
     let (firewall_port, block) = start_firewall(port).await;
     let mut sessions = SessionOptions::default();
-    sessions.heartbeat = Duration::from_millis(300);
-    let short_timeouts =
-        options(firewall_port).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
+    sessions.heartbeat = Duration::from_secs(1);
+    let short_timeouts = options(firewall_port).tls(TlsMode::Disable).sessions(sessions);
     let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("blocked-wait"));
     let guard = other.mutex(&name).acquire().await.unwrap();
     let mutex = locks.mutex(&name);

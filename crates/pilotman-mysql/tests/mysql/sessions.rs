@@ -27,7 +27,7 @@ async fn job_runs_although_all_sessions_have_holds() {
 /// Returns a client with one idle session behind a proxy. No heartbeat ends a stalled session during the test.
 async fn behind_proxy(max_sessions: usize) -> (Proxy, Arc<MySqlBackend>, Locks) {
     let (proxy, mut sessions) = (Proxy::in_front_of(mariadb()).unwrap(), SessionOptions::default());
-    (sessions.max_sessions, sessions.heartbeat) = (max_sessions, 2 * TIMEOUT);
+    (sessions.max_sessions, sessions.heartbeat) = (max_sessions, 10 * TIMEOUT);
     let backend = Arc::new(MySqlBackend::new(options(proxy.port()).sessions(sessions)).unwrap());
     let locks = Locks::builder_shared(backend.clone()).build();
     locks.mutex(unique("first")).acquire().await.unwrap().release().await.unwrap();
@@ -47,7 +47,6 @@ async fn sessions_for_free_locks(backend: &MySqlBackend, locks: &Locks) -> usize
 
 #[tokio::test]
 async fn acquires_share_the_replacement_of_a_hung_session() {
-    keep_defaults();
     let (proxy, backend, locks) = behind_proxy(64).await;
     proxy.stall_existing();
     let count = sessions_for_free_locks(&backend, &locks).await;
@@ -74,7 +73,6 @@ async fn acquires_share_the_replacement_of_broken_sessions() {
 /// Such an attempt would briefly take the lock. The caller's next attempt would then need a session to wait in.
 #[tokio::test]
 async fn attempt_that_timed_out_in_a_session_queue_is_not_sent() {
-    keep_defaults();
     let (proxy, _, locks) = behind_proxy(1).await;
     let (sent, queued) = (locks.mutex(unique("sent")), locks.mutex(unique("queued")).fenced().unwrap());
     proxy.stall_existing();
@@ -90,7 +88,6 @@ async fn attempt_that_timed_out_in_a_session_queue_is_not_sent() {
 /// The engine also drops and repeats attempts whose caller has stalled for two seconds.
 #[tokio::test]
 async fn acquires_need_no_sessions_to_outwait_their_dropped_attempts() {
-    keep_defaults();
     let ((proxy, backend, locks), mut admin) = (behind_proxy(64).await, SqlSession::admin(mariadb()).await);
     let mutexes: Vec<_> = (0..12).map(|_| locks.mutex(unique("again"))).collect();
     let mut attempts: Vec<_> = mutexes.iter().map(|mutex| Box::pin(mutex.acquire())).collect();
@@ -155,7 +152,6 @@ async fn ending_a_session_stops_after_a_refused_login() {
 /// The attempt on the silent session is abandoned only when that session ends, which takes a heartbeat.
 #[tokio::test]
 async fn waiter_notices_a_release_while_its_earlier_attempt_hangs() {
-    keep_defaults();
     let ((proxy, backend, locks), name) = (behind_proxy(64).await, unique("released"));
     let guard = locks_with(options(mariadb())).mutex(&name).acquire().await.unwrap();
     proxy.stall_existing();

@@ -224,7 +224,6 @@ async fn with_hanging_token_writes(heartbeat: Duration) -> MySql {
 
 #[tokio::test]
 async fn hanging_token_write_is_not_contention() {
-    keep_defaults();
     for max_sessions in [1, 64] {
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = max_sessions;

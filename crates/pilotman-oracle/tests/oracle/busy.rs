@@ -6,7 +6,6 @@ use std::time::Duration;
 use pilotman_core::Locks;
 use pilotman_core::clock::ManualClock;
 use pilotman_oracle::{OracleBackend, SessionOptions};
-use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{holder, options, with_timeout};
 use crate::fake::{Database, FakeDriver};
@@ -31,7 +30,6 @@ async fn keep_busy(locks: &Locks, clock: &ManualClock) {
 
 #[tokio::test]
 async fn busy_session_refreshes_held_names() {
-    keep_defaults();
     let database = Database::start();
     let (locks, clock) = locks_with_clock(&database, "thin");
     let guard = locks.mutex("m").acquire().await.unwrap();

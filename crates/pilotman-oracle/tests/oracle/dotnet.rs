@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Locks, NameRule, Primitive, Release};
+use pilotman_testkit::wait::{LIMIT, within};
 use tokio::task::JoinSet;
 
 use crate::common::{holder, locks, locks_with, options, until, with_timeout};
@@ -106,7 +107,7 @@ async fn test_high_concurrency_with_small_pool() {
         });
     }
     let start = Instant::now();
-    while let Some(done) = with_timeout("all tasks end", tasks.join_next()).await {
+    while let Some(done) = within("all tasks end", 5 * LIMIT, tasks.join_next()).await {
         done.unwrap();
     }
     println!("1000 attempts in {:?}", start.elapsed());

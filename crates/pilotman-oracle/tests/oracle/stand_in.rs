@@ -9,7 +9,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::{ErrorKind, Locks, LossReason};
 use pilotman_oracle::{Oracle, OracleBackend};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit_oracle::{Fault, Privilege, Reply, Settings, StandIn};
 
 use crate::common::{TEST_TIMEOUT, until, with_min_heartbeat, with_timeout};
@@ -73,7 +72,6 @@ async fn unsupported_login_method_is_an_error_with_advice() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn silent_address_leaves_time_for_the_next() {
-    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -126,7 +124,6 @@ async fn killed_and_disconnected_sessions_are_reported() {
 
 #[tokio::test]
 async fn frozen_server_is_reported_and_blocks_nothing() {
-    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let locks = locks(&stand_in);
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -141,7 +138,6 @@ async fn frozen_server_is_reported_and_blocks_nothing() {
 /// attempt must work.
 #[tokio::test]
 async fn lost_response_leaves_no_lock() {
-    keep_defaults();
     let stand_in = StandIn::start().unwrap();
     let locks = locks(&stand_in);
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();

@@ -60,7 +60,6 @@ async fn password_is_read_for_each_session() {
 /// Runs in a child process, because the provider is process-wide.
 #[tokio::test(flavor = "multi_thread")]
 async fn program_can_install_its_provider_after_its_first_lock() {
-    keep_defaults();
     let Ok(port) = std::env::var("TLS_SERVER_PORT") else {
         let server = Cluster::start_with(Encryption::Required, &[]).unwrap();
         let mut test = Command::new(std::env::current_exe().unwrap());

@@ -3,7 +3,6 @@
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_postgres::{Scope, TlsMode};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::findings::assert_all_findings_listed;
 use pilotman_testkit::servers::postgres::{Encryption, Postgres as Cluster};
 
@@ -90,7 +89,6 @@ async fn connection_limit_of_the_database_does_not_apply_to_superusers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn role_that_cannot_end_its_own_sessions_is_a_warning() {
-    keep_defaults();
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
     admin.batch_execute("create role plain login password 'x';create role app;grant app to plain").await.unwrap();

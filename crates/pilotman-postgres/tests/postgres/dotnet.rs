@@ -74,7 +74,7 @@ async fn test_lock_abandonment_with_time_based_cleanup_run() {
     let (server, name) = (Server::get(), unique("abandoned"));
     let (one, two) = (locks(server.options(&name)), locks(server.options("other")));
     drop(one.mutex(&name).acquire().await.unwrap());
-    within("it is free", ms(5000), two.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    within("it is free", TIMEOUT, two.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -159,7 +159,7 @@ async fn test_close_lock_on_closed_connection() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert_eq!(lock_on(&connection, key, Wait::No).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let locks = locks(server.options("next"));
-    within("it is free", ms(5000), locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+    within("it is free", TIMEOUT, locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

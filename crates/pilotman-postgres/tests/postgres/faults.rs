@@ -13,7 +13,7 @@ use crate::common::{
     terminate_sessions, unique, value, within,
 };
 
-const HEARTBEAT: Duration = Duration::from_millis(1000);
+const HEARTBEAT: Duration = Duration::from_millis(2000);
 
 fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
     postgres.sessions(session_options(|options| options.heartbeat = HEARTBEAT))
@@ -31,7 +31,7 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
     terminate_sessions(&admin, &name).await;
     for guard in &guards {
         // The heartbeat is 5 s, so only the socket can report the loss this early.
-        assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
     }
     assert_eq!(guards.pop().unwrap().release().await.unwrap(), Release::AlreadyLost(LossReason::SessionEnded));
     // The next acquire succeeds.
@@ -39,7 +39,7 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_server_is_reported_within_twice_the_heartbeat() {
+async fn frozen_server_is_reported_within_twice_the_heartbeat_in_real_time() {
     keep_defaults();
     let mut server = Cluster::start(&[]).unwrap();
     let locks = locks(with_short_heartbeat(options_for_port(server.port())));
@@ -80,7 +80,6 @@ async fn many_attempts_over_a_slow_link_lose_no_hold() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn short_stall_loses_nothing() {
-    keep_defaults();
     let mut server = Cluster::start(&[]).unwrap();
     let locks =
         locks(options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = ms(4000))));
@@ -122,7 +121,7 @@ async fn cut_network_is_reported_and_its_session_ended() {
         (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
     let guard = behind_proxy.mutex("m").acquire().await.unwrap();
     proxy.cut(Cut::Reset);
-    assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+    assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
     let next = within("it is free", TIMEOUT, other.mutex("m").acquire()).await.unwrap();
     next.release().await.unwrap();
 }
@@ -134,7 +133,7 @@ async fn restarted_server_is_used_again() {
     let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
     let (before, other) = (guard.token(), locks.mutex("other").acquire().await.unwrap());
     server.kill().unwrap();
-    assert_eq!(within("the loss is reported", ms(3000), other.lost()).await, LossReason::SessionEnded);
+    assert_eq!(within("the loss is reported", TIMEOUT, other.lost()).await, LossReason::SessionEnded);
     let error = locks.mutex("n").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     server.restart().unwrap();
@@ -158,7 +157,7 @@ async fn waits_dropped_around_the_grant_leave_nothing() {
         tokio::time::sleep(Duration::from_micros(round * 37 % 3000)).await;
         wait.abort();
         release.await.unwrap().unwrap();
-        let next = within("it is free", ms(5000), holder.mutex(&name).acquire()).await.unwrap();
+        let next = within("it is free", TIMEOUT, holder.mutex(&name).acquire()).await.unwrap();
         next.release().await.unwrap();
     }
     eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
@@ -200,7 +199,7 @@ async fn waiter_gets_the_permit_of_a_killed_session() {
     let wait = tokio::spawn(async move { lock.acquire().await });
     tokio::time::sleep(ms(300)).await;
     terminate_sessions(&admin, &name).await;
-    within("it is found", ms(5000), wait).await.unwrap().unwrap().release().await.unwrap();
+    within("it is found", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
 }
 
 /// Clients with different numbers of permits count each other's holds. Each compares the total with its own limit.
@@ -250,7 +249,7 @@ async fn force_release_spares_other_primitives_with_the_same_name() {
     let broken = breaker.force_release(&name, Primitive::Write).await.unwrap();
     assert!(broken.len() == 1 && broken[0].primitive == Some("write"), "{broken:?}");
     assert!(broken[0].owner.contains("perhaps for another lock"), "another program may use the same key: {broken:?}");
-    within("the loss is reported", ms(3000), write.lost()).await;
+    within("the loss is reported", TIMEOUT, write.lost()).await;
     for guard in [mutex, permit] {
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
@@ -284,7 +283,7 @@ async fn force_release_reports_the_other_locks_of_the_session() {
     assert_eq!(broken.len(), 1);
     assert!(broken[0].owner.contains("1 other lock that") && broken[0].owner.contains(&name), "{}", broken[0].owner);
     for guard in [one, two] {
-        assert_eq!(within("the loss is reported", ms(3000), guard.lost()).await, LossReason::SessionEnded);
+        assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
     }
     let admin = server.admin().await;
     assert_eq!(value(&admin, "select 1").await.as_deref(), Some("1"));
@@ -292,7 +291,6 @@ async fn force_release_reports_the_other_locks_of_the_session() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_for_a_permit_replaces_its_silent_connection() {
-    keep_defaults();
     let (server, name) = (Server::get(), unique("gate"));
     let (admin, proxy) = (server.admin().await, Proxy::in_front_of(server.port()).unwrap());
     let (holder, waiter) = (

@@ -67,7 +67,7 @@ async fn server_exit_is_reported_within_a_second_in_real_time() {
     }
 }
 
-#[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
+#[ignore = "long: measures the delay; a test in `faults` checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
 async fn server_that_is_frozen_is_reported_within_two_heartbeats_in_real_time() {
     keep_defaults();
@@ -84,7 +84,7 @@ async fn server_that_is_frozen_is_reported_within_two_heartbeats_in_real_time() 
     mostly_within("a frozen server, with a heartbeat of 2 s", HEARTBEAT * 2, &times);
 }
 
-#[ignore = "long: measures the delay; frozen_server_is_reported_within_twice_the_heartbeat checks its limit"]
+#[ignore = "long: measures the delay; a test in `faults` checks its limit"]
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_network_is_reported_within_two_heartbeats_in_real_time() {
     keep_defaults();

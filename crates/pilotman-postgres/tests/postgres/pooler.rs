@@ -100,7 +100,7 @@ async fn waiters_do_not_tie_up_pooler_sessions() {
         .collect();
     tokio::time::sleep(ms(1500)).await;
     let application = client(pool.port()).await;
-    within("an application's query", ms(5000), application.simple_query("select 1")).await.unwrap();
+    within("an application's query", TIMEOUT, application.simple_query("select 1")).await.unwrap();
     // Sample several times: on a busy machine, many attempts may run at once.
     let mut fewest_open = u32::MAX;
     for _ in 0..20 {

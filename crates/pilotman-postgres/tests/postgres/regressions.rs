@@ -128,7 +128,7 @@ async fn loss_right_after_the_grant_is_reported() {
         // If the connection closes before the grant is read, the attempt fails.
         let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
         grants += 1;
-        within("the loss is reported", ms(3000), guard.lost()).await;
+        within("the loss is reported", TIMEOUT, guard.lost()).await;
     }
     assert!(grants > 0, "the connection always closed before the grant was read");
 }
@@ -175,7 +175,7 @@ async fn lost_session_behind_a_pooler_ends_no_other_session() {
     let (admin, other_application) = (client(server.port()).await, client(pool.port()).await);
     let options = options_for_port(pool.port())
         .scope(Scope::Transaction)
-        .sessions(session_options(|options| options.heartbeat = ms(1000)));
+        .sessions(session_options(|options| options.heartbeat = ms(2000)));
     let locks = locks(options);
     locks.check().await.unwrap();
     other_application.batch_execute("begin").await.unwrap();
@@ -199,7 +199,7 @@ async fn lost_session_closes_its_connection() {
     let (admin, name) = (client(server.port()).await, unique("given-up"));
     let options = options_for_port(server.port())
         .application_name(&name)
-        .sessions(session_options(|options| options.heartbeat = ms(500)));
+        .sessions(session_options(|options| options.heartbeat = ms(2000)));
     let locks = locks(options);
     let guard = locks.mutex("m").acquire().await.unwrap();
     let holder = value(&admin, "select pid from pg_locks where locktype='advisory'").await.unwrap();

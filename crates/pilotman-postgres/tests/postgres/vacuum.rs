@@ -111,7 +111,7 @@ async fn last_connection_of_a_pooler_gives_a_token_and_a_full_pooler_an_error() 
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     run_on_console(&pool, "set default_pool_size=1").await;
-    let connect = || locks(options_for_port(pool.port()).scope(Scope::Transaction).connect_timeout(ms(1000)));
+    let connect = || locks(options_for_port(pool.port()).scope(Scope::Transaction).connect_timeout(ms(3000)));
     let guard = connect().mutex("m").fenced().unwrap().acquire().await.unwrap();
     let second = connect().mutex("other").fenced().unwrap();
     assert_error(&within("an error", TIMEOUT, second.acquire()).await.unwrap_err(), ErrorKind::Unavailable, &[]);

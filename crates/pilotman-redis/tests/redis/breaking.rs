@@ -4,7 +4,6 @@ use std::time::Instant;
 
 use pilotman_core::{ErrorKind, Locks, LossReason, Primitive, Release};
 use pilotman_redis::RedisNode;
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
@@ -43,7 +42,6 @@ async fn force_release_with_lost_reply(ours: &Locks, others: &Locks, breaker: &L
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_force_release_spares_the_next_holder() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others, breaker) = (locks_at(node.port()), locks_at(node.port()), locks_at(proxy.port()));
@@ -62,7 +60,6 @@ fn announce_proxies(cluster: &Cluster) -> Vec<Proxy> {
 /// The cluster driver retries by itself, even with a user-supplied client.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_cluster_reply_harms_neither_release_nor_next_holder() {
-    keep_defaults();
     let cluster = Cluster::start(&[]).unwrap();
     let proxies = announce_proxies(&cluster);
     let all_announced = || {
@@ -129,7 +126,6 @@ async fn inspection_takes_no_lock() {
 /// for at most its initial lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, stopped, reader_locks) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));

@@ -219,7 +219,6 @@ fn names_on(cluster: &Cluster, node: usize) -> impl Iterator<Item = String> {
 /// queue, and a busy machine only makes that longer.
 #[tokio::test(flavor = "multi_thread")]
 async fn pending_renewals_delay_neither_releases_nor_renewals_on_other_nodes() {
-    keep_defaults();
     let cluster = Cluster::start(&[]).unwrap();
     let backend = Arc::new(RedisBackend::new(cluster_at(cluster.nodes[0].port()).connect_timeout(LONG * 10)).unwrap());
     let ours = Locks::builder_shared(backend.clone()).clock(ManualClock::new()).build();

@@ -4,10 +4,8 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use futures_util::FutureExt;
-use pilotman_core::backend::OPERATION_LIMIT;
 use pilotman_core::{ErrorKind, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::certificates::Certificates;
@@ -185,26 +183,19 @@ async fn slow_cluster_seed_gets_the_whole_connect_timeout() {
 /// The server has refused the first waiter's login, but the refusal is still in transit when the second waiter arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_waiter_does_not_get_the_error_of_an_attempt_that_was_already_failing() {
-    keep_defaults();
-    for _ in 0..5 {
-        let node = Node::start(&[]).unwrap();
-        let proxy = Proxy::in_front_of(node.port()).unwrap();
-        let mutex = locks(at(proxy.port()).username("job").password("secret").connect_timeout(LONG)).mutex("m");
-        proxy.replies(Flow::Hold);
-        let first = waiter(&mutex);
-        eventually("the login is refused", LONG, || !node.cli(&["ACL", "LOG"]).unwrap().items().is_empty()).await;
-        node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all"]).unwrap();
-        let (arrived, mut late) = (Instant::now(), pin!(mutex.acquire()));
-        assert!(late.as_mut().now_or_never().is_none());
-        proxy.replies(Flow::Pass);
-        let error = within("the first waiter fails", LONG, first).await.unwrap().unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
-        // After one request timeout, a waiter no longer counts as late. That can happen on a busy machine.
-        if arrived.elapsed() < OPERATION_LIMIT {
-            let guard = within("the late waiter gets the lock", LONG, late).await.unwrap();
-            assert!(guard.token().is_some());
-            return assert_eq!(guard.release().await.unwrap(), Release::Released);
-        }
-    }
-    panic!("the refusal never arrived within one request timeout");
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
+    let mutex = locks(at(proxy.port()).username("job").password("secret").connect_timeout(LONG)).mutex("m");
+    proxy.replies(Flow::Hold);
+    let first = waiter(&mutex);
+    eventually("the login is refused", LONG, || !node.cli(&["ACL", "LOG"]).unwrap().items().is_empty()).await;
+    node.cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all"]).unwrap();
+    let mut late = pin!(mutex.acquire());
+    assert!(late.as_mut().now_or_never().is_none());
+    proxy.replies(Flow::Pass);
+    let error = within("the first waiter fails", LONG, first).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
+    let guard = within("the late waiter gets the lock", LONG, late).await.unwrap();
+    assert!(guard.token().is_some());
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
 }

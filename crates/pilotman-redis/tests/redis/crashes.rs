@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{HoldState, LossReason, Release};
 use pilotman_redis::RedisBackend;
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
@@ -46,7 +45,6 @@ async fn shortest_lease_is_renewed_and_handed_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     const LEASE: Duration = Duration::from_secs(2);
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
     node.cli(&["EVAL", noise, "0"]).unwrap();

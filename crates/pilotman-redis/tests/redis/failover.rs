@@ -195,6 +195,8 @@ async fn a_planned_failover_with_confirmed_locks_has_no_overlap() {
         if confirmed {
             assert_eq!(overlaps, 0);
             assert!(kept + taken <= LOCKS, "{kept} kept and {taken} taken");
+        } else {
+            assert!(overlaps > 0, "the control shows no overlap, so the test can't detect one");
         }
     }
 }

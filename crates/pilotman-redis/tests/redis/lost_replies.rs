@@ -1,7 +1,6 @@
 //! Tests requests that are executed but whose replies are lost.
 
 use pilotman_core::{HoldState, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
@@ -11,7 +10,6 @@ use crate::common::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_is_retried_after_a_lost_reply() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -30,7 +28,6 @@ async fn acquire_is_retried_after_a_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_acquire_leaves_nothing() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());
@@ -51,7 +48,6 @@ async fn cancelled_acquire_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_survives_a_lost_reply() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (locks, others) = (locks_at(proxy.port()), locks_at(node.port()));
@@ -76,7 +72,6 @@ async fn release_survives_a_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_survives_a_lost_reply() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let locks = locks_at(proxy.port());

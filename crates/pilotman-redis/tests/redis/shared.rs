@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::{LossReason, Primitive, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
@@ -18,7 +17,6 @@ async fn rw_queued(node: &Node, count: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewal_does_not_extend_a_dead_reader() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, writing) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
@@ -44,7 +42,6 @@ async fn renewal_does_not_extend_a_dead_reader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_waits_for_the_lease_of_a_dead_reader_and_no_longer() {
     const LEASE: Duration = Duration::from_secs(2);
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, writing) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));
@@ -93,7 +90,6 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn permits_stay_exact_when_holders_die() {
     const LEASE: Duration = Duration::from_secs(2);
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, living, waiting) = (locks_at(proxy.port()), locks_at(node.port()), locks_at(node.port()));

@@ -110,7 +110,6 @@ async fn mutex_without_token_respects_application_data_and_leave_free() {
 
 #[tokio::test]
 async fn mutex_without_token_survives_a_lost_set_reply_but_fails_on_a_lost_undo_reply() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let mutex = locks_at(proxy.port()).mutex("lost-m").without_token();

@@ -1,12 +1,16 @@
 //! Tests that the queue keeps its order when waiters die or disconnect.
 
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use pilotman_core::{HoldState, Lock, LossReason, Primitive, Release};
+use pilotman_core::clock::ManualClock;
+use pilotman_core::{HoldState, Locks, LossReason, Primitive, Release};
+use pilotman_redis::RedisBackend;
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
+use pilotman_testkit::wait::until_async;
 
 use crate::common::{
     LONG, SHORT_TIMEOUT, at, eventually, get, granted, listening, locks, locks_at, ms, nothing_left, queued, waiter,
@@ -63,7 +67,6 @@ async fn a_waiter_that_has_gone_is_passed_over_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_waiter_blocks_others_for_its_initial_lease_and_ignores_the_late_grant() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, hanging, next) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
@@ -112,7 +115,6 @@ async fn queue_position_survives_a_reconnect() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_lost_with_its_connection_is_recovered() {
-    keep_defaults();
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(proxy.port()));
@@ -208,7 +210,6 @@ async fn a_waiter_outlives_a_restart_of_the_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn dead_waiters_do_not_block_a_free_lock() {
-    keep_defaults();
     let server = Node::start(&[]).unwrap();
     let (holder, other) = (locks_at(server.port()), locks_at(server.port()));
     let guard = holder.mutex("a").acquire().await.unwrap();
@@ -228,29 +229,21 @@ async fn dead_waiters_do_not_block_a_free_lock() {
     wait.abort();
 }
 
-/// Checks that a release notifies the waiter at once. Without a notification, the waiter polls once a second.
-async fn assert_grant_is_pushed(lock: &Lock, other: &Lock) {
-    for _ in 0..10 {
-        let guard = lock.acquire().await.unwrap();
-        let wait = waiter(other);
-        tokio::time::sleep(ms(200)).await;
-        guard.release().await.unwrap();
-        let start = Instant::now();
-        drop(granted("the lock is handed off", SHORT_TIMEOUT, wait).await);
-        if start.elapsed() < ms(500) {
-            return;
-        }
-    }
-    panic!("no grant of {} was pushed", lock.name());
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn grants_are_pushed_if_the_key_format_contains_the_queue_separator() {
     let server = Node::start(&[]).unwrap();
-    let new_client = || locks(at(server.port()).key_format("a|b|{}").unwrap());
-    let (one, other) = (new_client(), new_client());
-    assert_grant_is_pushed(&one.mutex("m"), &other.mutex("m")).await;
-    assert_grant_is_pushed(&one.semaphore("s", 1), &other.semaphore("s", 1)).await;
+    let options = at(server.port()).key_format("a|b|{}").unwrap();
+    let holder = locks(options.clone());
+    // Its clock stands still, so it never polls.
+    let other = Locks::builder(RedisBackend::new(options).unwrap()).clock(ManualClock::new()).build();
+    for primitive in [Primitive::Mutex, Primitive::Permit(NonZeroU32::MIN)] {
+        let guard = holder.lock("m", primitive).acquire().await.unwrap();
+        let wait = waiter(&other.lock("m", primitive));
+        until_async("the waiter queues", async || holder.inspect("m", primitive).await.unwrap().waiters == Some(1))
+            .await;
+        guard.release().await.unwrap();
+        granted("the grant is pushed", LONG, wait).await.release().await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -115,7 +115,7 @@ async fn tls_needs_a_trusted_certificate() {
     let ca = std::fs::read(server.certificates().ca).unwrap();
     let secure = |host: &str| {
         let zookeeper = ZooKeeper::host(format!("{host}:{}", server.secure_port().unwrap())).unwrap();
-        zookeeper.session_timeout(ms(5000)).connect_timeout(ms(10_000))
+        zookeeper.session_timeout(ms(20_000)).connect_timeout(ms(10_000))
     };
     let locks = locks_with(secure("localhost").ca(&ca));
     let guard = locks.mutex("m").acquire().await.unwrap();
@@ -145,7 +145,7 @@ async fn hold_survives_replacement_of_the_ca() {
     let files = server.certificates();
     let (ca, directory) = (files.ca.clone(), files.ca.parent().unwrap());
     let zookeeper = ZooKeeper::host(format!("localhost:{}", server.secure_port().unwrap())).unwrap();
-    let zookeeper = zookeeper.session_timeout(ms(30_000)).connect_timeout(ms(20_000));
+    let zookeeper = zookeeper.session_timeout(ms(60_000)).connect_timeout(ms(20_000));
     let locks = locks_with(zookeeper.ca_from(move || Ok(std::fs::read(&ca).unwrap())));
     let guard = locks.mutex("m").acquire().await.unwrap();
     Certificates::make(directory).unwrap();
@@ -263,7 +263,6 @@ async fn reply_in_another_protocol_is_an_error() {
 /// minute (100 × 600 ms).
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_includes_the_wait_for_other_callers() {
-    keep_defaults();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(600)));
     let waiters: Vec<_> = (0..100).map(|_| crate::common::waiter(&locks.mutex(unique("m")))).collect();

@@ -7,12 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
+use pilotman_core::clock::ManualClock;
+use pilotman_core::{ErrorKind, HoldState, Locks, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server, ask};
+use pilotman_testkit::wait::with_timeout;
 use pilotman_testkit::{needs, servers};
-use pilotman_zookeeper::{AccessControl, ZooKeeper};
+use pilotman_zookeeper::{AccessControl, ZooKeeper, ZooKeeperBackend};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, IsCa, KeyIdMethod, KeyPair,
     RevokedCertParams, date_time_ymd,
@@ -351,20 +353,18 @@ async fn close_waits_until_the_server_has_ended_the_session() {
     let (client, name) = (crate::common::client(zookeeper()).await, unique("close"));
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     proxy.delay(ms(40), ms(0));
-    // The wait is short, so a busy machine may need several tries.
-    for _ in 0..10 {
-        let locks = locks_with(options(proxy.port()));
-        let guard = locks.mutex(&name).acquire().await.unwrap();
-        let node = crate::common::children(&client, &format!("/{name}")).await.remove(0);
-        let session = client.get_data(&format!("/{name}/{node}")).await.unwrap().1.ephemeral_owner;
-        let _handles = (guard.held(), guard.lost());
-        guard.release().await.unwrap();
-        locks.close().await;
-        if !ask(zookeeper(), "dump").unwrap().contains(&format!("\t{session:#x}\n")) {
-            return;
-        }
-    }
-    panic!("each session outlived `close`");
+    // `close` waits only briefly, unless its clock stands still.
+    let backend = ZooKeeperBackend::new(options(proxy.port())).unwrap();
+    let locks = Locks::builder(backend).clock(ManualClock::new()).build();
+    let guard = locks.mutex(&name).acquire().await.unwrap();
+    let node = crate::common::children(&client, &format!("/{name}")).await.remove(0);
+    let session = client.get_data(&format!("/{name}/{node}")).await.unwrap().1.ephemeral_owner;
+    let is_open = || ask(zookeeper(), "dump").unwrap().contains(&format!("\t{session:#x}\n"));
+    let _handles = (guard.held(), guard.lost());
+    assert!(is_open());
+    guard.release().await.unwrap();
+    with_timeout("`close` returns", locks.close()).await;
+    assert!(!is_open(), "the session outlived `close`");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -378,7 +378,6 @@ async fn session_timeout_can_have_a_fraction_of_a_millisecond() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_is_not_reported_as_a_rejection() {
-    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = locks_with(options(proxy.port()));
     locks.check().await.unwrap();

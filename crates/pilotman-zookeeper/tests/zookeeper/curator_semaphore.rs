@@ -65,7 +65,6 @@ async fn try_acquire_skips_the_gate_but_leaves_a_permit_for_each_waiter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_waiter_deletes_both_nodes_after_lost_reply() {
-    keep_defaults();
     let (client, name, holder) = (client(zookeeper()).await, unique("cancel"), curator(zookeeper()));
     let _guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     for request in ["-lock-", "-lease-"] {

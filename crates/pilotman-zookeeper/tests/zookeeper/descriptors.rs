@@ -4,6 +4,7 @@ use std::fs::File;
 use std::process::Command;
 
 use pilotman_core::ErrorKind;
+use pilotman_testkit::client::keep_defaults;
 
 use crate::common::{locks, unique, zookeeper};
 
@@ -12,6 +13,7 @@ const PORT_VARIABLE: &str = "PILOTMAN_TEST_DESCRIPTORS_PORT";
 
 #[tokio::test]
 async fn first_session_opens_once_descriptors_are_free() {
+    keep_defaults();
     let Ok(port) = std::env::var(PORT_VARIABLE) else {
         let script = r#"ulimit -n 64 && exec "$0" first_session_opens_once_descriptors_are_free"#;
         let mut child = Command::new("sh");

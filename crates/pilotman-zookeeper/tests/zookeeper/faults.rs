@@ -24,7 +24,6 @@ async fn wait_for_state(guard: &Guard, state: HoldState) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expiry_is_reported_before_next_grant() {
-    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cut"));
     let proxy = Proxy::in_front_of(port).unwrap();
@@ -89,7 +88,6 @@ async fn hold_survives_short_disconnection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_survives_disconnects_and_expired_sessions() {
-    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("wait"));
     let path = format!("/{name}");
@@ -150,7 +148,7 @@ async fn hold_expires_and_timeouts_apply_while_server_is_frozen_in_real_time() {
 async fn hold_survives_server_restart() {
     let mut server = Server::start(&[]).unwrap();
     let name = unique("restart");
-    let zookeeper = crate::common::options(server.port()).session_timeout(Duration::from_secs(40));
+    let zookeeper = crate::common::options(server.port()).session_timeout(Duration::from_secs(60));
     let ours = crate::common::locks_with(zookeeper);
     let guard = ours.mutex(&name).acquire().await.unwrap();
     let token = guard.token().unwrap();
@@ -181,7 +179,6 @@ async fn close_returns_while_server_is_frozen() {
 /// is listed as the holder.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_waiter_blocks_others_only_until_session_ends() {
-    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("silent"));
     let proxy = Proxy::in_front_of(port).unwrap();

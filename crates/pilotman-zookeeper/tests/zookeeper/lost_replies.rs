@@ -1,7 +1,6 @@
 //! Tests recovery when the server executes a request but its reply is lost.
 
 use pilotman_core::{ErrorKind, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
@@ -15,7 +14,6 @@ const DELETE_OPCODE: [u8; 4] = [0, 0, 0, 2];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_found_after_lost_reply() {
-    keep_defaults();
     let port = zookeeper();
     let client = client(port).await;
     for (layout, needle) in [(Layout::DotNet, "lock-"), (Layout::Curator, "-lock-")] {
@@ -46,7 +44,6 @@ async fn node_is_found_after_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
-    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("cancel"));
     let path = format!("/{name}");
@@ -65,7 +62,6 @@ async fn cancelled_acquire_leaves_no_node_after_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_permission_is_reported_after_lost_reply() {
-    keep_defaults();
     let (name, acl) = (unique("closed"), [Acl::new(Permission::WRITE, AuthId::anyone())]);
     let closed = CreateMode::Persistent.with_acls(Acls::new(&acl));
     client(zookeeper()).await.create(&format!("/{name}"), b"", &closed).await.unwrap();
@@ -80,7 +76,6 @@ async fn missing_permission_is_reported_after_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_succeeds_after_lost_reply() {
-    keep_defaults();
     let port = zookeeper();
     let (client, name) = (client(port).await, unique("release"));
     let path = format!("/{name}");
@@ -103,7 +98,6 @@ async fn release_succeeds_after_lost_reply() {
 /// run it.
 #[tokio::test(flavor = "multi_thread")]
 async fn job_runs_after_lost_reply() {
-    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let ours = locks_with(options(proxy.port()).session_timeout(ms(20_000)));
     proxy.lose_reply(" running ", 0);

@@ -1,7 +1,6 @@
 //! Tests coexistence with other clients' nodes: Curator-style locks and plain data.
 
 use pilotman_core::{ErrorKind, Primitive};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::zookeeper::ask;
 use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, LockOptions, LockPrefix, Permission};
@@ -198,7 +197,6 @@ async fn inspect_counts_hold_time_from_the_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_are_not_containers() {
     const CREATE_CONTAINER: u32 = 19;
-    keep_defaults();
     let (proxy, name) = (Proxy::in_front_of(zookeeper()).unwrap(), unique("job"));
     let path = format!("/pilotman-records/job%2F{name}");
     // Only the create request shows the type of a node. To detect a `createContainer` request, tell the proxy to drop

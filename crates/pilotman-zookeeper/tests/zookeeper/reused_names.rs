@@ -1,7 +1,6 @@
 //! Sequence numbers restart when the node of a lock is recreated, so a later holder can get an earlier holder's path.
 
 use pilotman_core::{Guard, HoldState, Locks, LossReason, Primitive, Release};
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 
 use crate::common::{
@@ -53,7 +52,6 @@ async fn loss_is_reported_although_successor_has_same_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_release_spares_successor_with_same_path() {
-    keep_defaults();
     let (proxy, others, name) = (Proxy::in_front_of(zookeeper()).unwrap(), locks(zookeeper()), unique("repeated"));
     let ours = locks_with(options(proxy.port()).session_timeout(ms(40_000)));
     let first = ours.mutex(&name).acquire().await.unwrap();

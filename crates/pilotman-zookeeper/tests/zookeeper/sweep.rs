@@ -7,16 +7,15 @@ use futures_util::future::{join_all, ready};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Released, Renewal,
 };
-use pilotman_core::{Capabilities, Error, Guard, LockOptions, Locks, LossReason, Release, Result, Target};
-use pilotman_testkit::client::keep_defaults;
+use pilotman_core::{Capabilities, Error, Guard, LockOptions, LossReason, Release, Result, Target};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_zookeeper::ZooKeeperBackend;
 
-use crate::common::{WAIT_LIMIT, client, eventually, locks_with, ms, options, unique, wait_for_queue, zookeeper};
+use crate::common::{WAIT_LIMIT, client, locks_with, ms, options, unique, wait_for_queue, zookeeper};
 
 /// Much longer than the lease, so that the end of the session can't free the lock.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(50);
-const LEASE: Duration = Duration::from_secs(1);
+const LEASE: Duration = Duration::from_secs(2);
 
 /// A backend whose renewals and releases fail.
 #[derive(Debug)]
@@ -82,12 +81,12 @@ impl Backend for NoRenewals {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_hold_is_deleted_in_live_session_in_real_time() {
+async fn expired_hold_is_deleted_in_live_session() {
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("sweep"));
     let path = format!("/{name}");
     let backend = Arc::new(ZooKeeperBackend::new(options(port).session_timeout(SESSION_TIMEOUT)).unwrap());
-    let locks = Locks::new(NoRenewals(backend.clone()));
+    let locks = pilotman_testkit::locks!(NoRenewals(backend.clone()));
     let start = Instant::now();
     let guard = locks.mutex(&name).lease(LEASE).acquire().await.unwrap();
     wait_for_queue(&admin, &path, 1).await;
@@ -100,18 +99,14 @@ async fn expired_hold_is_deleted_in_live_session_in_real_time() {
     assert!(backend.has_session() && other_hold.ensure_held().is_ok());
     // Repeat with `try_acquire`.
     drop(guard);
-    let mutex = locks.mutex(&name).lease(LEASE);
-    // With such a short lease, a busy server might answer too late, so retry.
-    eventually("the lock is acquired", || async { matches!(mutex.try_acquire().await, Ok(Some(_))) }).await;
-    eventually("the second node is deleted, too", || async { crate::common::children(&admin, &path).await.is_empty() })
-        .await;
+    drop(locks.mutex(&name).lease(LEASE).try_acquire().await.unwrap().expect("the lock is free"));
+    wait_for_queue(&admin, &path, 0).await;
     locks.close().await;
 }
 
 /// The sweep also deletes the node of a slow release. The release must not take that deletion for a loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_release_does_not_report_a_loss() {
-    keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     let locks = locks_with(options(proxy.port()).session_timeout(ms(12_000)));
     let mut guards = Vec::new();
@@ -124,9 +119,8 @@ async fn interrupted_release_does_not_report_a_loss() {
     tokio::time::sleep(ms(1300)).await;
     proxy.cut(Cut::Reset);
     proxy.pass().unwrap();
-    // On a busy machine, a release may time out.
-    for released in releases.await.unwrap().into_iter().flatten() {
-        assert_eq!(released, Release::Released);
+    for released in releases.await.unwrap() {
+        assert_eq!(released.unwrap(), Release::Released);
     }
     locks.close().await;
 }

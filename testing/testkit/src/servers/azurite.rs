@@ -25,7 +25,7 @@ pub const KEY: &str = "cHctbG9ja2VyLXB3LWxvY2tlci1wdy1sb2NrZXItcHc=";
 pub const CONTAINER: &str = "locks";
 
 /// The startup timeout. Azurite is a large Node.js program and starts slowly.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
 

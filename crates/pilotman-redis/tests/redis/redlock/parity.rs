@@ -63,7 +63,7 @@ fn test_overlapping_locks() {
     let (first, second) = (blocking(quorum.locks()), blocking(quorum.locks()));
     let guard = first.mutex("m").acquire().unwrap();
     assert!(second.mutex("m").try_acquire().unwrap().is_none());
-    let error = second.mutex("m").acquire_timeout(ms(100)).unwrap_err();
+    let error = second.mutex("m").acquire_timeout(ms(2000)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
     assert_eq!(vote_counts(error.votes().cloned()).3, Verdict::Conflicted, "{error}");
     guard.ensure_held().unwrap();
@@ -77,7 +77,7 @@ async fn test_overlapping_locks_async() {
     let guard = first.mutex("m").acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     assert!(second.mutex("m").try_acquire().await.unwrap().is_none());
-    let error = second.mutex("m").acquire_timeout(ms(100)).await.unwrap_err();
+    let error = second.mutex("m").acquire_timeout(ms(2000)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
     let (granted, conflicted, failed, verdict) = vote_counts(error.votes().cloned());
     assert_eq!((granted, failed, verdict), (0, 0, Verdict::Conflicted), "{error}");

@@ -16,7 +16,7 @@ use crate::servers::port;
 use crate::{servers, user};
 
 /// The server startup timeout.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The TLS mode of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use crate::servers::port;
 use crate::{servers, user};
 
 /// The server startup timeout.
-pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The connection limit. A standby's limit must be at least its primary's.
 const MAX_CONNECTIONS_SETTING: &str = "max_connections=1500";

@@ -18,7 +18,7 @@ use crate::net;
 use crate::process::Process;
 
 /// The server startup timeout.
-pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of start attempts, each on a different port.
 const PORT_TRIES: usize = 5;
 

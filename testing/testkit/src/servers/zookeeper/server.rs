@@ -17,7 +17,7 @@ use crate::servers::port;
 use crate::{net, servers, user};
 
 /// The server startup timeout.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The configuration of all servers. It allows short session timeouts.
 const CONFIGURATION: &str = "tickTime=200
 minSessionTimeout=400

@@ -17,7 +17,6 @@ use crate::redlock::quorum::{TestNodes, detach, quorum_locks};
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
     const LEASE: Duration = Duration::from_secs(3);
-    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (hung, others) = (proxies.ready().await, quorum.ready().await);

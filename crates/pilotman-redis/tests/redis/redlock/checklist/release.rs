@@ -14,7 +14,6 @@ const LEASE: Duration = Duration::from_secs(2);
 /// A lost reply makes the client release twice. The next holder keeps the lock.
 #[tokio::test(flavor = "multi_thread")]
 async fn double_release_is_harmless() {
-    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
@@ -40,7 +39,6 @@ async fn double_release_is_harmless() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn release_of_an_expired_lock_reports_it_without_retries() {
-    keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);

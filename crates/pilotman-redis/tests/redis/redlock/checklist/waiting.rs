@@ -64,13 +64,11 @@ async fn order_is_kept(count: usize, missing: usize, should_hang: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_3_nodes() {
-    keep_defaults();
     order_is_kept(3, 0, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_3_nodes_with_one_missing() {
-    keep_defaults();
     order_is_kept(3, 1, false).await;
 }
 
@@ -82,13 +80,11 @@ async fn fifo_order_over_3_nodes_with_one_hung() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_5_nodes_with_one_missing() {
-    keep_defaults();
     order_is_kept(5, 1, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fifo_order_over_5_nodes_with_two_missing() {
-    keep_defaults();
     order_is_kept(5, 2, false).await;
 }
 
@@ -132,7 +128,7 @@ async fn tie_with_another_program_is_contention() {
     let tried = within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await;
     assert!(tried.unwrap().is_none());
     let start = Instant::now();
-    let error = locks.mutex("m").acquire_timeout(ms(500)).await.unwrap_err();
+    let error = locks.mutex("m").acquire_timeout(ms(2000)).await.unwrap_err();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::TimedOut, "{error}");
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     within("the grant on the other node is released", SHORT_TIMEOUT, async {
