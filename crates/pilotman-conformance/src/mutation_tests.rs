@@ -245,9 +245,7 @@ fn failure(defect: Defect, name: &str) -> Option<String> {
 #[track_caller]
 fn check(defect: Defect, case: &str, message: &str) {
     assert_eq!(failure(Defect::None, case), None, "{case} fails without a defect");
-    // A rare defect may need several runs.
-    let runs = if defect == Defect::RareDoubleGrant { 5 } else { 1 };
-    let found = (0..runs).find_map(|_| failure(defect, case));
+    let found = failure(defect, case);
     assert!(found.as_ref().is_some_and(|found| found.contains(message)), "{case} with {defect:?}: {found:?}");
 }
 

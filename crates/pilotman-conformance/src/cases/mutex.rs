@@ -1,13 +1,13 @@
 //! The behaviour of every exclusive lock. These cases run with each primitive that can serve as a mutex.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 
 use pilotman_core::blocking::CancelToken;
 use pilotman_core::{ErrorKind, HoldState, Waiting};
 
 use super::{exclusive, only};
-use crate::api::{Client, Wait};
+use crate::api::{Client, Pending, Wait};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -173,23 +173,25 @@ fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = primitive.name(ctx);
-    let [holders, overlaps, done] = [(); 3].map(|()| AtomicUsize::new(0));
-    std::thread::scope(|scope| {
-        // Each waiter has its own lock object, and its own thread that uses the hold.
-        let waiters: Vec<_> =
-            (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever)).collect();
-        for waiter in waiters {
-            let (holders, overlaps, done) = (&holders, &overlaps, &done);
-            scope.spawn(move || {
-                let (hold, _) = waiter.hold_within(Duration::from_secs(60));
-                overlaps.fetch_add(holders.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
-                std::thread::sleep(Duration::from_millis(1));
-                holders.fetch_sub(1, Ordering::SeqCst);
-                done.fetch_add(1, Ordering::SeqCst);
-                hold.release();
-            });
-        }
+    let waiters = (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever));
+    let peak = most_holders(waiters.collect(), || std::thread::sleep(Duration::from_millis(1)));
+    assert_eq!(peak, 1, "two holders at once");
+}
+
+/// Gives each waiter a thread that runs `work` under its hold. Returns the largest number of holds at one time.
+///
+/// A hold counts from its grant, so an overlap shows however late its thread runs.
+pub(super) fn most_holders(waiters: Vec<Pending>, work: impl Fn() + Sync) -> usize {
+    let use_hold = |waiter: Pending| {
+        let (hold, acquired_at) = waiter.hold_within(Duration::from_secs(60));
+        work();
+        let held = acquired_at..Instant::now();
+        hold.release();
+        held
+    };
+    let holds: Vec<_> = std::thread::scope(|scope| {
+        let threads: Vec<_> = waiters.into_iter().map(|waiter| scope.spawn(|| use_hold(waiter))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
     });
-    assert_eq!(overlaps.into_inner(), 0, "two holders at once");
-    assert_eq!(done.into_inner(), 100);
+    holds.iter().map(|one| holds.iter().filter(|other| other.contains(&one.start)).count()).max().unwrap_or(0)
 }

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use super::mutex::most_holders;
 use super::test_case;
 use crate::api::{Kind, Wait};
 use crate::case::Case;
@@ -78,28 +79,18 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
 fn parallelism(ctx: &Ctx) {
     let clients: Vec<_> = (0..20).map(|_| ctx.client()).collect();
     let name = ctx.name_for(Kind::Permit(10));
-    let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    std::thread::scope(|scope| {
-        let waiters: Vec<_> =
-            (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever)).collect();
-        for waiter in waiters {
-            let (holders, peak) = (&holders, &peak);
-            scope.spawn(move || {
-                let (hold, _) = waiter.hold_within(Duration::from_secs(60));
-                let holder_count = holders.fetch_add(1, Ordering::SeqCst) + 1;
-                peak.fetch_max(holder_count, Ordering::SeqCst);
-                // The first holders keep their permits until all ten permits are in use.
-                let since = Instant::now();
-                while peak.load(Ordering::SeqCst) < 10 && since.elapsed() < Duration::from_secs(10) {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                std::thread::sleep(Duration::from_millis(5));
-                holders.fetch_sub(1, Ordering::SeqCst);
-                hold.release();
-            });
+    let waiters = (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever));
+    let started = AtomicUsize::new(0);
+    let peak = most_holders(waiters.collect(), || {
+        // The first holders keep their permits until all ten permits are in use.
+        started.fetch_add(1, Ordering::SeqCst);
+        let since = Instant::now();
+        while started.load(Ordering::SeqCst) < 10 && since.elapsed() < 3 * STEP_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(1));
         }
+        std::thread::sleep(Duration::from_millis(5));
     });
-    assert_eq!(peak.load(Ordering::SeqCst), 10, "concurrent holders should peak at ten");
+    assert_eq!(peak, 10, "concurrent holders should peak at ten");
 }
 
 /// Each release lets exactly one waiter acquire a permit.
