@@ -41,12 +41,9 @@ fn processes_of_a_restarted_container_do_not_refuse_each_other() {
     const TEST: &str = "joining::processes_of_a_restarted_container_do_not_refuse_each_other";
     if let Some((name, directory)) = role() {
         std::fs::write(directory.join(&name), "").unwrap();
-        // On a very busy machine, the reset can take too long. Only that error is retryable.
-        eventually("the table is reset", || match locks(&directory).mutex(&name).try_acquire() {
-            Err(error) if error.is_retryable() => false,
-            guard => guard.unwrap().is_some(),
-        });
-        return;
+        // A process waits for a reset only briefly, so none may open the table while others are still starting.
+        eventually("all processes have started", || directory.join("started").exists());
+        return assert!(locks(&directory).mutex(&name).try_acquire().unwrap().is_some());
     }
     for _ in 0..10 {
         let directory = tempfile::tempdir().unwrap();
@@ -58,6 +55,8 @@ fn processes_of_a_restarted_container_do_not_refuse_each_other() {
         let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let children = names.map(|name| child(TEST, name, directory.path()));
         eventually("the processes start", || names.iter().all(|name| directory.path().join(name).exists()));
+        std::fs::write(directory.path().join("started"), "").unwrap();
+        std::thread::sleep(Duration::from_millis(50));
         table.unlock().unwrap();
         assert_eq!(children.map(|mut child| child.wait().unwrap().success()), [true; 8]);
     }

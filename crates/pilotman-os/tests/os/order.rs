@@ -65,13 +65,8 @@ fn writer_that_waits_for_a_free_lock_is_listed_as_waiting() {
     let spec = Arc::new(Spec { target, options, lease: None, prepared });
     let writer = Attempt { id: AttemptId(1), spec: spec.clone(), waits: true };
     let holders = || pollster::block_on(backend.inspect(&spec.target)).unwrap().holders;
-    // On a very busy machine, the writer can count as stopped before the status check. Join the queue again then.
-    let mut listed = Vec::new();
-    crate::linux::eventually("the writer is listed", || {
-        let _watch = pollster::block_on(backend.watch(&writer)).unwrap();
-        listed = holders();
-        !listed.is_empty()
-    });
+    let _watch = pollster::block_on(backend.watch(&writer)).unwrap();
+    let listed = holders();
     let [waiting] = &listed[..] else { panic!("{listed:?}") };
     assert_eq!((waiting.is_waiting, waiting.primitive, waiting.token), (true, Some("write"), None));
     assert!(waiting.owner.ends_with(", waiting to write"), "{waiting:?}");

@@ -173,16 +173,7 @@ fn waiter_gets_lock_when_stopped_process_continues_or_dies() {
     for end in [Stopped::continues as fn(&mut Stopped), Stopped::dies, Stopped::dies_unnoticed] {
         let mut stopped = Stopped::owning_latch(directory.path(), &locks);
         let waiting = locks.mutex("a");
-        // On a very busy machine, the latch can stay held so long that the wait fails. Retry in that case.
-        let waiter = std::thread::spawn(move || {
-            let start = Instant::now();
-            loop {
-                match waiting.try_acquire_for(TIMEOUT) {
-                    Err(error) if error.kind() == ErrorKind::Unavailable && start.elapsed() < TIMEOUT => {}
-                    answer => return answer.unwrap().is_some(),
-                }
-            }
-        });
+        let waiter = std::thread::spawn(move || waiting.try_acquire_for(TIMEOUT).unwrap().is_some());
         std::thread::sleep(Duration::from_millis(100));
         assert!(!waiter.is_finished());
         end(&mut stopped);
