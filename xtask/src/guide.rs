@@ -15,12 +15,9 @@ pub(crate) struct Options {
     /// Install any missing servers that the examples need. If `micromamba` is available, also install mdBook.
     #[arg(long)]
     install: bool,
-    /// Only build the book.
+    /// Only build the book. `cargo xtask test --full` runs the examples and the code too.
     #[arg(long)]
     book_only: bool,
-    /// Skip the doctests, which `cargo xtask test --full` also runs.
-    #[arg(long)]
-    no_doctests: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
@@ -45,9 +42,6 @@ fn run_examples(options: &Options) -> Result<()> {
         "--test",
         "guide",
     ]))?;
-    if options.no_doctests {
-        return Ok(());
-    }
     // Select the same packages as the default tests, so that cargo can reuse their build.
     let packages = test::packages(&test::Options::default(), &[])?;
     shell::run(shell::cargo().args(["test", "--quiet", "--doc"]).args(&packages))

@@ -37,8 +37,9 @@ pub(crate) struct Options {
     /// Run only this backend's tests (can be repeated).
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
-    /// Test only Kubernetes and S3, and fail if their servers are missing. Installing those needs micromamba.
-    #[arg(long, conflicts_with_all = ["full", "backend"])]
+    /// Fail if the servers of Kubernetes and S3 are missing. Installing those needs micromamba. Without `--full`, test
+    /// only these two.
+    #[arg(long, conflicts_with = "backend")]
     pub(crate) stores: bool,
 }
 
@@ -46,6 +47,10 @@ impl Options {
     /// Whether the run needs the servers of the full tier.
     fn has_all_servers(&self) -> bool {
         self.full || self.stores
+    }
+
+    fn has_only_stores(&self) -> bool {
+        self.stores && !self.full
     }
 }
 
@@ -61,8 +66,11 @@ fn store_tests(program: &str) -> Option<&'static [&'static str]> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let backends =
-        select_backends(&if options.stores { STORES.map(str::to_owned).into() } else { options.backend.clone() })?;
+    let backends = select_backends(&if options.has_only_stores() {
+        STORES.map(str::to_owned).into()
+    } else {
+        options.backend.clone()
+    })?;
     let packages = packages(options, &backends)?;
     let interrupt = Interrupt::catch()?;
     let (sender, built_programs) = mpsc::channel();
@@ -108,7 +116,7 @@ fn run_tests(
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
     // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
     let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
-    let arguments = &|program: &str| if options.stores { store_tests(program) } else { Some(arguments) };
+    let arguments = &|program: &str| if options.has_only_stores() { store_tests(program) } else { Some(arguments) };
     run::run(built_programs, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }
 
@@ -151,8 +159,14 @@ pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<
 
 /// Checks that the prerequisites are installed, and returns the servers whose tests are skipped.
 pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Vec<String>> {
-    let skips =
-        if options.stores { skips::Skips::default() } else { skips::read(&workspace::root().join("skips.toml"))? };
+    let mut skips = skips::read(&workspace::root().join("skips.toml"))?;
+    if options.stores {
+        STORES
+            .into_iter()
+            .filter_map(needs::of)
+            .flat_map(|needs| needs.servers_of(true))
+            .for_each(|server| skips.forbid(server));
+    }
     let unknown: Vec<&str> = skips.servers().filter(|name| servers::find(name).is_none()).collect();
     if !unknown.is_empty() {
         bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));

@@ -52,6 +52,11 @@ impl Skips {
         self.servers().any(|name| name == server)
     }
 
+    /// Takes a server off the list.
+    pub(super) fn forbid(&mut self, server: &str) {
+        self.skip.retain(|skip| skip.server != server);
+    }
+
     /// Returns the names of the listed servers.
     pub(super) fn servers(&self) -> impl Iterator<Item = &str> {
         self.skip.iter().map(|skip| skip.server.as_str())
@@ -66,8 +71,10 @@ mod tests {
     fn an_entry_needs_a_reason() {
         assert!(Skips::parse("[[skip]]\nserver = \"mysql\"\n").is_err());
         assert!(Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \" \"\n").is_err());
-        let skips = Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \"no package\"\n").unwrap();
+        let mut skips = Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \"no package\"\n").unwrap();
         assert!(skips.allows("mysql") && !skips.allows("redis"));
+        skips.forbid("mysql");
+        assert!(!skips.allows("mysql"));
     }
 
     #[test]
