@@ -1,13 +1,14 @@
-//! `cargo xtask servers`: lists the test servers, or starts one for manual use.
+//! `cargo xtask servers`: lists or installs the test servers, or starts one for manual use.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use pilotman_testkit::ServerKind;
+use pilotman_testkit::needs::BACKENDS;
 use pilotman_testkit::servers::{self, SERVERS};
 
-use crate::test::programs;
+use crate::test::{self, programs};
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -19,6 +20,8 @@ pub(crate) struct Options {
 enum Action {
     /// List the known servers and whether they are installed (the default).
     List,
+    /// Install the servers of the default tests, which the benchmarks and examples use too.
+    Install,
     /// Start a temporary server on loopback and print its URLs. Ctrl-C stops it.
     Start {
         /// The server's name, as `cargo xtask servers` lists it.
@@ -32,6 +35,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         None | Some(Action::List) => {
             print!("{}", list(SERVERS, &search_path));
             Ok(())
+        }
+        Some(Action::Install) => {
+            let backends: Vec<_> = BACKENDS.iter().collect();
+            test::prepare(&backends, &test::Options { install: true, ..test::Options::default() }).map(drop)
         }
         Some(Action::Start { name }) => start(SERVERS, name, &search_path, wait_for_interrupt),
     }
