@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{OptionFuture, join, join3};
 use pilotman_core::backend::{AttemptId, Budget, Holding, printable};
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::{CreateMode, Error as DriverError, Stat};
@@ -62,6 +62,8 @@ impl HeldNode {
 /// The result of a deletion.
 pub(crate) enum Deletion {
     Done,
+    /// The lock's node was deleted, too.
+    DoneWithParent,
     /// The node didn't exist.
     Missing,
 }
@@ -111,9 +113,12 @@ impl AttemptNode {
             }
             created
         }));
-        created
-            .await
-            .unwrap_or_else(|_| Err(Error::unavailable("the runtime of the session has ended").may_have_taken_effect()))
+        // The checks of a new session share the round trip, and end before the node can become a hold.
+        let (checked, created) = join(self.session.check_servers(), created).await;
+        let created = created.unwrap_or_else(|_| {
+            Err(Error::unavailable("the runtime of the session has ended").may_have_taken_effect())
+        })?;
+        checked.map(|()| created).map_err(Error::may_have_taken_effect)
     }
 
     async fn create_node(&self) -> Result<Option<NewNode>> {
@@ -124,19 +129,29 @@ impl AttemptNode {
         let data = node_options.data(self.state.id);
         let options = CreateMode::EphemeralSequential.with_acls(node_options.acls());
         let client = &self.session.client;
-        let mut new_parents = Vec::new();
+        let parent_options = node_options.layout.parent_mode().with_acls(node_options.acls());
+        let (mut new_parents, mut is_parent_missing) = (Vec::new(), false);
         loop {
-            // Pipeline both requests; the server answers them in order.
+            // Pipeline the requests; the server answers them in order.
+            let parent = std::mem::take(&mut is_parent_missing)
+                .then(|| client.create(&lock.queue_path, parents::LOCK_MARKER, &parent_options));
             let created = client.create(&prefix, data.as_bytes(), &options);
             let listed = client.get_children(&lock.queue_path);
             let sent = self.session.now();
-            let replies = join(created, listed).await;
-            if matches!(replies.0, Ok(_) | Err(DriverError::NoNode)) {
+            let (parent, created, listed) = join3(OptionFuture::from(parent), created, listed).await;
+            if matches!(created, Ok(_) | Err(DriverError::NoNode)) {
                 Budget::current().answered(sent);
             }
-            let error = match replies {
-                (Ok((stat, number)), listed) => {
+            let parent = parent.map(|parent| parent.map(|(stat, _)| stat.czxid));
+            if let Some(Ok(_)) = parent {
+                new_parents.push(lock.queue_path.clone());
+            }
+            let error = match (created, parent) {
+                (Ok((stat, number)), parent) => {
                     let path = format!("{prefix}{number}");
+                    if listed.as_ref().is_ok_and(|(_, listed)| parent == Some(Ok(listed.czxid))) {
+                        self.state.set_own_parent();
+                    }
                     // A new parent that can't be listed would block the name for other clients, too. Delete its child,
                     // so that the parent can be deleted below.
                     let is_unusable = !new_parents.is_empty() && matches!(listed, Err(DriverError::NoAuth));
@@ -146,6 +161,13 @@ impl AttemptNode {
                     }
                     DriverError::NoAuth
                 }
+                (Err(DriverError::NoNode), Some(Err(DriverError::NoNode))) => {
+                    let above = parents::missing_parent(&lock.queue_path)?;
+                    parents::create(client, above, &parent_options, &mut new_parents).await?;
+                    is_parent_missing = true;
+                    continue;
+                }
+                (Err(DriverError::NoNode), Some(Err(error))) if error != DriverError::NodeExists => error,
                 (Err(error), _) => error,
             };
             match error {
@@ -166,10 +188,7 @@ impl AttemptNode {
                         .with_advice("grant the permissions cdrw in that option")
                         .no_effect(true));
                 }
-                DriverError::NoNode => {
-                    let options = node_options.layout.parent_mode().with_acls(node_options.acls());
-                    parents::create(client, &lock.queue_path, parents::LOCK_MARKER, &options, &mut new_parents).await?;
-                }
+                DriverError::NoNode => is_parent_missing = true,
                 DriverError::NodeExists => return Ok(None),
                 error if failure::ends_session(&error) => return Err(failure::retry_in_new_session()),
                 error if failure::is_uncertain(&error) => {
@@ -236,20 +255,25 @@ impl AttemptNode {
 
     /// Deletes the node, and retries after lost connections. If the node is still being created, waits for that first.
     pub(crate) async fn remove(&self) -> Result<Deletion> {
+        self.release(false).await
+    }
+
+    /// Like [`Self::remove`]. `with_parent` also tries to delete the lock's node, in the same round trip.
+    pub(crate) async fn release(&self, with_parent: bool) -> Result<Deletion> {
         let _removal = self.state.removal.lock().await;
         let removed = match self.state.abandon().await {
-            Some(path) => self.delete(&path).await?,
+            Some(path) => self.delete(&path, with_parent).await?,
             None => Deletion::Missing,
         };
         self.session.unregister(&self.state);
         Ok(removed)
     }
 
-    async fn delete(&self, path: &str) -> Result<Deletion> {
+    async fn delete(&self, path: &str, with_parent: bool) -> Result<Deletion> {
         loop {
             let is_retry = self.state.is_deleting();
-            match self.delete_if_own(path, is_retry).await {
-                Ok(()) => return Ok(Deletion::Done),
+            match self.delete_if_own(path, is_retry, with_parent).await {
+                Ok(deletion) => return Ok(deletion),
                 Err(DriverError::NoNode) if is_retry => return Ok(Deletion::Done),
                 Err(DriverError::NoNode) => return Ok(Deletion::Missing),
                 Err(error) if failure::ends_session(&error) => return Ok(Deletion::Missing),
@@ -264,7 +288,12 @@ impl AttemptNode {
     }
 
     /// Sends one deletion. Fails with `NoNode` if the path now belongs to a later holder.
-    async fn delete_if_own(&self, path: &str, is_retry: bool) -> std::result::Result<(), DriverError> {
+    async fn delete_if_own(
+        &self,
+        path: &str,
+        is_retry: bool,
+        with_parent: bool,
+    ) -> std::result::Result<Deletion, DriverError> {
         let client = &self.session.client;
         if is_retry {
             // The session may have moved to a server that hasn't applied the first deletion yet.
@@ -275,7 +304,12 @@ impl AttemptNode {
         }
         // If this future is dropped, the next caller must know that a deletion was sent.
         self.state.set_deleting(true);
-        client.delete(path, None).await
+        let deleted = client.delete(path, None);
+        // While this node exists, nobody can replace its parent. The server keeps a parent that has other children or
+        // new data.
+        let parent = with_parent.then(|| client.delete(&self.state.lock.queue_path, Some(0)));
+        let (deleted, parent) = join(deleted, OptionFuture::from(parent)).await;
+        deleted.map(|()| if parent == Some(Ok(())) { Deletion::DoneWithParent } else { Deletion::Done })
     }
 
     /// Returns whether the node's path may belong to a later holder by now.

@@ -90,6 +90,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.loss = true;
         capabilities.cross_process = true;
         capabilities.slow_close = true;
+        capabilities.pipelines_attempts = true;
         // Add a margin: heartbeats reach the ensemble's leader with a delay, and the leader checks for expired sessions
         // only once per tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
@@ -131,7 +132,7 @@ impl Backend for ZooKeeperBackend {
         if self.has_session() {
             return None;
         }
-        Some(Box::pin(async { self.sessions.session().await.map(drop) }))
+        Some(Box::pin(async { self.sessions.unchecked_session().await.map(drop) }))
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -165,9 +166,14 @@ impl Backend for ZooKeeperBackend {
                 Err(reason) => return Ok(Released::Gone(reason)),
             };
             let known_loss = node.loss();
-            Ok(match remove_in_batch(&node).await? {
+            let with_parent = self.sessions.may_delete_parent_at_once(&node.state);
+            Ok(match Budget::current().request(node.release(with_parent)).await? {
                 Deletion::Done => {
                     self.sessions.schedule_parent_cleanup(&node.state.lock);
+                    Released::Free { others_wait: false }
+                }
+                Deletion::DoneWithParent => {
+                    self.sessions.note_deleted_parent(&node.state.lock);
                     Released::Free { others_wait: false }
                 }
                 Deletion::Missing => Released::Gone(known_loss.or_else(|| node.loss()).unwrap_or(LossReason::Gone)),

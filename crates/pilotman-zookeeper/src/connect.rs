@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_all};
+use futures_util::future::{join, join_all, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Clock, Sleep, Time};
@@ -80,7 +80,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
                 let may_require_sasl = zookeeper.sasl.is_some()
                     && tasks::on_this_runtime(connect(zookeeper, &connector, &connection_string, clock)).await.is_err();
                 let watches = WatchBudget::new(client.path(), may_require_sasl);
-                return init_session(zookeeper, environment, client, tunnel, watches, connect_started).await;
+                return init_session(zookeeper, environment, client, tunnel, watches, connect_started);
             }
             Err(DriverError::AuthFailed) => {
                 let advice = match zookeeper.sasl {
@@ -212,8 +212,8 @@ async fn probe_member(
     Ok(error.map(|error| error.no_effect(true)))
 }
 
-/// Checks the timeout and the chroot of a new session.
-async fn init_session(
+/// Checks the timeout of a new session.
+fn init_session(
     zookeeper: &ZooKeeper,
     environment: &Environment,
     client: Client,
@@ -229,24 +229,28 @@ async fn init_session(
         .with_advice("lower session-timeout, or raise maxSessionTimeout on the servers")
         .no_effect(true));
     }
-    // ZooKeeper 3.5 closes the connection on a multi-read request. Test for that before there are holds.
-    let root = reads::multi_read(&client, &["/".to_owned()]).await;
-    let lacks_multi_read = root.is_err();
-    // Check that the root exists. After a failed multi-read, this also waits for the driver to reconnect, so that the
-    // caller's first request doesn't fail.
-    if lacks_multi_read || zookeeper.chroot.is_some() {
-        while let Err(error) = client.check_stat("/").await.and_then(|root| root.ok_or(DriverError::NoNode)) {
-            match error {
-                DriverError::NoNode => return Err(parents::missing_chroot_error()),
-                // The node exists, and locks don't need to read it.
-                DriverError::NoAuth => break,
-                DriverError::ConnectionLoss | DriverError::Custom(_) => {
-                    Sleep::new(environment.clock.clone(), RETRY_PAUSE).await
-                }
-                error => return Err(failure::map_request_error(error, "/").no_effect(true)),
-            }
-        }
-    }
     // Rely only on the requested timeout, even if the servers granted more.
-    Ok(Session::new(client, tunnel, lacks_multi_read, watches, requested, environment.clone(), connect_started))
+    Ok(Session::new(client, tunnel, watches, requested, environment.clone(), connect_started))
+}
+
+/// Checks that the chroot exists, and returns whether the servers support multi-read requests. ZooKeeper 3.5 closes the
+/// connection on such a request, so this check must end before the session has holds.
+pub(crate) async fn check_servers(client: &Client, clock: &Arc<dyn Clock>) -> Result<bool> {
+    let paths = ["/".to_owned()];
+    let (read, mut root) = join(reads::multi_read(client, &paths), client.check_stat("/")).await;
+    if read.is_err() {
+        // The connection may have closed only after both replies.
+        root = client.check_stat("/").await;
+    }
+    loop {
+        match root {
+            // After `NoAuth`, the node exists, and locks don't need to read it.
+            Ok(Some(_)) | Err(DriverError::NoAuth) => return Ok(read.is_ok()),
+            Ok(None) => return Err(parents::missing_chroot_error()),
+            // Wait for the driver to reconnect, so that the caller's next request doesn't fail.
+            Err(DriverError::ConnectionLoss | DriverError::Custom(_)) => Sleep::new(clock.clone(), RETRY_PAUSE).await,
+            Err(error) => return Err(failure::map_request_error(error, "/").no_effect(true)),
+        }
+        root = client.check_stat("/").await;
+    }
 }

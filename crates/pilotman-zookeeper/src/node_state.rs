@@ -43,6 +43,18 @@ struct State {
     is_deleting: bool,
     /// A watch is set, which will report the deletion of the node.
     is_watched: bool,
+    /// The attempt has created the node's parent.
+    has_own_parent: bool,
+    /// The mutex's record, as the holder last read or wrote it.
+    record: Option<SeenRecord>,
+}
+
+/// The state of a record's node.
+#[derive(Debug)]
+pub(crate) struct SeenRecord {
+    pub(crate) path: String,
+    /// `None` if the node doesn't exist.
+    pub(crate) node: Option<(Vec<u8>, Stat)>,
 }
 
 impl NodeState {
@@ -80,6 +92,23 @@ impl NodeState {
             }
             creation_ended.await;
         }
+    }
+
+    pub(crate) fn set_own_parent(&self) {
+        lock(&self.state).has_own_parent = true;
+    }
+
+    pub(crate) fn has_own_parent(&self) -> bool {
+        lock(&self.state).has_own_parent
+    }
+
+    pub(crate) fn set_record(&self, record: SeenRecord) {
+        lock(&self.state).record = Some(record);
+    }
+
+    /// Returns and forgets what [`Self::set_record`] has stored about the node at `path`.
+    pub(crate) fn take_record(&self, path: &str) -> Option<SeenRecord> {
+        lock(&self.state).record.take_if(|record| record.path == path)
     }
 
     /// Records whether a deletion was sent and its outcome is still unknown.

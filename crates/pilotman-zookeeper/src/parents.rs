@@ -20,17 +20,16 @@ const BATCH_SIZE: usize = 512;
 /// The data that marks a lock's node as created by this crate. The cleanup deletes only nodes with this data.
 pub(crate) const LOCK_MARKER: &[u8] = b"pilotman";
 
-/// Creates a node that contains `data`. Missing ancestors are created empty. Adds each new path to `created`.
+/// Creates an empty node and its missing ancestors. Adds each new path to `created`.
 pub(crate) async fn create(
     client: &Client,
     node_path: &str,
-    data: &[u8],
     options: &CreateOptions<'_>,
     created: &mut Vec<String>,
 ) -> Result<()> {
     let mut missing = vec![node_path];
     while let Some(next) = missing.last().copied() {
-        match failure::note_answer(client.create(next, if next == node_path { data } else { &[] }, options).await) {
+        match failure::note_answer(client.create(next, &[], options).await) {
             Ok(_) => {
                 created.push(next.to_owned());
                 missing.pop();
@@ -38,12 +37,7 @@ pub(crate) async fn create(
             Err(DriverError::NodeExists) => {
                 missing.pop();
             }
-            Err(DriverError::NoNode) => match path::parent(next) {
-                Some(above) if above != "/" => missing.push(above),
-                _ => {
-                    return Err(missing_chroot_error());
-                }
-            },
+            Err(DriverError::NoNode) => missing.push(missing_parent(next)?),
             Err(error) if failure::ends_session(&error) => return Err(failure::retry_in_new_session()),
             // The node may or may not have been created. Retry to find out.
             Err(error) if failure::is_uncertain(&error) => {}
@@ -54,6 +48,11 @@ pub(crate) async fn create(
         }
     }
     Ok(())
+}
+
+/// Returns the parent of a node whose creation has failed with `NoNode`. Fails if that is the root.
+pub(crate) fn missing_parent(node_path: &str) -> Result<&str> {
+    path::parent(node_path).filter(|above| *above != "/").ok_or_else(missing_chroot_error)
 }
 
 /// Deletes the nodes that a failed call created, deepest first. Keeps those that another client has written to.
@@ -83,14 +82,18 @@ pub(crate) fn missing_chroot_error() -> Error {
         .no_effect(true)
 }
 
-/// Lock nodes that may now be empty, with the time each was last used.
+/// Recently used lock nodes, with the time of their last use, and whether they may still exist.
 #[derive(Debug, Default)]
-pub(crate) struct ParentCleanup(Mutex<HashMap<String, Time>>);
+pub(crate) struct ParentCleanup(Mutex<HashMap<String, (Time, bool)>>);
 
 impl ParentCleanup {
     /// Records that a child of this node was deleted.
-    pub(crate) fn record_use(&self, path: &str, now: Time) {
-        lock(&self.0).insert(path.to_owned(), now);
+    pub(crate) fn record_use(&self, path: &str, now: Time, may_exist: bool) {
+        lock(&self.0).insert(path.to_owned(), (now, may_exist));
+    }
+
+    pub(crate) fn was_used(&self, path: &str) -> bool {
+        lock(&self.0).contains_key(path)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -99,12 +102,12 @@ impl ParentCleanup {
 
     /// Removes and returns the paths that are due for deletion, or all paths if `now` is `None`.
     fn take(&self, now: Option<Time>) -> Vec<String> {
-        let mut last_used = lock(&self.0);
-        let is_due = |at: Time| now.is_none_or(|now| now.since(at) >= LINGER);
-        let due: Vec<String> = last_used.iter().filter(|(_, at)| is_due(**at)).map(|(path, _)| path.clone()).collect();
-        for path in &due {
-            last_used.remove(path);
-        }
+        let mut due = Vec::new();
+        lock(&self.0).retain(|path, (used, may_exist)| {
+            let is_due = now.is_none_or(|now| now.since(*used) >= LINGER);
+            due.extend((is_due && *may_exist).then(|| path.clone()));
+            !is_due
+        });
         due
     }
 
@@ -131,9 +134,10 @@ mod tests {
     fn nodes_are_due_a_while_after_their_last_use() {
         let parents = ParentCleanup::default();
         let at = |millis| Time::ZERO.after(Duration::from_millis(millis));
-        parents.record_use("/a", at(0));
-        parents.record_use("/b", at(500));
-        parents.record_use("/a", at(400));
+        parents.record_use("/a", at(0), true);
+        parents.record_use("/b", at(500), true);
+        parents.record_use("/deleted", at(0), false);
+        parents.record_use("/a", at(400), true);
         assert!(parents.take(Some(at(1399))).is_empty());
         assert_eq!(parents.take(Some(at(1400))), ["/a"]);
         assert_eq!(parents.take(None), ["/b"]);

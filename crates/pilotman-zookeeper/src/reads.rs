@@ -16,7 +16,7 @@ pub(crate) type Node = Result<(Vec<u8>, Stat), DriverError>;
 
 /// Returns one result for each path. The outer result is an error only if a request itself fails.
 pub(crate) async fn read(session: &Session, paths: &[String]) -> Result<Vec<Node>, DriverError> {
-    if session.lacks_multi_read {
+    if !session.has_multi_read() {
         return read_each(&session.client, paths).await;
     }
     let longest_path = session.client.path().len() + paths.iter().map(String::len).max().unwrap_or(0);

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{OptionFuture, join3};
 use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
-use zookeeper_client::{Client, CreateMode, Error as DriverError};
+use zookeeper_client::{Client, CreateMode, Error as DriverError, MultiWriteResult, Stat};
 
 use crate::backend::ZooKeeperBackend;
+use crate::node_state::SeenRecord;
 use crate::reconnection::Reconnection;
 use crate::{failure, parents, path};
 
@@ -44,16 +45,17 @@ pub(crate) fn record_node(kind: RecordKind, lock: &str) -> String {
 }
 
 impl ZooKeeperBackend {
-    fn record_path(&self, key: &RecordKey) -> Result<String> {
+    /// Returns the paths of the mutex and of its record.
+    fn record_paths(&self, key: &RecordKey) -> Result<(String, String)> {
         let lock = self.lock(&Target { name: key.name.clone(), primitive: Primitive::Mutex })?;
-        Ok(record_node(key.kind, &lock.path))
+        Ok((lock.path.clone(), record_node(key.kind, &lock.path)))
     }
 
     /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
     /// Adds each new path to `created`.
     async fn create_empty_node(&self, client: &Client, node: &str, created: &mut Vec<String>) -> Result<()> {
         let options = CreateMode::Persistent.with_acls(self.node_options.acls());
-        parents::create(client, node, b"", &options, created).await.map_err(failure::to_caller_error)
+        parents::create(client, node, &options, created).await.map_err(failure::to_caller_error)
     }
 
     /// Overwrites a node, and returns the server's timestamp for the write.
@@ -84,74 +86,111 @@ impl ZooKeeperBackend {
     }
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
-        let node = self.record_path(key)?;
+        let (lock, node) = self.record_paths(key)?;
         let session = self.sessions.session().await?;
-        let client = &session.client;
+        let (client, holder) = (&session.client, session.held_mutex(&lock));
         // Without the sync, a lagging member would return the record of an earlier holder.
-        let (synced, read) = join(client.sync(&node), client.get_data(&node)).await;
-        let (data, stat) = match failure::note_answer(synced.and(read)) {
-            Ok(found) => found,
-            Err(DriverError::NoNode) => return Ok(None),
-            Err(error) => return Err(failure::map_request_error(error, &node).no_effect(true)),
-        };
-        if data.is_empty() {
-            // Another client has created the node, but hasn't written the record yet.
-            return Ok(None);
-        }
-        let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
+        let (synced, read) = (client.sync(&node), client.get_data(&node));
         // Only jobs need the age, and reading the server's clock costs a write.
-        let age = match key.kind {
-            RecordKind::Job => {
-                let now = u64::try_from(self.server_time(client, &node).await?).unwrap_or(0);
-                Record::age_at(Duration::from_millis(since), Duration::from_millis(now))
-            }
-            _ => Duration::ZERO,
+        let clock = (key.kind == RecordKind::Job).then(|| client.set_data(CLOCK_NODE, b"", None));
+        let (synced, read, clock) = join3(synced, read, OptionFuture::from(clock)).await;
+        let found = if_exists(synced.and(read));
+        let found = found.map_err(|error| failure::map_request_error(error, &node).no_effect(true))?;
+        if let Some(holder) = holder {
+            holder.set_record(SeenRecord { path: node.clone(), node: found.clone() });
+        }
+        // An earlier version creates the node empty, and then writes the record.
+        let Some((data, stat)) = found.filter(|(data, _)| !data.is_empty()) else { return Ok(None) };
+        let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
+        let now = match clock {
+            None => return Ok(Some(Record { version, value, age: Duration::ZERO })),
+            Some(Ok(clock)) => clock.mtime,
+            Some(Err(_)) => self.server_time(client, &node).await?,
         };
-        Ok(Some(Record { version, value, age }))
+        let now = Duration::from_millis(u64::try_from(now).unwrap_or(0));
+        Ok(Some(Record { version, value, age: Record::age_at(Duration::from_millis(since), now) }))
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-        let node = self.record_path(key)?;
+        let (lock, node) = self.record_paths(key)?;
         let session = self.sessions.session().await?;
-        let client = &session.client;
+        let (client, holder) = (&session.client, session.held_mutex(&lock));
+        // The write is conditional on the node's version, so a holder needn't read the node again. Without the lock,
+        // the node could have been pruned and recreated with the same version.
+        let mut seen = holder.as_ref().and_then(|holder| holder.take_record(&node));
         let mut created = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
-            let (data, stat) = match failure::note_answer(client.get_data(&node).await) {
-                Ok(found) => found,
-                Err(DriverError::NoNode) => {
-                    self.create_empty_node(client, &node, &mut created).await?;
-                    continue;
-                }
-                Err(error) => {
-                    undo_if_denied(client, &error, &created).await;
-                    session.pause_or_fail(error, &node).await.map_err(failure::to_caller_error)?;
-                    continue;
-                }
+            let found = match seen.take() {
+                Some(seen) => Ok(seen.node),
+                None => if_exists(client.get_data(&node).await),
             };
-            let mut since = 0;
-            if !data.is_empty() {
-                let stored = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
-                if stored.version > record.version {
-                    return Ok(false);
+            let error = match found {
+                Ok(found) => {
+                    let Some(data) = next_data(&node, found.as_ref(), record)? else { return Ok(false) };
+                    let written = match &found {
+                        Some((_, stat)) => client.set_data(&node, &data, Some(stat.version)).await,
+                        None => self.create_record(client, &node, &data).await,
+                    };
+                    match failure::note_answer(written) {
+                        Ok(stat) => {
+                            if let Some(holder) = holder {
+                                holder.set_record(SeenRecord { path: node, node: Some((data, stat)) });
+                            }
+                            return Ok(true);
+                        }
+                        Err(DriverError::NoNode) if found.is_none() => {
+                            self.create_empty_node(client, DIRECTORY, &mut created).await?;
+                            continue;
+                        }
+                        Err(DriverError::BadVersion | DriverError::NoNode | DriverError::NodeExists) => continue,
+                        Err(error) => error,
+                    }
                 }
-                if stored.version.token == record.version.token {
-                    since = stored.since;
-                }
-            }
-            let RecordVersion { token, revision } = record.version;
-            let data = format!("{token} {revision} {since} {}", record.value);
-            match client.set_data(&node, data.as_bytes(), Some(stat.version)).await {
-                Ok(_) => return Ok(true),
-                Err(DriverError::BadVersion | DriverError::NoNode) => {}
-                // After a lost reply, writing the same version again is harmless.
-                Err(error) => {
-                    undo_if_denied(client, &error, &created).await;
-                    session.pause_or_fail(error, &node).await.map_err(failure::to_caller_error)?;
-                }
-            }
+                Err(error) => error,
+            };
+            undo_if_denied(client, &error, &created).await;
+            // After a lost reply, writing the same version again is harmless.
+            session.pause_or_fail(error, &node).await.map_err(failure::to_caller_error)?;
         }
         Err(contention_error(&node))
     }
+
+    /// Creates a record's node in a transaction that also reads and writes it. If the access control list denies that,
+    /// no node stays behind to block other clients.
+    async fn create_record(&self, client: &Client, node: &str, data: &[u8]) -> Result<Stat, DriverError> {
+        let mut writer = client.new_multi_writer();
+        writer.add_create(node, b"", &CreateMode::Persistent.with_acls(self.node_options.acls()))?;
+        writer.add_check_version(node, 0)?;
+        writer.add_set_data(node, data, Some(0))?;
+        match writer.commit().await?.pop() {
+            Some(MultiWriteResult::SetData { stat }) => Ok(stat),
+            other => Err(DriverError::UnexpectedError(format!("the reply to a write is {other:?}"))),
+        }
+    }
+}
+
+/// Turns `NoNode` into `None`.
+fn if_exists<T>(reply: Result<T, DriverError>) -> Result<Option<T>, DriverError> {
+    match failure::note_answer(reply) {
+        Err(DriverError::NoNode) => Ok(None),
+        reply => reply.map(Some),
+    }
+}
+
+/// Returns the data that replaces the `found` state of the node, or `None` if that has a later record.
+fn next_data(node: &str, found: Option<&(Vec<u8>, Stat)>, record: &NewRecord) -> Result<Option<Vec<u8>>> {
+    let mut since = 0;
+    if let Some((data, stat)) = found.filter(|(data, _)| !data.is_empty()) {
+        let stored = Content::parse(data, stat.mtime).ok_or_else(|| not_a_record(node))?;
+        if stored.version > record.version {
+            return Ok(None);
+        }
+        if stored.version.token == record.version.token {
+            since = stored.since;
+        }
+    }
+    let RecordVersion { token, revision } = record.version;
+    Ok(Some(format!("{token} {revision} {since} {}", record.value).into_bytes()))
 }
 
 /// Deletes the `created` nodes if their access control list denies a request. They would block other clients, too.
@@ -181,7 +220,7 @@ impl RecordStore for ZooKeeperBackend {
 
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let (node, session) = (self.record_path(key)?, self.sessions.session().await?);
+            let ((_, node), session) = (self.record_paths(key)?, self.sessions.session().await?);
             // If there is no room for another watch, never complete, and rely on the engine's polling.
             let Some(_reservation) = session.watches.reserve(&node) else { return std::future::pending().await };
             loop {

@@ -9,10 +9,9 @@ use std::time::Duration;
 use pilotman_core::backend::{AttemptId, Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OnceCell};
 use zookeeper_client::{Client, Error as DriverError, MultiWriteError};
 
-use crate::failure;
 use crate::host::Host;
 use crate::layout::{KINDS, Kind};
 use crate::node_state::NodeState;
@@ -20,6 +19,7 @@ use crate::session_deadline::SessionDeadline;
 use crate::sync::lock;
 use crate::tunnel::Tunnel;
 use crate::watch_budget::WatchBudget;
+use crate::{connect, failure};
 
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -33,8 +33,8 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     /// Kept open so that the client can reconnect through it.
     _tunnel: Option<Tunnel>,
-    /// The servers don't support `multiRead`.
-    pub(crate) lacks_multi_read: bool,
+    /// Whether the servers support `multiRead`. Set by [`Self::check_servers`].
+    has_multi_read: OnceCell<bool>,
     pub(crate) watches: WatchBudget,
     /// The requested session timeout.
     requested_timeout: Duration,
@@ -68,7 +68,6 @@ impl Session {
     pub(crate) fn new(
         client: Client,
         tunnel: Option<Tunnel>,
-        lacks_multi_read: bool,
         watches: WatchBudget,
         timeout: Duration,
         environment: Environment,
@@ -79,7 +78,7 @@ impl Session {
         Arc::new(Self {
             client,
             _tunnel: tunnel,
-            lacks_multi_read,
+            has_multi_read: OnceCell::new(),
             watches,
             requested_timeout: timeout,
             limiting_member: Mutex::default(),
@@ -92,6 +91,20 @@ impl Session {
             deadline_changed: Notify::new(),
             closing: Notify::new(),
         })
+    }
+
+    /// Runs [`connect::check_servers`], unless it has already succeeded.
+    pub(crate) async fn check_servers(&self) -> Result<()> {
+        self.has_multi_read.get_or_try_init(|| connect::check_servers(&self.client, self.clock())).await.map(drop)
+    }
+
+    pub(crate) fn is_checked(&self) -> bool {
+        self.has_multi_read.initialized()
+    }
+
+    /// Returns whether the servers are known to support `multiRead`.
+    pub(crate) fn has_multi_read(&self) -> bool {
+        self.has_multi_read.get() == Some(&true)
     }
 
     /// Returns the requested session timeout.
@@ -235,6 +248,14 @@ impl Session {
     pub(crate) fn nodes_of(&self, id: AttemptId) -> Vec<Arc<NodeState>> {
         let nodes = lock(&self.nodes);
         KINDS.iter().filter_map(|&kind| nodes.by_id.get(&(id, kind)).cloned()).collect()
+    }
+
+    /// Returns this session's hold on the mutex at `path`.
+    pub(crate) fn held_mutex(&self, path: &str) -> Option<Arc<NodeState>> {
+        let is_hold = |node: &&Arc<NodeState>| {
+            node.lock.kind == Kind::Mutex && node.lock.path == path && node.is_held() && node.loss().is_none()
+        };
+        lock(&self.nodes).by_id.values().find(is_hold).cloned()
     }
 
     /// Unregisters a node that no longer exists.

@@ -10,6 +10,7 @@ use pilotman_core::backend::{AttemptId, Budget, Environment, within};
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::attempt_node::AttemptNode;
+use crate::node_state::NodeState;
 use crate::options::ZooKeeper;
 use crate::parents::ParentCleanup;
 use crate::session::Session;
@@ -62,8 +63,21 @@ impl SessionManager {
         lock(&self.current).as_ref().filter(|session| !session.has_ended()).cloned()
     }
 
-    /// Returns the session, and opens it if necessary. Opening continues if the caller is cancelled or times out.
+    /// Returns the session, and opens and checks it if necessary.
     pub(crate) async fn session(self: &Arc<Self>) -> Result<Arc<Session>> {
+        if let Some(session) = self.current_session().filter(|session| session.is_checked()) {
+            return Ok(session);
+        }
+        self.within_connect_timeout(async {
+            let session = self.unchecked_session().await?;
+            session.check_servers().await.map(|()| session)
+        })
+        .await
+    }
+
+    /// Returns the session, and opens it if necessary. Opening continues if the caller is cancelled or times out. The
+    /// caller must run [`Session::check_servers`], which can share a round trip with its first request.
+    pub(crate) async fn unchecked_session(self: &Arc<Self>) -> Result<Arc<Session>> {
         if let Some(session) = self.current_session() {
             return Ok(session);
         }
@@ -137,7 +151,7 @@ impl SessionManager {
         lease: Option<Duration>,
     ) -> Result<Arc<AttemptNode>> {
         loop {
-            let session = self.session().await?;
+            let session = self.unchecked_session().await?;
             session.check_lease(lease.unwrap_or(session.requested_timeout()))?;
             if let Some(node) = AttemptNode::register(&session, id, zk_lock)? {
                 return Ok(node);
@@ -167,7 +181,22 @@ impl SessionManager {
             && node_options.layout == crate::Layout::DotNet
             && let Ok(environment) = self.environment()
         {
-            self.parents.record_use(&zk_lock.path, environment.clock.now());
+            self.parents.record_use(&zk_lock.path, environment.clock.now(), true);
+        }
+    }
+
+    /// Returns whether the release of this node should also delete the lock's node. That needs no read if the attempt
+    /// has created the lock's node. A lock that was used a moment ago keeps its node, because it may be used again.
+    pub(crate) fn may_delete_parent_at_once(&self, node: &NodeState) -> bool {
+        node.lock.node_options.layout == crate::Layout::DotNet
+            && node.has_own_parent()
+            && !self.parents.was_used(&node.lock.path)
+    }
+
+    /// Records that a release has deleted the lock's node.
+    pub(crate) fn note_deleted_parent(&self, zk_lock: &ZkLock) {
+        if let Ok(environment) = self.environment() {
+            self.parents.record_use(&zk_lock.path, environment.clock.now(), false);
         }
     }
 

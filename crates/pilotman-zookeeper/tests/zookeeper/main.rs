@@ -16,6 +16,7 @@ mod history;
 mod lost_replies;
 mod other_clients;
 mod packet_size;
+mod parents;
 mod physical;
 mod prune;
 mod renewals;
