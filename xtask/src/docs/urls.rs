@@ -24,7 +24,7 @@ struct Form {
     description: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq)]
 struct UrlOption {
     names: Vec<String>,
     default: String,
@@ -41,8 +41,16 @@ pub(super) fn for_all_backends(json: &str) -> Result<String> {
 
 /// Returns the tables for the page of one backend.
 pub(super) fn for_backend(json: &str, kind: &str) -> Result<String> {
-    let backend = parse(json)?.into_iter().find(|backend| backend.kind == kind);
-    let urls = backend.with_context(|| format!("unknown backend {kind}"))?.urls;
+    let urls_of = |kind: &str| {
+        let backend = parse(json)?.into_iter().find(|backend| backend.kind == kind);
+        backend.map(|backend| backend.urls).with_context(|| format!("unknown backend {kind}"))
+    };
+    let mut urls = urls_of(kind)?;
+    if kind == "redlock" {
+        // The page of Redis has the options of a node.
+        let of_node = urls_of("redis")?.options;
+        urls.options.retain(|option| !of_node.contains(option));
+    }
     let shared: Vec<String> = urls.lock_options.iter().filter_map(|option| option.names.first()).cloned().collect();
     Ok(format!(
         "{}\nThe `pilotman` crate documents the options that all backends share: `{}`.\n",
@@ -94,6 +102,14 @@ mod tests {
             assert!(text.contains("| `x://HOST` | A server. |\n\n| option |"), "{text}");
             assert_eq!(text.matches("`lease`").count(), 1, "{text}");
         }
+    }
+
+    #[test]
+    fn quorum_omits_the_options_of_its_nodes() {
+        let backend = |kind: &str| JSON.trim_matches(['[', ']']).replace(r#""x""#, &format!("{kind:?}"));
+        let json = format!("[{}, {}]", backend("redis"), backend("redlock").replace("Second", "Own"));
+        let page = for_backend(&json, "redlock").unwrap();
+        assert!(page.contains("Own.") && !page.contains("First."), "{page}");
     }
 
     #[test]
