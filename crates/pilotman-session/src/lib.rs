@@ -23,7 +23,7 @@
 //! | `contention` | tells other holders from the pool's own grants that still lack a token |
 //! | `pool` | all sessions: choosing one, opening more |
 //! | `registry` | the open sessions, shared by the pool and their tasks |
-//! | `connect_gate` | opens sessions one at a time |
+//! | `connect_gate` | decides who may open a session |
 //! | `session_handle` | the shared state of one session |
 //! | `task` | the task that runs a session's statements |
 //! | `inline` | lets a caller send its statement without waking the I/O thread |

@@ -231,7 +231,7 @@ impl<D: Driver> Pool<D> {
         Some(Reserved { pool: self.clone(), handle, owns_reservation: true })
     }
 
-    /// Opens a session. Callers take turns, and each first checks whether `find_existing` now finds a suitable one.
+    /// Opens a session, unless `find_existing` finds a suitable one once the caller has passed the [`ConnectGate`].
     /// Connecting continues if the caller stops waiting, so a session gets opened even if connecting takes longer than
     /// any caller's timeout.
     pub(crate) async fn open<T: Send + 'static>(
@@ -250,7 +250,7 @@ impl<D: Driver> Pool<D> {
     ) -> Result<Opened<T>> {
         let pool = self.clone();
         let task = self.spawn(async move {
-            let permit = pool.connect_gate.permit().await;
+            let mut permit = pool.connect_gate.permit(|| pool.room()).await;
             if let Some(found) = find_existing(&pool) {
                 return Ok(Opened::Found(found));
             }
@@ -262,6 +262,11 @@ impl<D: Driver> Pool<D> {
             }
             if pool.is_full() {
                 return Ok(Opened::Full);
+            }
+            // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
+            // server that is down or refuses it gets one request.
+            if !pool.driver.shares_sessions() && pool.has_open_session() {
+                permit.admit_next();
             }
             let connected = catch_connect_panic(async { pool.driver.connect().await }).await;
             let session = connected.inspect_err(|error| permit.record_failure(error))?;
@@ -295,7 +300,14 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether the session limit is reached.
     pub(crate) fn is_full(&self) -> bool {
-        self.registry.handles().iter().filter(|handle| !handle.is_over()).count() >= self.options.max_sessions
+        self.room() == 0
+    }
+
+    /// Returns how many more sessions may be opened.
+    fn room(&self) -> usize {
+        self.options
+            .max_sessions
+            .saturating_sub(self.registry.handles().iter().filter(|handle| !handle.is_over()).count())
     }
 
     pub(crate) fn full_error(&self) -> Error {

@@ -2,7 +2,7 @@
 
 use std::future::{pending, ready};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
@@ -38,6 +38,9 @@ struct Database {
     hung_statements: AtomicUsize,
     releases: AtomicUsize,
     slow_answers: Semaphore,
+    shares_sessions: AtomicBool,
+    /// Each login takes one permit.
+    login_answers: Semaphore,
 }
 
 /// Both the driver and its sessions.
@@ -49,7 +52,14 @@ impl Driver for Client {
 
     fn connect(&self) -> BoxFuture<'_, Result<Self>> {
         self.0.logins.fetch_add(1, Ordering::SeqCst);
-        Box::pin(ready(Ok(self.clone())))
+        Box::pin(async {
+            self.0.login_answers.acquire().await.unwrap().forget();
+            Ok(self.clone())
+        })
+    }
+
+    fn shares_sessions(&self) -> bool {
+        self.0.shares_sessions.load(Ordering::SeqCst)
     }
 }
 
@@ -148,8 +158,14 @@ fn simulate() -> (Locks, Arc<Database>, Arc<ManualClock>) {
 }
 
 fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<ManualClock>) {
-    let database =
-        Database { logins: 0.into(), hung_statements: 0.into(), releases: 0.into(), slow_answers: Semaphore::new(0) };
+    let database = Database {
+        logins: 0.into(),
+        hung_statements: 0.into(),
+        releases: 0.into(),
+        slow_answers: Semaphore::new(0),
+        shares_sessions: true.into(),
+        login_answers: Semaphore::new(1000),
+    };
     let (database, clock) = (Arc::new(database), ManualClock::new());
     let mut options = SessionOptions::default();
     options.heartbeat = heartbeat;
@@ -270,4 +286,30 @@ async fn abandoned_grant_is_released_ahead_of_queued_attempts() {
     database.slow_answers.add_permits(1);
     settle().await;
     assert_eq!(database.releases.load(Ordering::SeqCst), 1);
+}
+
+/// In a line, the later logins on a slow network would outlast the operation timeout.
+#[tokio::test]
+async fn holds_that_need_their_own_sessions_log_in_side_by_side() {
+    let max_sessions = SessionOptions::default().max_sessions;
+    for count in [7, max_sessions + 5] {
+        let (locks, database, _) = simulate();
+        database.shares_sessions.store(false, Ordering::SeqCst);
+        database.login_answers.forget_permits(usize::MAX);
+        let attempt = |index| {
+            let mutex = locks.mutex(format!("free-{index}"));
+            tokio::spawn(async move { mutex.try_acquire().await })
+        };
+        let (attempts, sessions) = ((0..count).map(attempt).collect::<Vec<_>>(), count.min(max_sessions));
+        for (expected_logins, answers) in [(1, 1), (sessions, count)] {
+            settle().await;
+            assert_eq!(database.logins.load(Ordering::SeqCst), expected_logins);
+            database.login_answers.add_permits(answers);
+        }
+        let mut guards = Vec::new();
+        for attempt in attempts {
+            guards.extend(tokio::time::timeout(TIMEOUT, attempt).await.unwrap().unwrap().ok().flatten());
+        }
+        assert_eq!((guards.len(), database.logins.load(Ordering::SeqCst)), (sessions, sessions));
+    }
 }
