@@ -105,6 +105,7 @@ impl Backend for MySqlBackend {
         let mut capabilities = Capabilities::default();
         capabilities.mutex = true;
         capabilities.fifo = true;
+        capabilities.pipelines_attempts = !self.connector.mysql.trusts_proxy;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back. The same applies if the token \

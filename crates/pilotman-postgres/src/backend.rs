@@ -127,6 +127,7 @@ impl Backend for PostgresBackend {
         let is_queued = self.connector.postgres.scope == Scope::Session;
         capabilities.writer_preference = is_queued;
         capabilities.fifo = is_queued;
+        capabilities.pipelines_attempts = is_queued;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back.";

@@ -9,7 +9,7 @@ use super::{Bounds, Servers};
 /// or two batches.
 #[test]
 fn postgres() {
-    let bounds = Bounds { run: 7, job: 11, all: 57 };
+    let bounds = Bounds { run: 7, job: 11, all: 10 };
     Servers::at(shared("postgres").unwrap().url()).assert_round_trips(bounds, bounds);
 }
 
@@ -17,6 +17,6 @@ fn postgres() {
 /// release. A job also creates its token, reads its record, and writes it twice.
 #[test]
 fn mariadb() {
-    let bounds = Bounds { run: 6, job: 10, all: 56 };
+    let bounds = Bounds { run: 6, job: 10, all: 9 };
     Servers::at(shared("mariadb").unwrap().url()).assert_round_trips(bounds, bounds);
 }
