@@ -98,6 +98,7 @@ impl<'a, S: Store> Contender<'a, S> {
         let (lock, attempt) = (self.lock, self.attempt);
         // Of several writes with an unknown outcome, the first one may be the one that was applied.
         let mut first_write = None;
+        let mut raced_token = None;
         let change = |draft: &mut Draft<'_, S::Version>| {
             let granted =
                 |token, sent| Look::Granted(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() });
@@ -105,7 +106,16 @@ impl<'a, S: Store> Contender<'a, S> {
                 return Decision::Keep(granted(hold.token, sent));
             }
             draft.record.remove_expired(draft.now);
-            let look = if draft.record.admits(&self.id, attempt.spec.target.primitive) {
+            let has_room = draft.record.admits(&self.id, attempt.spec.target.primitive);
+            // A waiter can lose races until its time is up, so it reports contention without waiting for their end.
+            if waits && draft.is_current {
+                let was_overtaken = raced_token.replace(draft.record.token).is_some_and(|old| old < draft.record.token);
+                self.has_lost_a_turn |= was_overtaken;
+                if !has_room || was_overtaken {
+                    lock.requests.environment().events.contended(attempt.id);
+                }
+            }
+            let look = if has_room {
                 first_write.get_or_insert(draft.now);
                 if waits {
                     lock.requests.environment().events.asking(attempt.id);
@@ -131,7 +141,7 @@ impl<'a, S: Store> Contender<'a, S> {
             locked(&lock.writers).insert(attempt.id);
             Decision::Write(look)
         };
-        lock.update(pushed, change).await
+        lock.contend(pushed, change).await
     }
 
     /// A claim costs a write, and makes the holder read before its next one. So only those claim that could starve: a

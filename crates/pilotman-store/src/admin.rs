@@ -66,7 +66,7 @@ impl<S: Store> StoreBackend<S> {
         if chosen.is_empty() {
             return Ok(Vec::new());
         }
-        let ended = lock.update(None, |draft| {
+        let ended = lock.update(|draft| {
             let is_ended = |hold: &Entry| {
                 chosen.iter().any(|one| one.id == hold.id && (only.is_none() || one.token == hold.token))
             };
@@ -92,7 +92,8 @@ impl<S: Store> StoreBackend<S> {
             if !is_unused || age < older_than || record.token >= store_time {
                 return Ok(None);
             }
-            let is_removed = is_dry_run || self.requests.send(self.requests.store.delete(&key, &version)).await?;
+            let is_removed =
+                is_dry_run || self.requests.slot().send(self.requests.store.delete(&key, &version)).await?;
             Ok(is_removed.then(|| Leftover::new(record.name, key, age)))
         };
         let pruned: Vec<_> = listing.into_iter().map(prune).collect();

@@ -37,20 +37,21 @@ impl<S: Store> StoreBackend<S> {
             most_winners = most_winners.max(outcomes.iter().filter(|outcome| matches!(outcome, Ok(true))).count());
         }
         // Unlike a racer, this write must succeed.
-        lock.update(None, |_| Decision::Write(())).await?;
+        lock.update(|_| Decision::Write(())).await?;
         let mut findings = vec![match most_winners {
             0 | 1 => Finding::fine("conditions", format!("none of {RACES} races of {RACERS} writes had two winners")),
             _ => Finding::problem("conditions", format!("{most_winners} writes with the same condition all succeeded"))
                 .advice("two processes can hold a lock here; use a store with atomic conditional writes"),
         }];
-        if let Some(object) = self.requests.get(&lock.key).await?.object {
+        let mut slot = self.requests.slot();
+        if let Some(object) = slot.get(&lock.key).await?.object {
             if object.written.is_none() {
                 let what =
                     "the store doesn't say when a lock was written, so only a wait takes over from a dead holder";
                 findings.push(Finding::note("clock", what));
             }
             if S::DELETES
-                && let Err(error) = self.requests.send(self.requests.store.delete(&lock.key, &object.version)).await
+                && let Err(error) = slot.send(self.requests.store.delete(&lock.key, &object.version)).await
             {
                 findings.push(Finding::note("prune", format!("locks can't be pruned: {error}")));
             }
@@ -67,6 +68,6 @@ impl<S: Store> StoreBackend<S> {
             holder: None,
             keeps_foreign: view.record.has_foreign_hold(),
         };
-        Ok(matches!(self.requests.put(&lock.key, put).await?, PutOutcome::Written { .. }))
+        Ok(matches!(self.requests.slot().put(&lock.key, put).await?, PutOutcome::Written { .. }))
     }
 }

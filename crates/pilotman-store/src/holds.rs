@@ -21,7 +21,7 @@ impl<S: Store> Lock<S> {
 
     pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
         self.settle(ids);
-        let renewed = self.update(None, |draft| {
+        let renewed = self.update(|draft| {
             let mut renew = |id: &AttemptId| draft.record.hold(&id.to_string()).map(|hold| hold.renew(draft.nonce));
             let renewed: Vec<_> = ids.iter().map(|id| renew(id).is_some()).collect();
             write_if(renewed.contains(&true), renewed)
@@ -34,7 +34,7 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn mint(&self, id: AttemptId) -> Result<u64> {
-        let token = self.update(None, |draft| {
+        let token = self.update(|draft| {
             let token = draft.record.next_token(draft.store_time);
             let minted =
                 draft.record.hold(&id.to_string()).map(|hold| (hold.token, hold.since) = (token, draft.store_time));
@@ -47,7 +47,7 @@ impl<S: Store> Lock<S> {
     pub(crate) async fn release(&self, ids: &[AttemptId]) -> Result<Vec<Released>> {
         self.settle(ids);
         let ids: Vec<_> = ids.iter().map(AttemptId::to_string).collect();
-        let were_held = self.update(None, |draft| {
+        let were_held = self.update(|draft| {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
             let were_held: Vec<_> =
                 ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
@@ -62,7 +62,7 @@ impl<S: Store> Lock<S> {
     /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails.
     pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
         if ids.iter().any(|id| locked(&self.writers).contains(id)) {
-            let abandoned = self.update(None, |draft| {
+            let abandoned = self.update(|draft| {
                 let removed = ids.iter().filter(|id| draft.record.remove(&id.to_string())).count();
                 tracing::trace!(key = self.key, removed, "abandoning attempts");
                 Decision::Write(())

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
 use crate::record::{MAX_BYTES, Record, Stamp};
-use crate::requests::{Requests, micros, stamp};
+use crate::requests::{Requests, Slot, micros, stamp};
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 
 /// How many races in a row one change may lose.
@@ -23,8 +24,15 @@ pub(crate) struct Lock<S: Store> {
     view: tokio::sync::Mutex<Option<View<S::Version>>>,
     /// The attempts that have sent a write, and that the engine may still abandon.
     pub(crate) writers: Mutex<BTreeSet<AttemptId>>,
-    /// The start and the end of this process's current run of writes without a pause.
-    busy: Mutex<(Time, Time)>,
+    busy: Mutex<Run>,
+}
+
+/// This process's current run of writes without a pause.
+struct Run {
+    began: Time,
+    ended: Time,
+    /// How long a pause must be for a process at the same distance to get a write in.
+    turn: Duration,
 }
 
 /// One version of a record.
@@ -44,6 +52,8 @@ pub(crate) struct Draft<'a, V> {
     pub(crate) nonce: &'a str,
     /// Whether an earlier write of this change has failed, and may have been applied.
     pub(crate) follows_failure: bool,
+    /// Whether the record has just come from the store. Otherwise it is the last state seen.
+    pub(crate) is_current: bool,
     pub(crate) now: Time,
     pub(crate) store_time: Stamp,
 }
@@ -88,14 +98,13 @@ impl<V> View<V> {
 
 impl<S: Store> Lock<S> {
     pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
-        let (view, writers, busy) =
-            (tokio::sync::Mutex::new(None), Mutex::default(), Mutex::new((Time::ZERO, Time::ZERO)));
-        Self { requests, key, name, view, writers, busy }
+        let busy = Mutex::new(Run { began: Time::ZERO, ended: Time::ZERO, turn: S::TURN });
+        Self { requests, key, name, view: tokio::sync::Mutex::new(None), writers: Mutex::default(), busy }
     }
 
     /// Reads the record without waiting for this process's writes.
     pub(crate) async fn read(&self) -> Result<View<S::Version>> {
-        let snapshot = self.requests.get(&self.key).await?;
+        let snapshot = self.requests.slot().get(&self.key).await?;
         self.view_of(snapshot, None)
     }
 
@@ -110,19 +119,37 @@ impl<S: Store> Lock<S> {
 
     /// Applies `change` to the record, and returns its result.
     ///
-    /// The first write relies on the last state seen, or on `pushed`, which a watch has just delivered. The condition
-    /// makes that safe. Any other decision needs a current state.
+    /// The first write relies on the last state seen. The condition makes that safe. Any other decision needs a current
+    /// state.
     ///
     /// After a conflict or an error, a write may still have been applied, and others may have written since. So `change`
     /// can be called with a record that already has its effect.
     pub(crate) async fn update<T: Send>(
         &self,
+        change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
+    ) -> Result<T> {
+        self.apply(None, false, change).await
+    }
+
+    /// Like [`Self::update`], for an attempt. It starts from `pushed` if a watch has just delivered that. After a lost
+    /// race, it lets this process's other changes go first.
+    pub(crate) async fn contend<T: Send>(
+        &self,
         pushed: Option<Object<S::Version>>,
+        change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
+    ) -> Result<T> {
+        self.apply(pushed, true, change).await
+    }
+
+    async fn apply<T: Send>(
+        &self,
+        pushed: Option<Object<S::Version>>,
+        yields: bool,
         mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
         let requests = &*self.requests;
         let mut last = requests.in_turn(self.view.lock()).await?;
-        let mut is_current = false;
+        let (mut slot, mut is_current) = (requests.slot(), false);
         match (requests.store_time(), pushed) {
             (Some(store_time), Some(object)) => {
                 *last = Some(View::new(requests, &self.key, Some(object), store_time, last.as_mut())?);
@@ -130,7 +157,7 @@ impl<S: Store> Lock<S> {
             }
             (Some(store_time), None) if last.is_some() => last.iter_mut().for_each(|view| view.store_time = store_time),
             _ => {
-                self.refresh(&mut last).await?;
+                self.refresh(&mut slot, &mut last).await?;
                 is_current = true;
             }
         }
@@ -144,21 +171,29 @@ impl<S: Store> Lock<S> {
             }
             let (nonce, sent) = (requests.nonce(), requests.now());
             let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
+            let follows_failure = failure.is_some();
             let mut draft =
-                Draft { record, version, nonce: &nonce, follows_failure: failure.is_some(), now: sent, store_time };
+                Draft { record, version, nonce: &nonce, follows_failure, is_current, now: sent, store_time };
             match change(&mut draft) {
                 Decision::Keep(result) if is_current => return Ok(result),
                 Decision::Keep(_) => {}
                 Decision::Write(result) => {
-                    match self.write(view, draft.record, &nonce).await {
+                    match self.write(&mut slot, view, draft.record, &nonce).await {
                         Ok(Some(written)) => {
                             *last = Some(written);
                             return Ok(result);
                         }
                         Ok(None) if races == MAX_RACES => break too_busy(),
                         Ok(None) if is_current => {
-                            races += 1;
+                            (races, slot) = (races + 1, requests.slot());
+                            let kept = (!yields).then_some(last);
                             self.back_off(sent, races).await;
+                            last = match kept {
+                                Some(kept) => kept,
+                                None => {
+                                    requests.in_turn(self.view.lock()).await.map_err(Error::may_have_taken_effect)?
+                                }
+                            };
                         }
                         Ok(None) => {}
                         Err(error) if error.is_retryable() && failure.is_none() => failure = Some(error),
@@ -167,7 +202,7 @@ impl<S: Store> Lock<S> {
                     unsettled.push((nonce, result));
                 }
             }
-            match self.refresh(&mut last).await {
+            match self.refresh(&mut slot, &mut last).await {
                 Ok(()) => is_current = true,
                 Err(error) => break error,
             }
@@ -175,8 +210,8 @@ impl<S: Store> Lock<S> {
         Err(if unsettled.is_empty() { outcome } else { outcome.may_have_taken_effect() })
     }
 
-    async fn refresh(&self, last: &mut Option<View<S::Version>>) -> Result<()> {
-        let snapshot = self.requests.get(&self.key).await?;
+    async fn refresh(&self, slot: &mut Slot<'_, S>, last: &mut Option<View<S::Version>>) -> Result<()> {
+        let snapshot = slot.get(&self.key).await?;
         *last = Some(self.view_of(snapshot, last.as_mut())?);
         Ok(())
     }
@@ -184,6 +219,7 @@ impl<S: Store> Lock<S> {
     /// Replaces `view` with `record`. Returns `None` after a conflict.
     async fn write(
         &self,
+        slot: &mut Slot<'_, S>,
         view: &View<S::Version>,
         mut record: Record,
         nonce: &str,
@@ -200,15 +236,22 @@ impl<S: Store> Lock<S> {
         let (holder, keeps_foreign) = (record.shown(&owner_id), record.has_foreign_hold());
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
         let sent = self.requests.now();
-        let PutOutcome::Written { version, time } = self.requests.put(&self.key, put).await? else {
+        let PutOutcome::Written { version, time } = slot.put(&self.key, put).await? else {
             return Ok(None);
         };
-        let mut busy = locked(&self.busy);
-        *busy = (if sent.since(busy.1) < S::TURN { busy.0 } else { sent }, self.requests.now());
+        self.note_write(sent);
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
         // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
         record.stamp(time.map(stamp), store_time + micros(S::CLOCK_RESOLUTION));
         Ok(Some(View::watching(&self.requests, record, version, store_time)))
+    }
+
+    fn note_write(&self, sent: Time) {
+        let (mut run, ended) = (locked(&self.busy), self.requests.now());
+        let began = if sent.since(run.ended) < run.turn { run.began } else { sent };
+        // The pause counts against the timeout of an attempt.
+        let turn = (ended.since(sent) * 3).min(self.requests.environment().operation_timeout() / 2).max(S::TURN);
+        *run = Run { began, ended, turn };
     }
 
     /// Pauses for a random number of round trips, so that rivals stop colliding.
@@ -222,12 +265,12 @@ impl<S: Store> Lock<S> {
     /// process loses the race, and can't even claim a turn.
     pub(crate) async fn let_others_write(&self) {
         let until = {
-            let (began, ended) = &mut *locked(&self.busy);
-            if ended.since(*began) < S::TURN * 16 {
+            let mut run = locked(&self.busy);
+            if run.ended.since(run.began) < run.turn * 16 {
                 return;
             }
-            *began = *ended;
-            ended.after(S::TURN)
+            run.began = run.ended;
+            run.ended.after(run.turn)
         };
         Sleep::until(self.requests.environment().clock.clone(), until).await;
     }

@@ -40,7 +40,7 @@ impl<S: Store> RecordStore for StoreBackend<S> {
         Box::pin(async move {
             let RecordVersion { token, revision } = new.version;
             let lock = self.lock(&key.name, Family::Mutex)?;
-            let written = lock.update(None, |draft| match slot(&mut draft.record, key.kind) {
+            let written = lock.update(|draft| match slot(&mut draft.record, key.kind) {
                 Err(error) => Decision::Keep(Err(error)),
                 Ok(Some(stored)) if stored.version() > new.version => Decision::Keep(Ok(false)),
                 Ok(slot) => {

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use pilotman_core::backend::{Budget, Environment, within};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::record::Stamp;
 use crate::{Put, PutOutcome, Snapshot, Store, locked};
@@ -29,6 +29,13 @@ pub(crate) struct Requests<S> {
     last_answer: Mutex<Time>,
     /// A time that the store's clock had reached at a time of this process.
     reading: Mutex<Option<(Stamp, Time)>>,
+}
+
+/// One of the store's [`max_requests`](Store::max_requests), from its first request on. A write that uses the slot of its
+/// read doesn't wait in line again, while the read goes stale.
+pub(crate) struct Slot<'a, S> {
+    requests: &'a Requests<S>,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
 pub(crate) fn stamp(time: SystemTime) -> Stamp {
@@ -115,26 +122,8 @@ impl<S: Store> Requests<S> {
         }
     }
 
-    pub(crate) async fn send<T: Send>(&self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        self.ready().await?;
-        let _slot = self.in_turn(self.slots.acquire()).await?;
-        let answer = Budget::current().request(request).await?;
-        *locked(&self.last_answer) = self.now();
-        Ok(answer)
-    }
-
-    pub(crate) async fn get(&self, key: &str) -> Result<Snapshot<S::Version>> {
-        let snapshot = self.send(self.store.get(key)).await.map_err(|error| error.no_effect(true))?;
-        self.note_time(snapshot.now);
-        Ok(snapshot)
-    }
-
-    pub(crate) async fn put(&self, key: &str, put: Put<'_, S::Version>) -> Result<PutOutcome<S::Version>> {
-        let outcome = self.send(self.store.put(key, put)).await?;
-        if let PutOutcome::Written { time: Some(time), .. } = outcome {
-            self.note_time(time);
-        }
-        Ok(outcome)
+    pub(crate) fn slot(&self) -> Slot<'_, S> {
+        Slot { requests: self, permit: None }
     }
 
     /// Returns a time that the store's clock has reached, if it was read recently.
@@ -150,5 +139,33 @@ impl<S: Store> Requests<S> {
         let (time, resolution) = (stamp(time), micros(S::CLOCK_RESOLUTION));
         let better = self.store_time().filter(|known| *known > time && known - time < resolution);
         *locked(&self.reading) = Some((better.unwrap_or(time), self.now()));
+    }
+}
+
+impl<S: Store> Slot<'_, S> {
+    pub(crate) async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let requests = self.requests;
+        if self.permit.is_none() {
+            requests.ready().await?;
+            // The semaphore is never closed.
+            self.permit = requests.in_turn(requests.slots.acquire()).await?.ok();
+        }
+        let answer = Budget::current().request(request).await?;
+        *locked(&requests.last_answer) = requests.now();
+        Ok(answer)
+    }
+
+    pub(crate) async fn get(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
+        let snapshot = self.send(self.requests.store.get(key)).await.map_err(|error| error.no_effect(true))?;
+        self.requests.note_time(snapshot.now);
+        Ok(snapshot)
+    }
+
+    pub(crate) async fn put(&mut self, key: &str, put: Put<'_, S::Version>) -> Result<PutOutcome<S::Version>> {
+        let outcome = self.send(self.requests.store.put(key, put)).await?;
+        if let PutOutcome::Written { time: Some(time), .. } = outcome {
+            self.requests.note_time(time);
+        }
+        Ok(outcome)
     }
 }

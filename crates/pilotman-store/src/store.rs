@@ -32,7 +32,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(20), Duration::from_secs(1)));
 
     /// How long a process that keeps a lock busy leaves it free now and then, so that another can get a write in. It
-    /// should cover four round trips.
+    /// should cover four round trips. If writes take longer, the pause grows.
     const TURN: Duration = Duration::from_millis(50);
 
     /// The lease of a lock whose options set none.

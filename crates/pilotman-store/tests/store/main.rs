@@ -176,6 +176,43 @@ async fn a_tight_loop_lets_a_more_distant_process_in() {
     assert!(guard.unwrap().is_some());
 }
 
+/// The same at a distance at which a round trip is longer than the store's `TURN`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_distant_tight_loop_pauses_for_several_round_trips() {
+    let store = Memory::default();
+    let near = store.locks_at(Duration::from_millis(60));
+    let looping = tokio::spawn(async move {
+        loop {
+            near.mutex("x").acquire().await.unwrap().release().await.unwrap();
+        }
+    });
+    while store.server().requests.len() < 4 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let guard = store.locks_at(Duration::from_millis(90)).mutex("x").try_acquire_for(LIMIT).await;
+    looping.abort();
+    assert!(guard.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_wait_that_loses_every_race_to_other_holders_is_contention() {
+    let store = Memory::default();
+    // Each time, another process has taken and released the lock.
+    store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
+    let locks = store.locks_at(Duration::from_millis(25));
+    assert!(locks.mutex("x").try_acquire_for(Duration::from_secs(3)).await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_write_follows_its_read_without_waiting_in_line() {
+    let store = Memory::default();
+    let locks = store.locks_at(Duration::from_millis(20));
+    let (a, b) = (locks.mutex("a"), locks.mutex("b"));
+    let (a, b) = tokio::join!(a.try_acquire(), b.try_acquire());
+    assert!(a.as_ref().unwrap().is_some() && b.as_ref().unwrap().is_some());
+    assert_eq!(requests(&store), ["get", "put", "get", "put"]);
+}
+
 #[tokio::test]
 async fn a_full_record_refuses_more_readers_and_keeps_the_others() {
     let store = Memory::default();

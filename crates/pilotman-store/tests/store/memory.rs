@@ -17,6 +17,8 @@ pub(crate) struct Server {
     pub(crate) loses_next_reply: bool,
     /// What another process writes right after a write whose reply is lost.
     pub(crate) next_text: Option<&'static str>,
+    /// What another process writes right before each put. `{n}` is a number that rises.
+    pub(crate) rival_text: Option<&'static str>,
     pub(crate) ignores_conditions: bool,
     pub(crate) has_no_stamps: bool,
     last_version: u64,
@@ -72,6 +74,10 @@ impl Store for Memory {
     const KIND: &'static str = "test";
     const DELETES: bool = true;
 
+    fn max_requests(&self) -> usize {
+        1
+    }
+
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         Ok(format!("{}/{}", family.as_str(), name.as_str()))
     }
@@ -82,6 +88,9 @@ impl Store for Memory {
 
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
         let write = |server: &mut Server| {
+            if let Some(text) = server.rival_text {
+                server.write(key, &text.replace("{n}", &(server.last_version + 1).to_string()), None);
+            }
             let stored = server.objects.get(key);
             if stored.map(|object| &object.version) != put.expected && !server.ignores_conditions {
                 return Ok(PutOutcome::Conflict);

@@ -40,6 +40,8 @@ pub struct Guarantees {
     pub may_run_out_of_sessions: bool,
     /// Whether the backend runs each wait itself, and can't tell others' holds from a grant whose reply it lost.
     pub has_server_queue: bool,
+    /// Whether clients race to write one record, so that readers can keep a reader out until its timeout.
+    pub has_races: bool,
 }
 
 /// An event, with its time and process.

@@ -121,7 +121,10 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
 /// writer keeps readers out. The checker for ticks judges skipped jobs.
 pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
     let is_unexplained = |call: &&Call<'_>| {
-        let is_rival = |other: &Call<'_>| other.id != call.id && (other.mode, call.mode) != (Mode::Read, Mode::Read);
+        let may_lose_races = calls.guarantees.has_races && call.limit != Some(Duration::ZERO);
+        let is_rival = |other: &Call<'_>| {
+            other.id != call.id && (may_lose_races || (other.mode, call.mode) != (Mode::Read, Mode::Read))
+        };
         let may_be_own_rival = calls.guarantees.has_server_queue
             && call.limit != Some(Duration::ZERO)
             && calls.causes(call.process, call.begun, call.answered).any(|fault| fault.to >= call.begun);

@@ -145,6 +145,7 @@ impl Service for LeaseService {
             reaction: ms(2),
             may_run_out_of_sessions: false,
             has_server_queue: false,
+            has_races: false,
         }
     }
 

@@ -88,6 +88,7 @@ impl Service for SessionService {
             reaction: ms(2),
             may_run_out_of_sessions,
             has_server_queue: false,
+            has_races: false,
         }
     }
 

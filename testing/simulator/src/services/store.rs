@@ -140,6 +140,7 @@ impl Service for StoreService {
             reaction: ms(2),
             may_run_out_of_sessions: false,
             has_server_queue: false,
+            has_races: true,
         }
     }
 

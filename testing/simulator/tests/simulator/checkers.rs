@@ -17,6 +17,7 @@ const GUARANTEES: Guarantees = Guarantees {
     reaction: ms(10),
     may_run_out_of_sessions: false,
     has_server_queue: false,
+    has_races: false,
 };
 const JOB: Mode = Mode::Job { tick: 0, at_least: ms(5000) };
 
