@@ -74,18 +74,16 @@ pub(crate) const BACKENDS: &[Backend] = &[
         &[(Restart, Nothing), (Failover, Nothing), (NodeDown, Nothing), (NodeHung, Nothing)],
     ),
     Backend::remote("azurite", Holds::Lease(Duration::from_secs(15)), "lease=15s", azurite, &[(Restart, Data)]),
-    Backend::remote(
+    Backend::store(
         "postgres-lease",
-        LEASE,
-        "lease=3s",
         |fault| on_table(postgres(fault)),
         &[(Restart, Nothing), (Failover, Nothing), (ReadOnly, Nothing)],
     ),
-    Backend::remote("pgbouncer-lease", LEASE, "lease=3s", |fault| on_table(pgbouncer(fault)), TABLE_FAULTS),
-    Backend::remote("mariadb-lease", LEASE, "lease=3s", |fault| on_table(mariadb(fault)), TABLE_FAULTS),
-    Backend::remote("sqlx", LEASE, "lease=3s", sqlx, TABLE_FAULTS),
-    Backend::remote("kubernetes", LEASE, "lease=3s", kubernetes, &[(Restart, Nothing)]),
-    Backend::remote("minio", LEASE, "lease=3s", minio, &[(Restart, Nothing)]),
+    Backend::store("pgbouncer-lease", |fault| on_table(pgbouncer(fault)), TABLE_FAULTS),
+    Backend::store("mariadb-lease", |fault| on_table(mariadb(fault)), TABLE_FAULTS),
+    Backend::store("sqlx", sqlx, TABLE_FAULTS),
+    Backend::store("kubernetes", kubernetes, &[(Restart, Nothing)]),
+    Backend::store("minio", minio, &[(Restart, Nothing)]),
 ];
 
 /// Shows that the harness can fail.
@@ -145,13 +143,15 @@ pub(crate) struct Backend {
     server_faults: &'static [(Fault, Loses)],
     /// Whether a proxy can stand between a worker and the servers.
     is_proxied: bool,
+    /// Whether the backend runs the protocol of `pilotman-store`.
+    pub(crate) is_store: bool,
 }
 
 type Start = fn(Fault) -> io::Result<Servers>;
 
 impl Backend {
     const fn local(name: &'static str, start: Start) -> Self {
-        Self { name, holds: Holds::Process, options: "", start, server_faults: &[], is_proxied: false }
+        Self { name, holds: Holds::Process, options: "", start, server_faults: &[], is_proxied: false, is_store: false }
     }
 
     const fn remote(
@@ -161,7 +161,11 @@ impl Backend {
         start: Start,
         server_faults: &'static [(Fault, Loses)],
     ) -> Self {
-        Self { name, holds, options, start, server_faults, is_proxied: true }
+        Self { name, holds, options, start, server_faults, is_proxied: true, is_store: false }
+    }
+
+    const fn store(name: &'static str, start: Start, server_faults: &'static [(Fault, Loses)]) -> Self {
+        Self { is_store: true, ..Self::remote(name, LEASE, "lease=3s", start, server_faults) }
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = Fault> {
@@ -254,12 +258,13 @@ fn sentinel(fault: Fault) -> io::Result<Servers> {
         }
         let old = set.primary_port()?;
         disrupt_node(set.primary()?, fault)?;
-        if fault != Restart {
-            set.wait_failed_over(old)?;
-            // `wait-replicas` grants nothing until the new primary has a replica.
-            let replica = Node::start(&["--replicaof", "127.0.0.1", &set.primary_port()?.to_string()])?;
-            set.nodes.push(replica);
+        // With `wait-replicas`, the outage lasts until the primary has a replica again.
+        if fault == Restart {
+            return set.wait_ready();
         }
+        set.wait_failed_over(old)?;
+        let replica = Node::start(&["--replicaof", "127.0.0.1", &set.primary_port()?.to_string()])?;
+        set.nodes.push(replica);
         Ok(())
     }))
 }

@@ -27,11 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Returns the bounds that `docs/guarantees.md` and `docs/elections.md` state.
-fn guarantees(holds: Holds, fault: Fault) -> Guarantees {
+fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
     // The operating system may take this long to schedule a process.
     let reaction = Duration::from_millis(250);
     let cleanup = if fault == Fault::Distant { 3 * SECOND } else { SECOND };
-    let (lease, loss_notice) = match holds {
+    let (lease, loss_notice) = match backend.holds {
         Holds::Process => (None, SECOND),
         Holds::Lease(lease) => (Some(lease), lease / 3),
         Holds::Heartbeat(heartbeat) => (None, 2 * heartbeat),
@@ -48,6 +48,7 @@ fn guarantees(holds: Holds, fault: Fault) -> Guarantees {
         reaction,
         may_run_out_of_sessions: false,
         has_server_queue: false,
+        has_races: backend.is_store,
     }
 }
 
@@ -82,7 +83,7 @@ fn run_and_judge(outcome: &mut Outcome) -> Result<()> {
         servers: servers.with(options),
         backend,
         fault,
-        guarantees: guarantees(backend.holds, fault),
+        guarantees: guarantees(backend, fault),
         directory: directory.path(),
         journal: Journal::new(),
     };

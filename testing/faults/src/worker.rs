@@ -12,7 +12,7 @@ use pilotman::{Fence, Held, Lock, Locks, Primitive, Term, parse_duration};
 use pilotman_simulator::history::{Answer, Mode};
 use pilotman_sqlx::postgres::table_backend;
 use serde::{Deserialize, Serialize};
-use sqlx::PgPool;
+use sqlx::postgres::PgPoolOptions;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -93,19 +93,21 @@ async fn sleep_up_to(milliseconds: u64) {
     sleep(Duration::from_millis(random(milliseconds))).await;
 }
 
-fn connect(url: &str) -> Result<Locks> {
+async fn connect(url: &str) -> Result<Locks> {
     let Some(url) = url.strip_prefix(SQLX_PREFIX) else { return Ok(Locks::open(url)?) };
-    let on_pool = |url: &str| PgPool::connect_lazy(url).map(|pool| Locks::builder().use_backend(table_backend(pool)));
-    let builder = match url.split_once("?lease=") {
-        Some((url, lease)) => on_pool(url)?.lease(parse_duration(lease)?),
-        None => on_pool(url)?,
-    };
-    Ok(builder.build()?)
+    let (url, lease) = url.split_once("?lease=").map_or((url, None), |(url, lease)| (url, Some(lease)));
+    // A running service has its connections open. In a debug build, a login can take longer than a request may.
+    let pool = PgPoolOptions::new().min_connections(4).connect(url).await?;
+    let builder = Locks::builder().use_backend(table_backend(pool));
+    Ok(match lease {
+        Some(lease) => builder.lease(parse_duration(lease)?).build()?,
+        None => builder.build()?,
+    })
 }
 
 pub(crate) fn run(assignment: Assignment) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let locks = connect(&assignment.url)?;
+        let locks = connect(&assignment.url).await?;
         // Otherwise the first timed wait would depend on how fast a new process connects.
         locks.check().await?;
         let mut options = locks.default_options();
