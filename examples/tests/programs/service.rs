@@ -16,6 +16,7 @@ use pilotman_testkit::Process;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::servers::redis::Node;
+use pilotman_testkit::wait::eventually as until;
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -318,13 +319,4 @@ fn request(address: SocketAddr, method_and_path: &str) -> io::Result<(u16, Strin
     stream.read_to_string(&mut answer)?;
     let parse = || Some((answer.split(' ').nth(1)?.parse().ok()?, answer.split_once("\r\n\r\n")?.1.to_owned()));
     parse().ok_or_else(|| io::Error::other(format!("invalid response: {answer:?}")))
-}
-
-#[track_caller]
-fn until(what: &str, mut is_done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_done() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
 }

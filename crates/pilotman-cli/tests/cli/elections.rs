@@ -233,7 +233,7 @@ fn run_on_server(server: &str, option: &str, failover: Duration, seed: u64) {
 }
 
 #[test]
-fn election_survives_faults_on_redis() {
+fn election_survives_faults_on_redis_in_real_time() {
     run_on_server("redis", "lease=3s", LOSS_DETECTION_TIME, 1);
 }
 

@@ -140,7 +140,7 @@ fn time_limit_ends_whole_tree_before_next_holder() {
 #[test]
 fn force_release_ends_whole_tree_within_grace() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
-    let jobs = Jobs::on(|_| format!("{}?lease=3s&prefix=broken-{}:", server.url(), std::process::id()));
+    let jobs = Jobs::on(|_| format!("{}?prefix=broken-{}:", server.url(), std::process::id()));
     let holder = jobs.start_tree(&["--grace", "500ms"]);
     let mut release = pilotman_command(&["release", "--force", "--yes", "x"]);
     assert!(release.env("PILOTMAN_BACKEND", &jobs.url).status().unwrap().success());

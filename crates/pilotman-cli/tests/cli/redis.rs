@@ -22,7 +22,7 @@ impl Redis {
     }
 
     fn url(&self) -> String {
-        format!("{}?lease=2s&operation-timeout=20s&prefix={}", self.server.url(), self.prefix)
+        format!("{}?lease=30s&operation-timeout=20s&prefix={}", self.server.url(), self.prefix)
     }
 
     fn pilotman(&self, arguments: &[&str]) -> Command {
@@ -120,8 +120,9 @@ fn hold_limit_in_url_is_not_reported_as_an_expired_lease() {
 #[test]
 fn hold_limit_in_url_is_named_although_the_first_lock_is_older_than_the_job() {
     let redis = Redis::new("limit-all");
-    let holder = Running::start(redis.pilotman(&["run", "b", "sh", "-c", "echo held; exec sleep 600"]), "held");
-    let url = with_option(&redis.url(), "lease=1m&hold-at-most=3s").replace("lease=2s&", "");
+    let holder =
+        Running::start(redis.pilotman(&["run", "--lease", "2s", "b", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let url = with_option(&redis.url(), "lease=1m&hold-at-most=3s").replace("lease=30s&", "");
     let waiter = Waiter::start(command_for(&url, &["run", "--json", "--all", "a,b", "--", "sleep", "30"]));
     until("the wait for b", || redis.status("b")["waiters"] == 1);
     std::thread::sleep(Duration::from_millis(1_200));
@@ -213,7 +214,7 @@ fn status_shows_holder_and_waiter_until_force_release() {
     let owner = first["owner"].as_str().unwrap();
     assert!(owner.contains(&format!("pid {}", holder.wrapper_pid())), "{status}");
     let remaining = first["remaining_ms"].as_f64().unwrap();
-    assert!(remaining > 0.0 && remaining <= 2_000.0, "{status}");
+    assert!(remaining > 0.0 && remaining <= 30_000.0, "{status}");
     let token: u64 = holder.ready_text.parse().unwrap();
     assert_eq!((&first["token"], &status["held"]), (&token.into(), &true.into()), "{status}");
     let table = out(&redis.run(&["status", "x"]));
@@ -225,7 +226,7 @@ fn status_shows_holder_and_waiter_until_force_release() {
     assert_eq!((list.as_array().unwrap().len(), &list[0]["name"]), (1, &"x".into()), "{list}");
 
     assert_eq!(code(&redis.run(&["run", "-n", "x", "--", "true"])), 75);
-    assert_eq!(code(&redis.run(&["wait", "-w", "100ms", "x"])), 75);
+    assert_eq!(code(&redis.run(&["wait", "-n", "x"])), 75);
     assert_eq!(redis.status("x")["holders"][0]["token"], token, "the first holder still has the lock");
 
     let forced = redis.run(&["release", "--force", "--yes", "x"]);

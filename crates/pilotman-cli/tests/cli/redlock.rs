@@ -141,7 +141,7 @@ fn job_runs_while_majority_is_up() {
         return;
     }
     let mut nodes = nodes();
-    let url = url(&nodes);
+    let url = named_url(nodes.iter().map(Node::port)) + "&operation-timeout=20s";
     let run_and_get_token = || -> u64 {
         let script = "echo $PILOTMAN_TOKEN $PILOTMAN_NAME $PILOTMAN_BACKEND_KIND; env | grep -c PILOTMAN_BACKEND=";
         let output = command_for(&url, &["run", "x", "--", "sh", "-c", script]).output().unwrap();

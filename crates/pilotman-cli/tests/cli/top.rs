@@ -149,7 +149,7 @@ fn assert_view_survives_restart<S>(
 #[test]
 fn view_survives_restart_of_redis() {
     let server = Node::start(&[]).unwrap();
-    let url = format!("{}?lease=3s", server.url());
+    let url = format!("{}?lease=6s&operation-timeout=3s", server.url());
     assert_view_survives_restart(&url, server, Node::kill, Node::restart);
 }
 

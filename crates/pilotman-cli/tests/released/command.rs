@@ -4,14 +4,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
 
+pub(crate) use pilotman_testkit::wait::eventually as until;
 use serde_json::Value;
-
-/// The limit for each wait. It is longer than any step takes on a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The `pilotman` binary of one version.
 #[derive(Debug)]
@@ -157,16 +152,6 @@ impl Drop for Running {
         // Both calls fail if the process has ended.
         let _ = self.process.kill();
         let _ = self.process.wait();
-    }
-}
-
-/// Waits until `done` returns true.
-#[track_caller]
-pub(crate) fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {what}");
-        thread::sleep(POLL_INTERVAL);
     }
 }
 

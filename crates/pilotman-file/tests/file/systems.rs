@@ -83,7 +83,9 @@ fn holders_are_found_on_a_file_system_with_several_device_numbers() {
     let mut others = (0..100).map(|number| File::open(merged.join(number.to_string())).unwrap());
     let inode = outsider.metadata().unwrap().ino();
     // Before Linux 5.9, all tmpfs mounts share one sequence of inode numbers.
-    let Some(twin) = others.find(|other| other.metadata().unwrap().ino() == inode) else { return };
+    let Some(twin) = others.find(|other| other.metadata().unwrap().ino() == inode) else {
+        return pilotman_testkit::harness::skip("needs Linux 5.9");
+    };
     for lock_twin in [File::lock_shared, File::lock] {
         lock_twin(&twin).unwrap();
         assert_eq!(holders(&mutex), [], "the lock of another file was shown");

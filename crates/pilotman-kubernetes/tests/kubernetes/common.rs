@@ -1,11 +1,12 @@
 //! A namespace for one test.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::{LockOptions, Locks};
 use pilotman_kubernetes::Kubernetes;
 use pilotman_testkit::servers::kubernetes::Cluster;
 use pilotman_testkit::servers::shared_or_skip;
+pub(crate) use pilotman_testkit::wait::until_async as until;
 use serde_json::Value;
 
 /// Long enough for a busy machine.
@@ -66,12 +67,4 @@ impl Namespace {
 pub(crate) fn open(options: Kubernetes) -> Locks {
     let limits = LockOptions::default().operation_timeout(Duration::from_secs(4));
     Locks::builder(options.into_backend().unwrap()).options(limits).build()
-}
-
-pub(crate) async fn until(what: &str, mut is_done: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !is_done().await {
-        assert!(start.elapsed() < TEST_TIMEOUT, "timed out waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }

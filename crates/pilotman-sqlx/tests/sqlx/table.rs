@@ -1,6 +1,6 @@
 //! Tests the lock table, through the backends' own connections and through sqlx pools.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman::backend::Backend;
 use pilotman::{ErrorKind, Guard, HoldState, Locks, Release};
@@ -9,6 +9,7 @@ use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres};
 use pilotman_testkit::servers::shared;
+use pilotman_testkit::wait::until_async as until;
 use sqlx::pool::PoolOptions;
 use sqlx::{Executor, MySqlPool, PgPool};
 
@@ -41,14 +42,6 @@ async fn take(locks: &Locks, name: &str) -> Guard {
 
 async fn is_contended(locks: &Locks, name: &str) -> bool {
     locks.mutex(name).try_acquire().await.unwrap().is_none()
-}
-
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -169,7 +169,7 @@ fn assert_no_backend_keeps_a_lock(program: &Program, runs: usize) {
 }
 
 #[test]
-fn ordinary_programs_leave_no_lock() {
+fn ordinary_programs_leave_no_lock_in_real_time() {
     let Some(program) = Program::new(|url, name| ordinary_main(url, name).unwrap()) else { return };
     assert_no_backend_keeps_a_lock(&program, 3);
 }
@@ -360,7 +360,7 @@ fn exit_on_the_io_thread_does_not_wait_for_itself_in_real_time() {
 }
 
 #[test]
-fn release_reaches_a_quorum_node_that_has_to_reconnect() {
+fn release_reaches_a_quorum_node_that_has_to_reconnect_in_real_time() {
     let main = |ports: &str, name: &str| {
         let mut ports: Vec<u16> = ports.split(',').map(|port| port.parse().unwrap()).collect();
         let proxy = Box::leak(Box::new(Proxy::in_front_of(ports[0]).unwrap()));

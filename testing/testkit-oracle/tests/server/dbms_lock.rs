@@ -7,20 +7,14 @@ use std::time::{Duration, Instant};
 use pilotman_testkit_oracle::dbms_lock::answer::{DEADLOCK, HANDLE, OWNERSHIP, PARAMETER, SUCCESS, TIMEOUT};
 use pilotman_testkit_oracle::dbms_lock::{Ended, Entry, Lock, LockTable, MAXWAIT, Mode, Sid};
 
+use crate::support::wait_until;
+
 const LOCK: Lock<'static> = Lock::Id(1);
 const OTHER_LOCK: Lock<'static> = Lock::Id(2);
 /// The shared mode. The modes are numbered from 1: NL, SS, SX, S, SSX, X.
 const S: i64 = 4;
 /// The exclusive mode.
 const X: i64 = 6;
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(60), "{what}");
-        thread::sleep(Duration::from_millis(2));
-    }
-}
 
 fn waiting(table: &LockTable) -> Vec<Sid> {
     table.locks().iter().filter(|entry| entry.wanted.is_some()).map(|entry| entry.sid).collect()
