@@ -64,8 +64,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         failed.push(format!("{} violations of the repository's lints", findings.len()));
     }
     if !options.rules_only {
-        let format = shell::run(shell::cargo().args(["fmt", "--all", "--check"]));
-        failed.extend(format.err().map(|error| format!("{error:#} (run `cargo fmt --all` to fix)")));
+        for selection in ["--all", "--manifest-path=testing/fuzz/Cargo.toml"] {
+            let format = shell::run(shell::cargo().args(["fmt", selection, "--check"]));
+            failed.extend(format.err().map(|error| format!("{error:#} (run `cargo fmt {selection}` to fix)")));
+        }
         failed.extend(clippy::run(options.full)?);
     }
     if !failed.is_empty() {

@@ -6,6 +6,7 @@ mod bench;
 mod compat;
 mod docs;
 mod faults;
+mod fuzz;
 mod guide;
 mod lint;
 mod own_stack;
@@ -40,6 +41,8 @@ enum Task {
     Faults(faults::Options),
     /// Run the seeded simulator.
     Simulate(simulate::Options),
+    /// Fuzz the parsers.
+    Fuzz(fuzz::Options),
     /// Check that code and scripts written for the releases still work.
     Compat(compat::Options),
     /// Check pilotman in a project that has its own TLS on ring.
@@ -61,6 +64,7 @@ fn main() -> ExitCode {
         Task::Bench(options) => bench::run(&options),
         Task::Faults(options) => faults::run(&options),
         Task::Simulate(options) => simulate::run(&options),
+        Task::Fuzz(options) => fuzz::run(&options),
         Task::Compat(options) => compat::run(&options),
         Task::OwnStack(options) => own_stack::run(&options),
         Task::Docs(options) => docs::run(&options),

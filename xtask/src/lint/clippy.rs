@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 
 use crate::workspace::Package;
-use crate::{shell, workspace};
+use crate::{fuzz, shell, workspace};
 
 /// The arguments that check all crates, targets and features at once.
 const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
@@ -19,8 +19,8 @@ const EXTRA_COMBINATIONS: [&[&str]; 5] = [
     &["--package", "pilotman-sqlx", "--features=postgres"],
 ];
 
-/// Runs clippy with all features enabled. If `full` is set, also runs it on the other feature combinations. Returns
-/// the failures.
+/// Runs clippy with all features enabled. If `full` is set, also runs it on the other feature combinations and on the
+/// fuzz targets. Returns the failures.
 ///
 /// # Errors
 ///
@@ -30,7 +30,13 @@ pub(super) fn run(full: bool) -> Result<Vec<String>> {
     let mut combinations = vec![to_strings(ALL_FEATURES)];
     if full {
         combinations.extend(EXTRA_COMBINATIONS.map(to_strings));
-        combinations.extend(single_features(&workspace::metadata()?.packages));
+        let metadata = workspace::metadata()?;
+        combinations.extend(single_features(&metadata.packages));
+        let (manifest, target) = (fuzz::manifest()?, metadata.target_directory);
+        combinations.push(vec![
+            format!("--manifest-path={}", manifest.display()),
+            format!("--target-dir={}", target.display()),
+        ]);
     }
     for arguments in combinations {
         let run = shell::run(shell::cargo().arg("clippy").args(arguments).args(["--", "-D", "warnings"]));

@@ -61,7 +61,9 @@ fn connect_string_that_the_driver_would_misread_is_rejected() {
 #[test]
 fn panic_of_the_connect_string_parser_is_an_error() {
     let descriptor = "(DESCRIPTION=(TRANSPORT_CONNECT_TIMEOUT=-1)(ADDRESS=(HOST=127.0.0.1)))";
-    assert_eq!(backend(descriptor).unwrap_err().kind(), ErrorKind::Misconfigured);
+    for connect_string in [descriptor, "п/SERVICE"] {
+        assert_eq!(backend(connect_string).unwrap_err().kind(), ErrorKind::Misconfigured);
+    }
 }
 
 #[tokio::test]
