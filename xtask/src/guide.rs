@@ -42,7 +42,7 @@ fn run_examples(options: &Options) -> Result<()> {
         "--test",
         "guide",
     ]))?;
-    // Select the same packages as the default tests, so that cargo can reuse their build.
-    let packages = test::packages(&test::Options::default(), &[])?;
+    // Select the same packages as `cargo xtask test --stores`, so that cargo can reuse their build.
+    let packages = test::packages(&test::Options { stores: true, ..test::Options::default() }, &[])?;
     shell::run(shell::cargo().args(["test", "--quiet", "--doc"]).args(&packages))
 }

@@ -54,13 +54,18 @@ impl Options {
     }
 }
 
-/// The backends that `--stores` tests. It builds the packages of the default run, so that cargo can reuse that build.
+/// The backends that `--stores` tests. The default run doesn't build them. `--stores` builds that run's packages too,
+/// so that cargo can reuse most of its build.
 const STORES: [&str; 2] = ["kubernetes", "s3"];
 
 /// Returns the name filter for a program's tests under `--stores`, or `None` if it has no such tests.
 fn store_tests(program: &str) -> Option<&'static [&'static str]> {
+    // Some tests of the library and the command check every backend that is built.
+    if program == "pilotman::facade" {
+        return Some(&["addresses::", "registry::"]);
+    }
     match program.strip_prefix("pilotman-")? {
-        "cli::cli" => Some(&["stores::"]),
+        "cli::cli" => Some(&["stores::", "source::"]),
         name => STORES.contains(&name.split("::").next()?).then_some(&[]),
     }
 }
@@ -154,7 +159,24 @@ pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<
     };
     names.sort_unstable();
     names.dedup();
-    Ok(names.into_iter().flat_map(|name| ["--package".to_owned(), name.to_owned()]).collect())
+    let mut features = Vec::new();
+    if options.backend.is_empty() && !options.stores {
+        names.retain(|name| !STORES.contains(&name.trim_start_matches("pilotman-")));
+        let selected = metadata.packages.iter().filter(|package| names.contains(&&*package.name));
+        let enabled: Vec<_> = selected.flat_map(default_features_without_stores).collect();
+        features = vec!["--no-default-features".to_owned(), format!("--features={}", enabled.join(","))];
+    }
+    Ok(names.into_iter().flat_map(|name| ["--package".to_owned(), name.to_owned()]).chain(features).collect())
+}
+
+fn default_features_without_stores(package: &workspace::Package) -> Vec<String> {
+    let Some(defaults) = package.features.get("default") else { return Vec::new() };
+    let mut kept: Vec<&str> = defaults.iter().map(String::as_str).filter(|name| !STORES.contains(name)).collect();
+    // Cargo builds a crate again if even the names of its features differ.
+    if kept.len() == defaults.len() {
+        kept = vec!["default"];
+    }
+    kept.into_iter().map(|feature| format!("{}/{feature}", package.name)).collect()
 }
 
 /// Checks that the prerequisites are installed, and returns the servers whose tests are skipped.
@@ -217,7 +239,7 @@ mod tests {
     fn stores_run_selects_their_programs() {
         assert_eq!(store_tests("pilotman-s3::conformance"), Some(&[][..]));
         assert_eq!(store_tests("pilotman-kubernetes"), Some(&[][..]));
-        assert_eq!(store_tests("pilotman-cli::cli"), Some(&["stores::"][..]));
+        assert!(store_tests("pilotman-cli::cli").is_some_and(|filters| filters.contains(&"stores::")));
         assert_eq!(store_tests("pilotman-redis::conformance"), None);
     }
 
@@ -236,6 +258,27 @@ mod tests {
         assert!(quick.iter().any(|name| name == "pilotman-simulator"), "{quick:?}");
         assert!(quick.iter().all(|name| !name.contains("testkit")), "{quick:?}");
         assert_eq!(packages(&options(true, &[]), &[]).unwrap(), ["--workspace", "--features=pilotman-cli/oracle"]);
+    }
+
+    #[test]
+    fn only_the_stores_run_builds_their_clients() {
+        let tree = |options: &Options| {
+            let mut cargo = shell::cargo();
+            cargo.args(["tree", "--prefix=none", "--format={p} {f}"]).args(packages(options, &[]).unwrap());
+            shell::output(&mut cargo).unwrap()
+        };
+        let (quick, stores) = (tree(&Options::default()), tree(&Options { stores: true, ..Options::default() }));
+        let find = |tree: &str, name: &str| {
+            let line = tree.lines().find(|line| line.starts_with(&format!("{name} v")));
+            line.map(|line| line.trim_end_matches(" (*)").to_owned())
+        };
+        for client in ["k8s-openapi", "kube", "object_store"] {
+            assert!(find(&quick, client).is_none() && find(&stores, client).is_some(), "{client}");
+        }
+        // The features in the simulator's manifest keep these the same.
+        for shared in ["tokio", "serde_core", "form_urlencoded", "rustls", "pilotman-core", "pilotman-oracle"] {
+            assert_eq!(find(&quick, shared).expect(shared), find(&stores, shared).expect(shared));
+        }
     }
 
     #[test]
