@@ -99,6 +99,10 @@ impl<'a, S: Store> Contender<'a, S> {
         // Of several writes with an unknown outcome, the first one may be the one that was applied.
         let mut first_write = None;
         let mut raced_token = None;
+        // The look may wait behind this process's other changes. That is no reason for the engine to probe.
+        if waits {
+            lock.requests.environment().events.asking(attempt.id);
+        }
         let change = |draft: &mut Draft<'_, S::Version>| {
             let granted =
                 |token, sent| Look::Granted(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() });

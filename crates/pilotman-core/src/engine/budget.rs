@@ -194,6 +194,11 @@ impl Call {
         now
     }
 
+    /// Returns whether the backend has reported an answer after `time`.
+    pub(super) fn is_answered_since(&self, time: Time) -> bool {
+        Time::from_nanos(self.restarted.load(Ordering::Relaxed)) > time.max(self.began)
+    }
+
     fn deadline(&self) -> Time {
         Time::from_nanos(self.restarted.load(Ordering::Relaxed)).after(self.timeout).min(self.ends)
     }

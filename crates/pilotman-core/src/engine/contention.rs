@@ -26,6 +26,8 @@ pub(super) struct Contention {
     last_abandoned: AtomicU64,
     /// The latest request of the enqueued attempt, if the backend reports those requests.
     queue_request: Mutex<Option<QueueRequest>>,
+    /// The call of the enqueued attempt.
+    queue_call: Mutex<Option<Arc<Call>>>,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
 }
@@ -118,6 +120,13 @@ impl LockQueue {
         self.spec.options.retry_unreachable && error.is_outage()
     }
 
+    /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
+    /// A probe would only be one more rival, and until its end no report of contention would count.
+    pub(super) fn is_racing_since(&self, since: Time) -> bool {
+        lock(&self.contention.queue_request).is_some_and(|request| !request.is_answered)
+            && lock(&self.contention.queue_call).as_ref().is_some_and(|call| call.is_answered_since(since))
+    }
+
     /// Probes the backend to find out whether the lock is taken. Does nothing if a probe is in flight.
     pub(super) fn probe_in_background(self: &Arc<Self>) {
         if self.contention.is_probing.swap(true, Ordering::AcqRel) {
@@ -168,6 +177,7 @@ impl Drop for ContentionSubscription<'_> {
     fn drop(&mut self) {
         lock(&self.0.engine.enqueued).remove(&self.1);
         *lock(&self.0.contention.queue_request) = None;
+        *lock(&self.0.contention.queue_call) = None;
     }
 }
 
@@ -179,6 +189,7 @@ impl Engine {
         call: &Arc<Call>,
     ) -> ContentionSubscription<'a> {
         lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
+        *lock(&lock_queue.contention.queue_call) = Some(call.clone());
         ContentionSubscription(lock_queue, id)
     }
 

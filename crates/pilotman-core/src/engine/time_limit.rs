@@ -91,7 +91,9 @@ impl TimeLimit {
                     // A probe could take the lock while other processes have their turn. Leave the attempt to the
                     // acquire task, unless the timeout would come before that task has an answer.
                     let timeout = lock_queue.engine.operation_timeout();
-                    if lock_queue.yields_until(&**clock).is_none_or(|until| until.after(timeout) >= self.ends) {
+                    if lock_queue.yields_until(&**clock).is_none_or(|until| until.after(timeout) >= self.ends)
+                        && !lock_queue.is_racing_since(now.before(self.probe_interval))
+                    {
                         lock_queue.probe_in_background();
                     }
                     self.probe_interval *= 2;

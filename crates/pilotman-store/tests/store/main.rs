@@ -194,13 +194,14 @@ async fn a_distant_tight_loop_pauses_for_several_round_trips() {
     assert!(guard.unwrap().is_some());
 }
 
+/// The first race ends after a second, when the engine's probe is due.
 #[tokio::test]
-async fn a_wait_that_loses_every_race_to_other_holders_is_contention() {
+async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_time() {
     let store = Memory::default();
     // Each time, another process has taken and released the lock.
     store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
-    let locks = store.locks_at(Duration::from_millis(25));
-    assert!(locks.mutex("x").try_acquire_for(Duration::from_secs(3)).await.unwrap().is_none());
+    let locks = store.locks_at(Duration::from_millis(200));
+    assert!(locks.mutex("x").try_acquire_for(Duration::from_secs(4)).await.unwrap().is_none());
 }
 
 #[tokio::test]
