@@ -151,7 +151,7 @@ distant! {
 }
 
 #[test]
-#[ignore = "long: acquires 10 000 locks, one after the other"]
+#[ignore = "long: acquires 10 000 locks, and releases them slowly"]
 fn all_of_many_names_are_released() {
     let server = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(server.port()).unwrap();
