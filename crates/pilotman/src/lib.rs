@@ -8,8 +8,8 @@ pub use pilotman_core::{
     Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held,
     HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader, LeaderStatus, Leadership,
     LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule, Observer,
-    Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting, address, backend, clock, memory,
-    random, testing,
+    Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting, address, clock, memory, random,
+    testing,
 };
 
 #[cfg(feature = "azure")]
@@ -54,3 +54,6 @@ pub use registry::{find as url_format, is_local_url};
 // Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
 #[doc(no_inline)]
 pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};
+// An inlined copy would show the aliases of this module as items of their own.
+#[doc(no_inline)]
+pub use pilotman_core::backend;
