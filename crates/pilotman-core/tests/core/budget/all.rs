@@ -77,7 +77,7 @@ async fn unconfirmed_release_prevents_the_wait() {
     let (locks, server) = open(Server { stuck: Some("n003"), ..pipelining() }, LockOptions::default());
     let _blocker = take(&locks, "n002").await;
     groups(&server);
-    let error = locks.acquire_all(names(4)).await.unwrap_err();
+    let error = tokio::time::timeout(60 * SECOND, locks.acquire_all(names(4))).await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.lock()), (ErrorKind::Unavailable, Some("n003")), "{error}");
     assert_eq!(groups(&server), [1, 3]);
     assert_eq!(held(&locks).await, ["n002", "n003"]);
