@@ -29,7 +29,6 @@ mod connector;
 mod dispatch;
 mod existing;
 mod health;
-mod loan;
 mod router;
 mod sentinel;
 mod silence;

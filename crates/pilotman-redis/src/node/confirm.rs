@@ -131,7 +131,7 @@ impl ConfirmRequest {
 
     /// Connects to the server, and fails if its run id has changed. Another instance might not have the writes.
     async fn open(&self) -> Result<MultiplexedConnection> {
-        let (connection, _) = self.connector.open(|_: PushInfo| Ok::<_, ()>(())).await?;
+        let connection = self.connector.open(|_: PushInfo| Ok::<_, ()>(())).await?;
         let identity = health::identify(&connection).await.map_err(failed)?;
         match identity {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {

@@ -11,13 +11,11 @@ use futures_util::stream::FuturesUnordered;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
-use tokio::runtime::Handle;
 
 use super::confirm::{ConfirmRequest, Confirmer};
 use super::connector::Connector;
 use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
-use super::loan::Lender;
 use super::silence::Silence;
 use super::{Conn, Exchange, Live, Node, Session, exchange, lock, sentinel};
 use crate::failure::{code, connect_error, failed};
@@ -31,7 +29,6 @@ const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A new connection that has logged in.
 pub(super) struct NewConnection {
     pub(super) connection: MultiplexedConnection,
-    lender: Option<Lender>,
     pub(super) server: String,
     /// `None` until the server is identified, or if the user lacks permission to do that.
     pub(super) identity: Option<ServerIdentity>,
@@ -156,9 +153,8 @@ impl Node {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let (node, push_source) = (Arc::downgrade(self), server.clone());
-        let (connection, lender) =
-            connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
-        Ok(NewConnection { connection, lender, server, identity: None, generation, connector })
+        let connection = connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
+        Ok(NewConnection { connection, server, identity: None, generation, connector })
     }
 
     /// Checks that a connection leads to a primary, and makes it ready for use.
@@ -176,7 +172,7 @@ impl Node {
         let silence = Silence::new(self.now().since(sent));
         let reached = self.check_role(NewConnection { identity: identity?, ..opened })?;
         let run_id = reached.run_id().to_owned();
-        let NewConnection { connection, lender, server, identity, generation, connector } = reached;
+        let NewConnection { connection, server, identity, generation, connector } = reached;
         let ((), has_loaded_all) = tokio::join!(
             self.kill_previous_connection(&connection, &run_id),
             load_scripts(&connection, &missing_scripts)
@@ -203,7 +199,7 @@ impl Node {
         self.remember_flush_marker(marker);
         tracing::debug!(server, "connected");
         Ok(Arc::new(Live {
-            conn: Conn::SingleServer(Dispatcher::new(connection, lender)),
+            conn: Conn::SingleServer(Dispatcher::new(connection)),
             server,
             run_id,
             generation,
@@ -284,9 +280,6 @@ async fn identify_session(connection: &MultiplexedConnection) -> Option<(i64, Op
 /// Handles a push message from a single server.
 fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), Infallible> {
     if let Some(node) = node.upgrade() {
-        // While the connection is lent (see `loan.rs`), this runs on a caller's runtime. Tasks that it spawns must not
-        // depend on that runtime.
-        let _entered = node.runtime.get().map(Handle::enter);
         match push.kind {
             PushKind::Disconnection => {
                 let is_current = lock(&node.live).as_ref().is_some_and(|live| live.generation == generation);

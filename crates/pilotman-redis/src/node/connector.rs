@@ -18,7 +18,6 @@ use rustls::pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
-use super::loan::Lender;
 use super::socket::Socket;
 use crate::failure::{self, connect_error, failed};
 use crate::options::{Password, RedisNode, Tls};
@@ -82,9 +81,13 @@ impl Connector {
     }
 
     /// Opens a connection that passes its push messages to `push`.
-    pub(super) async fn open(&self, push: impl AsyncPushSender) -> Result<(MultiplexedConnection, Option<Lender>)> {
+    pub(super) async fn open(&self, push: impl AsyncPushSender) -> Result<MultiplexedConnection> {
         let (connection, io) = self.open_with(config().set_push_sender(push)).await?;
-        Ok((connection, io.map(Lender::start)))
+        if let Some(io) = io {
+            // The task ends with the last clone of the connection.
+            tokio::spawn(io);
+        }
+        Ok(connection)
     }
 
     /// Opens a connection whose I/O the caller drives.

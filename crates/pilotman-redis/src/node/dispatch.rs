@@ -7,7 +7,6 @@ use redis::{Cmd, Pipeline, RedisResult, Value};
 
 use super::batch::Batcher;
 use super::exchange;
-use super::loan::Lender;
 use crate::scripts::BatchScript;
 
 /// The number of pending requests at which batching starts.
@@ -16,8 +15,6 @@ const BATCH_THRESHOLD: usize = 4;
 /// The connection to a single server.
 pub(super) struct Dispatcher {
     pub(super) connection: MultiplexedConnection,
-    /// `None` if the connection can't be lent to a caller's runtime.
-    lender: Option<Lender>,
     batcher: Batcher,
     /// The number of requests that could be batched, and whose replies haven't been read.
     pending: AtomicUsize,
@@ -33,34 +30,27 @@ impl Drop for PendingGuard<'_> {
 }
 
 impl Dispatcher {
-    pub(super) fn new(connection: MultiplexedConnection, lender: Option<Lender>) -> Self {
-        Self { batcher: Batcher::start(connection.clone()), connection, lender, pending: AtomicUsize::new(0) }
+    pub(super) fn new(connection: MultiplexedConnection) -> Self {
+        Self { batcher: Batcher::start(connection.clone()), connection, pending: AtomicUsize::new(0) }
     }
 
     fn is_batching(&self) -> bool {
-        self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD && !self.lender.as_ref().is_some_and(Lender::is_lent)
+        self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD
     }
 
     /// Sends a command. It never overtakes an earlier command for the same lock.
     pub(super) async fn send(&self, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
-        self.notify_lender();
         let _pending = batch.map(|_| self.count_pending());
         if !self.batcher.is_empty() || batch.is_some() && self.is_batching() {
             return self.batcher.send(cmd.clone(), batch).await;
         }
-        exchange(&self.connection, cmd).await
+        // Boxed, because the driver's future is large, and every request's future would contain it.
+        Box::pin(exchange(&self.connection, cmd)).await
     }
 
     /// Sends a pipeline. It can overtake queued requests, so it must be the first request of its attempt.
     pub(super) async fn pipeline(&self, commands: &Pipeline) -> RedisResult<Vec<Value>> {
-        self.notify_lender();
         self.connection.clone().send_packed_commands(commands, 0, commands.len()).await
-    }
-
-    fn notify_lender(&self) {
-        if let Some(lender) = &self.lender {
-            lender.count_request();
-        }
     }
 
     fn count_pending(&self) -> PendingGuard<'_> {

@@ -70,7 +70,7 @@ pub(super) async fn connect(
     let (sender, pushes) = mpsc::unbounded_channel();
     let connector = Connector::new(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
     match connector.open(sender).await {
-        Ok((connection, _)) => Ok((connection, pushes)),
+        Ok(connection) => Ok((connection, pushes)),
         Err(error) if is_login_rejected(&error) => {
             Err(error.with_advice("Sentinels have their own login: set sentinel-username and sentinel-password"))
         }

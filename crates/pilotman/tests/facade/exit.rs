@@ -203,26 +203,6 @@ fn leader_task_that_is_dropped_after_close_resigns_in_real_time() {
 }
 
 #[test]
-fn release_outlives_the_runtime_that_borrowed_the_connection_in_real_time() {
-    assert_released(|url, name| {
-        let (runtime, (proxy, url)) = (Runtime::new().unwrap(), slow_link(url));
-        proxy.delay(Duration::ZERO, Duration::ZERO);
-        let mutex = Locks::open(&url).unwrap().mutex(name);
-        // A task that sends requests in quick succession borrows the connection.
-        let task = runtime.spawn(async move {
-            for _ in 0..100 {
-                mutex.acquire().await.unwrap().release().await.unwrap();
-            }
-            mutex.acquire().await.unwrap()
-        });
-        let guard = runtime.block_on(task).unwrap();
-        proxy.delay(Duration::from_millis(30), Duration::ZERO);
-        drop((runtime, guard));
-        mark_end();
-    });
-}
-
-#[test]
 fn release_that_is_no_longer_polled_completes_in_real_time() {
     assert_released(|url, name| {
         let locks = connect(&slow_link(url).1);
