@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -90,7 +90,9 @@ impl RedisBackend {
     }
 
     /// Applies the response timeout, if set, to one exchange. The engine has its own limit.
-    async fn with_response_timeout<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    ///
+    /// `work` is a reference, because each wrapper that took it by value would hold several copies of a large future.
+    async fn with_response_timeout<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         match self.node.spec.response_timeout {
             Some(limit) if self.node.is_connected() => waiting::within(&self.node, limit, work).await,
             _ => work.await,
@@ -98,7 +100,7 @@ impl RedisBackend {
     }
 
     /// Runs one exchange of a batch, so that a hung cluster node doesn't cost the replies of the others.
-    async fn in_batch<T>(&self, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    async fn in_batch<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         let mut is_answered = false;
         let exchange = async {
             let answer = self.with_response_timeout(work).await;
@@ -260,7 +262,7 @@ impl Backend for RedisBackend {
         Box::pin(join_all(attempts.iter().map(|attempt| async move {
             let lock = lock_of(attempt);
             let entry = lock.queue_entry(attempt, self.node.process());
-            self.in_batch(lock.release(&self.node, attempt.id, entry.as_ref())).await.map(drop)
+            self.in_batch(pin!(lock.release(&self.node, attempt.id, entry.as_ref()))).await.map(drop)
         })))
     }
 
@@ -275,7 +277,8 @@ impl Backend for RedisBackend {
             }
             let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH_SIZE)).collect();
             // Run the batches concurrently, so that they are pipelined on the connection.
-            let renewals = batches.iter().map(|&batch| self.in_batch(self.renew_batch(batch)));
+            let renewals =
+                batches.iter().map(|&batch| async move { self.in_batch(pin!(self.renew_batch(batch))).await });
             let answers = join_all(renewals).await;
             let mut results: Vec<Result<Renewal>> = Vec::new();
             results.resize_with(holds.len(), || Err(unexpected_reply("a renewal", &Value::Nil)));
@@ -289,13 +292,13 @@ impl Backend for RedisBackend {
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        Box::pin(join_all(holds.iter().map(|hold| self.in_batch(self.release_one(hold)))))
+        Box::pin(join_all(holds.iter().map(|hold| async move { self.in_batch(pin!(self.release_one(hold))).await })))
     }
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let minted =
-                self.with_response_timeout(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id)).await?;
+            let next_token = pin!(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id));
+            let minted = self.with_response_timeout(next_token).await?;
             let (token, live) = minted.ok_or_else(|| Error::lost(LossReason::Gone))?;
             self.node.confirm(&live).await?;
             Ok(token)
