@@ -212,6 +212,7 @@ impl Backend for RedisBackend {
         capabilities.records = true;
         capabilities.prune = capabilities.list;
         capabilities.physical_names = true;
+        capabilities.pipelines_attempts = true;
         capabilities
     }
 

@@ -144,6 +144,7 @@ impl Backend for RedlockBackend {
         capabilities.records = true;
         capabilities.prune = !self.quorum.options.nodes.iter().any(|node| node.is_clustered());
         capabilities.physical_names = true;
+        capabilities.pipelines_attempts = true;
         capabilities
     }
 

@@ -7,7 +7,11 @@ use super::{Bounds, Servers};
 #[test]
 fn one_server() {
     let node = Node::start(&[]).unwrap();
-    let bounds = Bounds { run: 6, job: 9, all: 55 };
+    // The login, the setup, the acquire and the release. The driver sends nothing before the login's answer, and
+    // commands behind a failed login or `SELECT` would run as another user or in another database.
+    // A job adds three steps that each need the one before: it reads its last run while it holds the lock, records its
+    // start before the command runs, and records its end before the next holder can read it.
+    let bounds = Bounds { run: 4, job: 7, all: 7 };
     Servers::at(&format!("redis://127.0.0.1:{}", node.port())).assert_round_trips(bounds, bounds);
 }
 
@@ -18,6 +22,7 @@ fn quorum() {
         let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         format!("redlock://{}?quorum-name=trips", hosts.join(","))
     });
-    let bounds = Bounds { run: 10, job: 13, all: 62 };
+    // Before a node votes, it also passes the checks for duplicates, its membership and its clock.
+    let bounds = Bounds { run: 8, job: 11, all: 11 };
     servers.assert_round_trips(bounds, bounds);
 }
