@@ -48,10 +48,6 @@ impl Driver for MySqlDriver {
     fn connect(&self) -> BoxFuture<'_, Result<MySqlSession>> {
         Box::pin(MySqlSession::open(&self.0))
     }
-
-    fn allows_inline(&self) -> bool {
-        true
-    }
 }
 
 impl MySqlSession {

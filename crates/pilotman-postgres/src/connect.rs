@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Host, Tokens, allow_inline, catch_panic, connect_any};
+use pilotman_session::{EnvironmentCell, Host, Tokens, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
@@ -155,7 +155,7 @@ impl Connector {
         let notified = Arc::new(Notify::new());
         let notify = notified.clone();
         // This task lives as long as the connection, and reports its end.
-        let task = tokio::spawn(allow_inline(async move {
+        let task = tokio::spawn(async move {
             loop {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
@@ -173,7 +173,7 @@ impl Connector {
                 }
             }
             let _ = closed_sender.send(true);
-        }));
+        });
         let task = ConnectionTask(task.abort_handle());
         let connection = Connection { client, task, closed, notified, notice_interval, announced_version };
         Ok((connection, key_slot.key(), address))

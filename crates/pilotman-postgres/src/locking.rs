@@ -41,10 +41,6 @@ impl Driver for PostgresDriver {
         Box::pin(PostgresSession::open(&self.0))
     }
 
-    fn allows_inline(&self) -> bool {
-        true
-    }
-
     fn shares_sessions(&self) -> bool {
         self.0.postgres.scope == Scope::Session
     }

@@ -28,11 +28,15 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether a caller's thread is allowed to poll the futures of a session. Doing so saves a thread switch
-    /// for each statement. The futures must follow the rules of [`allow_inline`](crate::allow_inline).
+    /// Has no effect: the futures of a session always run in the session's own task.
     fn allows_inline(&self) -> bool {
         false
     }
+}
+
+/// Runs `future`, the background task of a connection. A driver can just as well spawn `future` itself.
+pub async fn allow_inline(future: impl Future<Output = ()> + Send + 'static) {
+    future.await;
 }
 
 /// A request for a lock, in the server's terms.

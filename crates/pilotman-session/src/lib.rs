@@ -26,7 +26,6 @@
 //! | `connect_gate` | decides who may open a session |
 //! | `session_handle` | the shared state of one session |
 //! | `task` | the task that runs a session's statements |
-//! | `inline` | lets a caller send its statement without waking the I/O thread |
 //! | `statement_cache` | decides when a session prepares a statement |
 //! | `records` | the keys of election and job records in a table |
 //! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
@@ -46,7 +45,6 @@ mod driver;
 mod environment;
 pub mod fence;
 mod force_release;
-mod inline;
 mod object_name;
 mod options;
 mod pool;
@@ -64,9 +62,8 @@ mod tokens;
 mod url;
 mod waits;
 
-pub use driver::{Attempted, Driver, Granted, Request, Session, Stop};
+pub use driver::{Attempted, Driver, Granted, Request, Session, Stop, allow_inline};
 pub use environment::EnvironmentCell;
-pub use inline::allow_inline;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
 #[cfg(feature = "tls")]

@@ -21,7 +21,6 @@ use crate::connect_gate::ConnectGate;
 use crate::contention::PendingGrants;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
-use crate::inline::allow_inline;
 use crate::registry::{Registry, SessionDropGuard};
 use crate::session_handle::{Command, Placement, SessionHandle};
 use crate::task::Task;
@@ -335,8 +334,7 @@ impl<D: Driver> Pool<D> {
         let callers = handle.callers.clone();
         self.registry.handles().push(handle);
         // The task ends with its session, so its join handle is not needed.
-        let run = Box::pin(callers.serve(Box::pin(task.run())));
-        drop(if self.driver.allows_inline() { self.spawn(allow_inline(run)) } else { self.spawn(run) });
+        drop(self.spawn(callers.serve(Box::pin(task.run()))));
         // If `close` ran after the check in `open_unless_full`, it missed this session.
         if self.closed.load(Ordering::Acquire) {
             self.end_all();

@@ -17,7 +17,6 @@ use tokio::sync::oneshot;
 
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Request, Session};
-use crate::inline::run_inline;
 use crate::pool::Pool;
 use crate::registry::{AttemptDropGuard, SentAttempt};
 use crate::session_handle::{Command, SessionHandle};
@@ -233,9 +232,7 @@ impl<D: Driver> Sessions<D> {
         let shares_sessions = self.0.driver.shares_sessions();
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
         let reply = self
-            .send_command(handle, attempt, answer, |handle| {
-                run_inline(|| handle.offer((id, request.clone()), shares_sessions, reply))
-            })
+            .send_command(handle, attempt, answer, |handle| handle.offer((id, request.clone()), shares_sessions, reply))
             .await;
         drop_guard.disarm();
         // A session refuses a conflicting attempt without a request, but a waiter rarely gets such an answer.
@@ -339,7 +336,7 @@ impl<D: Driver> Sessions<D> {
         for (handle, positions) in handles {
             let ids = positions.iter().map(|position| holds[*position].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
-            if run_inline(|| handle.send(Command::Release { ids, reply })) {
+            if handle.send(Command::Release { ids, reply }) {
                 pending.push((positions, answer, handle.callers.join()));
             }
         }

@@ -30,7 +30,6 @@ const FEW_SESSIONS: usize = 4;
 struct Settings {
     options: SessionOptions,
     shares_sessions: bool,
-    allows_inline: bool,
     watches_socket: bool,
     attempts_at_once: usize,
 }
@@ -53,7 +52,6 @@ impl SessionService {
         let settings = Settings {
             options,
             shares_sessions,
-            allows_inline: world.chance(50),
             watches_socket: world.chance(70),
             attempts_at_once: world.pick(&[1, 2]),
         };
@@ -167,10 +165,6 @@ impl Driver for SimulatedDriver {
 
     fn shares_sessions(&self) -> bool {
         self.settings.shares_sessions
-    }
-
-    fn allows_inline(&self) -> bool {
-        self.settings.allows_inline
     }
 }
 
