@@ -73,14 +73,18 @@ pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&My
     }
     let (table, floor) = (session.mysql().quoted_token_table(), floor_sql(session.tokens().last()));
     let row_name = |request: &&MySqlRequest| format!("X'{}'", hex(request.name.as_str().as_bytes()));
-    let if_held = |request: &&MySqlRequest| {
+    // The write reads the grants from variables. A replica that replays it gets their values, but has no locks.
+    let (mut variables, mut held) = (Vec::new(), Vec::new());
+    for (index, request) in requests.iter().enumerate() {
         let lock = literal(session.physical_name(request));
-        format!("SELECT {} AS held FROM DUAL WHERE IS_USED_LOCK({lock})=CONNECTION_ID()", row_name(request))
-    };
-    let held = requests.iter().map(if_held).collect::<Vec<_>>().join(" UNION ALL ");
+        variables.push(format!("@pilotman_held_{index}=IF(IS_USED_LOCK({lock})=CONNECTION_ID(),1,0)"));
+        held.push(format!("SELECT {} AS held FROM DUAL WHERE @pilotman_held_{index}=1", row_name(request)));
+    }
+    let (variables, held) = (variables.join(","), held.join(" UNION ALL "));
     let names = requests.iter().map(row_name).collect::<Vec<_>>().join(",");
     Ok(vec![
         format!("SELECT {floor}"),
+        format!("SET {variables}"),
         format!(
             "INSERT INTO {table} (name, token) SELECT held,{floor} FROM ({held}) AS locks \
              ON DUPLICATE KEY UPDATE token=IF(token<{floor},{floor},token+1)"

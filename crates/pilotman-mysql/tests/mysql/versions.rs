@@ -12,7 +12,7 @@ fn oldest_version_behaves_alike() {
         return;
     }
     let mut tests = Command::new(std::env::current_exe().unwrap());
-    tests.args(["fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
+    tests.args(["batches::", "fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
     tests.args(["doctor_finds_no_problem", "proxy_is_refused", "default_mode_connects", "--include-ignored"]);
     // The skipped test grants `CONNECTION_ADMIN`, which came with MySQL 8.
     tests.args(["--skip", "documented_privileges"]).env(VERSION_ENV_VAR, "mysql-oldest");
