@@ -89,8 +89,8 @@ impl Workload {
     /// Starts a comparison that has no side yet.
     pub(crate) fn comparison(self) -> Comparison {
         match self {
-            Self::Pair => Comparison::new(&[("time", "µs")], 21, Duration::from_millis(60)),
-            Self::Tasks(_) => Comparison::new(&[("rate", "/s")], 21, Duration::from_millis(80)),
+            Self::Pair => Comparison::new(&[("time", "µs")], 45, Duration::from_millis(40)),
+            Self::Tasks(_) => Comparison::new(&[("rate", "/s")], 31, Duration::from_millis(70)),
             Self::Contention(_) => Comparison::new(&[("longest-wait", "×"), HAND_OFF], 5, Duration::from_millis(500)),
         }
     }

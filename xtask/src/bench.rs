@@ -1,165 +1,193 @@
-//! `cargo xtask bench`: measures pilotman against its baselines and checks the results against `budgets.toml`.
+//! `cargo xtask bench`: runs the benchmark program, and compares its figures with `budgets.toml`.
 
-pub(crate) mod budgets;
-mod measure;
-pub(crate) mod report;
+mod budgets;
+mod figures;
+mod report;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use self::budgets::Budgets;
-use self::measure::Measure;
-use self::report::Row;
+use self::figures::{Figures, Row};
 use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The benchmarks to run (default: all). `peers` compares with other lock libraries. It must come first, and any
-    /// names after it select groups of that comparison: local, redis, postgres, mariadb, command.
-    #[arg(value_name = "WHAT")]
+    /// Run only the rows whose names contain one of these words, such as `redis` or `pair-file`.
+    #[arg(value_name = "WORD")]
     rows: Vec<String>,
-    /// Fail if a result exceeds its ceiling in budgets.toml.
+    /// Run a third of the rounds.
+    #[arg(long, conflicts_with_all = ["check", "record"])]
+    short: bool,
+    /// Fail if a figure is past its limit in budgets.toml. A missed goal is only shown.
     #[arg(long)]
     check: bool,
-    /// Print JSON instead of a table. The JSON is always saved in target/bench.
-    #[arg(long)]
-    json: bool,
-    /// Save the results to benches/figures.json, from which `cargo xtask docs` generates its table. Use an idle
+    /// Save the figures to benches/figures.json, from which `cargo xtask docs` generates its tables. Use an idle
     /// machine.
     #[arg(long)]
     record: bool,
-    /// Build the benchmarks, but don't run them.
-    #[arg(long, conflicts_with_all = ["check", "json", "record"])]
+    /// Build the benchmark, but don't run it.
+    #[arg(long, conflicts_with_all = ["check", "record"])]
     no_run: bool,
 }
 
-/// The name of each benchmark (a "row" of the report), and the `pilotman-bench` binary that runs it.
-const ROWS: [(&str, &str); 11] = [
-    ("azure", "bench-azure"),
-    ("file", "bench-file"),
-    ("leave-free", "bench-leave-free"),
-    ("memory", "bench-memory"),
-    ("mysql", "bench-mysql"),
-    ("os", "bench-os"),
-    ("postgres", "bench-postgres"),
-    ("redis", "bench-redis"),
-    ("redlock", "bench-redlock"),
-    ("run", "bench-run"),
-    ("zookeeper", "bench-zookeeper"),
-];
-
-/// How many times `--check` runs a benchmark that exceeds a ceiling. The best run counts, because other load on the
-/// machine can make a figure worse but hardly ever better. The ceilings themselves include no margin for such noise.
-const MAX_RUNS: usize = 3;
-
-/// The benchmark that needs other lock libraries. They are downloaded and built only when it is selected.
-const PEERS: &str = "peers";
+/// How many more times `--check` runs a row with a figure past its limit. A regression shows in every run, and a burst
+/// of other load doesn't.
+const RETRIES: usize = 2;
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    if let Some((first, groups)) = options.rows.split_first()
-        && first == PEERS
-    {
-        return run_peers(options, groups);
-    }
-    let rows = select_rows(&options.rows)?;
-    let budgets = Budgets::read(&workspace::root().join("budgets.toml"))?;
-    budgets.check_rows(&ROWS.map(|(name, _)| name))?;
-    let target = workspace::metadata()?.target_directory;
-    build(&["--bins"])?;
+    let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
+    let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
+    shell::run(shell::cargo().args(["build", "--release", "--bins"]).args(packages))?;
     if options.no_run {
         return Ok(());
     }
-
-    let mut results = Vec::new();
-    for (name, program) in rows {
-        let measures = measure(name, &target.join("release").join(program), &budgets, options.check)?;
-        let row = Row::new(name, measures, &budgets);
-        let file = target.join("bench").join(format!("{name}.json"));
-        fs::create_dir_all(file.parent().unwrap_or(&target)).context("cannot create target/bench")?;
-        fs::write(&file, row.json()? + "\n").with_context(|| format!("cannot write {}", file.display()))?;
-        results.push(row);
+    let program = target.join("release/bench");
+    let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
+    if options.rows.is_empty() {
+        budgets.check_rows(&names.lines().collect::<Vec<_>>())?;
     }
+    let (mut figures, mut failures) = (Figures::of_this_machine()?, Vec::new());
+    for name in names.lines() {
+        match measure(&program, name, options.short) {
+            Ok(row) => figures.rows.push(row),
+            Err(error) => failures.push(format!("{error:#}")),
+        }
+    }
+    print!("{}", report::all(&budgets, &figures));
+    fs::create_dir_all(target.join("bench")).context("cannot create target/bench")?;
+    figures.write(&target.join("bench/figures.json"))?;
     if options.record {
-        report::record(&figures_path(), results.clone())?;
+        Figures::read(&figures_path())?.updated_with(&figures)?.write(&figures_path())?;
     }
-    if options.json {
-        println!("{}", serde_json::to_string_pretty(&results)?);
-    } else {
-        print!("{}", report::table(&results));
+    if options.check {
+        for row in &figures.rows {
+            match regressions(&budgets, row, || measure(&program, &row.name, false)) {
+                Ok(regressions) => failures.extend(regressions),
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
     }
-    let over_budget: Vec<String> = results.iter().flat_map(Row::failures).collect();
-    if options.check && !over_budget.is_empty() {
-        bail!("budgets exceeded:\n  {}", over_budget.join("\n  "));
+    if !failures.is_empty() {
+        bail!("the benchmark failed:\n  {}", failures.join("\n  "));
     }
     Ok(())
 }
 
-/// Builds the binaries that `cargo_flags` select, in release mode. Always selects both packages, so that every call
-/// builds the dependencies with the same features.
-fn build(cargo_flags: &[&str]) -> Result<()> {
-    let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
-    shell::run(shell::cargo().args(["build", "--release"]).args(packages).args(cargo_flags))
+/// Returns a block of the documentation: `machine`, `headlines`, or a table of `budgets.toml`.
+///
+/// # Errors
+///
+/// Fails if the name is unknown, or a figure is not recorded.
+pub(crate) fn block(name: &str) -> Result<String> {
+    report::block(name, &read_budgets()?, &Figures::read(&figures_path())?)
 }
 
-fn run_peers(options: &Options, groups: &[String]) -> Result<()> {
-    build(&["--bin", "pilotman"])?;
-    let mut run = shell::cargo();
-    run.args([if options.no_run { "build" } else { "run" }, "--release", "--locked", "--manifest-path"]);
-    run.arg(workspace::root().join("benches/peers/Cargo.toml"));
-    run.arg("--target-dir").arg(workspace::metadata()?.target_directory).arg("--");
-    run.args(options.check.then_some("--check")).args(options.record.then_some("--record"));
-    if !options.no_run {
-        run.args(groups);
-    }
-    shell::run(&mut run)
+fn read_budgets() -> Result<Budgets> {
+    let text = fs::read_to_string(workspace::root().join("budgets.toml")).context("cannot read budgets.toml")?;
+    Budgets::parse(&text).context("budgets.toml is invalid")
 }
 
-/// Returns the path of the recorded figures that the documentation shows.
-pub(crate) fn figures_path() -> PathBuf {
+fn figures_path() -> PathBuf {
     workspace::root().join("benches/figures.json")
 }
 
-fn select_rows(names: &[String]) -> Result<Vec<(&'static str, &'static str)>> {
-    if names.is_empty() {
-        return Ok(ROWS.to_vec());
-    }
-    let find = |name: &String| {
-        ROWS.into_iter()
-            .find(|(row, _)| row == name)
-            .with_context(|| format!("unknown benchmark {name:?} (known: {})", ROWS.map(|(row, _)| row).join(", ")))
-    };
-    names.iter().map(find).collect()
+fn measure(program: &Path, row: &str, is_short: bool) -> Result<Row> {
+    eprintln!("measuring {row}");
+    let mut command = Command::new(program);
+    let text = shell::output(command.args(["--json", row]).args(is_short.then_some("--short")).stdin(Stdio::null()))?;
+    serde_json::from_str(&text).with_context(|| format!("cannot parse the figures of {row}"))
 }
 
-fn measure(row: &str, program: &Path, budgets: &Budgets, check: bool) -> Result<BTreeMap<String, Measure>> {
-    let mut best = BTreeMap::new();
-    for run in 1..=if check { MAX_RUNS } else { 1 } {
-        measure::keep_better(&mut best, measure::run(program)?);
-        let over_budget = budgets.over_budget(row, &best);
-        if over_budget.is_empty() {
-            break;
-        }
-        if check && run < MAX_RUNS {
-            eprintln!("{row}: {} over budget in run {run}; retrying", over_budget.join(", "));
+/// Describes each figure that is past its limit in `row` and in every retry.
+fn regressions(budgets: &Budgets, row: &Row, mut retry: impl FnMut() -> Result<Row>) -> Result<Vec<String>> {
+    let mut suspects: Vec<_> = budgets.iter().filter(|budget| budget.is_past_limit(row)).collect();
+    for _ in 0..RETRIES {
+        if !suspects.is_empty() {
+            let again = retry()?;
+            suspects.retain(|budget| budget.is_past_limit(&again));
         }
     }
-    Ok(best)
+    Ok(suspects.iter().map(|budget| budget.describe_regression(row)).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    pub(super) fn budgets() -> Budgets {
+        Budgets::parse(
+            r#"
+            pair = [{ label = "file", figure = "pair-file time", against = "bare", goal = 2, ceiling = 3, headline = "a pair" }]
+            tasks = [{ label = "Redis", figure = "tasks-redis rate", against = "rslock", goal = 0.95, floor = 0.5 }]
+            scale = [{ label = "memory", figure = "scale-memory hold", goal = 1024, ceiling = 1500 }]
+            "#,
+        )
+        .unwrap()
+    }
+
+    /// Returns a row with one figure, in which pilotman has `ratio` times the value of `side`.
+    pub(super) fn row(figure: &str, unit: &str, side: &str, value: f64, ratio: f64) -> Row {
+        let (row, figure) = figure.split_once(' ').unwrap();
+        let sides = serde_json::json!([
+            { "name": "pilotman", "value": value * ratio, "ratio": null },
+            { "name": side, "value": value, "ratio": [ratio, 0.1] },
+        ]);
+        let row = serde_json::json!({ "name": row, "figures": [{ "name": figure, "unit": unit, "sides": sides }] });
+        serde_json::from_value(row).unwrap()
+    }
+
+    pub(super) fn pair(ratio: f64) -> Row {
+        row("pair-file time", "µs", "bare", 1.2, ratio)
+    }
+
+    pub(super) fn skipped(name: &str) -> Row {
+        serde_json::from_value(serde_json::json!({ "name": name, "skipped": "no server" })).unwrap()
+    }
+
+    fn check(first: Row, retries: impl IntoIterator<Item = Row>) -> Vec<String> {
+        let mut retries = retries.into_iter();
+        let found = regressions(&budgets(), &first, || Ok(retries.next().expect("too many retries"))).unwrap();
+        assert!(retries.next().is_none(), "too few retries");
+        found
+    }
+
     #[test]
-    fn unknown_benchmark_error_lists_valid_names() {
-        let error = select_rows(&["files".to_owned()]).unwrap_err().to_string();
-        let known = ROWS.map(|(row, _)| row).join(", ");
-        assert!(error.contains("files") && error.contains(&known), "{error}");
-        assert_eq!(select_rows(&["run".to_owned()]).unwrap(), [("run", "bench-run")]);
-        assert_eq!(select_rows(&[]).unwrap().len(), ROWS.len());
+    fn a_missed_goal_or_a_skipped_row_is_no_regression() {
+        assert!(check(pair(2.9), []).is_empty());
+        assert!(check(skipped("pair-file"), []).is_empty());
+    }
+
+    #[test]
+    fn a_regression_must_show_in_every_run() {
+        assert!(check(pair(3.5), [pair(2.0)]).is_empty());
+        assert!(check(pair(3.5), [pair(4.0), pair(2.0)]).is_empty());
+        assert_eq!(check(pair(3.5), [pair(4.0), pair(3.1)]), ["pair-file time is 3.5; its ceiling is 3"]);
+    }
+
+    #[test]
+    fn a_rate_regresses_downwards() {
+        let rate = |ratio| row("tasks-redis rate", "/s", "rslock", 1000.0, ratio);
+        assert!(check(rate(9.0), []).is_empty());
+        assert_eq!(check(rate(0.4), [rate(0.4), rate(0.4)]), ["tasks-redis rate is 0.4; its floor is 0.5"]);
+    }
+
+    #[test]
+    fn a_figure_that_is_missing_fails_the_check() {
+        let other = || row("pair-file time", "µs", "flock", 1.0, 1.0);
+        assert_eq!(check(other(), [other(), other()]), ["pair-file time was not measured"]);
+    }
+
+    #[test]
+    fn every_budget_has_a_recorded_figure_on_the_page() {
+        let page = fs::read_to_string(workspace::root().join("docs/performance.md")).unwrap();
+        for table in read_budgets().unwrap().0.keys() {
+            block(table).unwrap();
+            assert!(page.contains(&format!("<!-- generated: bench {table} -->")), "{table}");
+        }
     }
 }

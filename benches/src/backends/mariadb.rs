@@ -10,9 +10,9 @@ use crate::workload::Workload::Pair;
 use crate::workload::{Client, Workload};
 use crate::{Options, Result};
 
-fn start() -> Result<MySql> {
+fn start(arguments: &[&str]) -> Result<MySql> {
     // If the server offered TLS, pilotman would use it and the bare client wouldn't.
-    Ok(MySql::start_with(Flavour::MariaDb, Encryption::Off, &[])?)
+    Ok(MySql::start_with(Flavour::MariaDb, Encryption::Off, arguments)?)
 }
 
 async fn connect(server: &MySql) -> Result<Conn> {
@@ -31,7 +31,7 @@ impl Client for Bare {
 }
 
 pub(crate) async fn named(options: Options, workload: Workload) -> Result<Vec<Figure>> {
-    let server = start()?;
+    let server = start(&[])?;
     let mut comparison = workload.compare(&server.url()).await?;
     let mut bare = Vec::new();
     for key in workload.keys() {
@@ -61,7 +61,8 @@ impl Client for BareTable {
 }
 
 pub(crate) async fn table(options: Options) -> Result<Vec<Figure>> {
-    let server = start()?;
+    // The lock table needs durable commits, which the test kit turns off.
+    let server = start(&["--innodb-flush-log-at-trx-commit=1", "--innodb-flush-method=fsync"])?;
     let mut comparison = Pair.compare(&format!("{}?scope=lease", server.url())).await?;
     let mut connection = connect(&server).await?;
     let columns = "id VARBINARY(255) PRIMARY KEY, version VARBINARY(32), written BIGINT, body MEDIUMBLOB";

@@ -1,234 +1,124 @@
-//! Formats benchmark results as a table for the documentation, and as JSON.
+//! Formats figures as Markdown tables.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
-use std::path::Path;
+use anyhow::{Context, Result, bail};
 
-use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
+use super::budgets::{Budget, Budgets};
+use super::figures::{BARE, Figure, Figures, PILOTMAN, Row};
 
-use super::budgets::Budgets;
-use super::measure::Measure;
+const HEADER: [&str; 6] = ["", PILOTMAN, BARE, "other", "ratio", "goal"];
 
-/// One benchmark's results and their ceilings.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Row {
-    /// The benchmark's name.
-    row: String,
-    figures: Vec<Figure>,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct Figure {
-    name: String,
-    /// `None` if the figure has a ceiling but was not measured.
-    value: Option<f64>,
-    unit: String,
-    /// `None` if the figure is informational and has no ceiling.
-    at_most: Option<f64>,
-    /// Whether the figure stays within its ceiling. `true` if it has no ceiling.
-    within: bool,
-}
-
-impl Row {
-    /// Pairs each result with its ceiling.
-    pub(super) fn new(row: &str, measures: BTreeMap<String, Measure>, budgets: &Budgets) -> Self {
-        let over_budget = budgets.over_budget(row, &measures);
-        let unmeasured =
-            over_budget.iter().filter(|name| !measures.contains_key(*name)).map(|name| (name.clone(), None));
-        let unmeasured: Vec<_> = unmeasured.collect();
-        let all = measures.into_iter().map(|(name, measure)| (name, Some(measure))).chain(unmeasured);
-        let mut figures: Vec<Figure> = all
-            .map(|(name, measure)| {
-                let budget = budgets.find_budget(row, &name);
-                Figure {
-                    within: !over_budget.contains(&name),
-                    at_most: budget.map(|budget| budget.at_most),
-                    unit: measure
-                        .as_ref()
-                        .map(|m| m.unit.clone())
-                        .or(budget.map(|b| b.unit.clone()))
-                        .unwrap_or_default(),
-                    value: measure.map(|measure| measure.value),
-                    name,
-                }
-            })
-            .collect();
-        // Figures with a ceiling come first.
-        figures.sort_by(|a, b| (a.at_most.is_none(), &a.name).cmp(&(b.at_most.is_none(), &b.name)));
-        Self { row: row.to_owned(), figures }
-    }
-
-    /// Returns one line for each result that exceeds its ceiling, or has a ceiling but was not measured.
-    pub(super) fn failures(&self) -> Vec<String> {
-        let failed = self.figures.iter().filter(|figure| !figure.within);
-        failed
-            .map(|f| {
-                format!(
-                    "{}.{}: {}, at most {}",
-                    self.row,
-                    f.name,
-                    format_value(f.value, &f.unit),
-                    format_value(f.at_most, &f.unit)
-                )
-            })
-            .collect()
-    }
-
-    /// Serializes the row as JSON.
-    ///
-    /// # Errors
-    ///
-    /// Fails if serialization fails.
-    pub(super) fn json(&self) -> Result<String> {
-        Ok(serde_json::to_string_pretty(self)?)
-    }
-}
-
-/// Formats all rows as a Markdown table.
-pub(crate) fn table(rows: &[Row]) -> String {
-    let mut lines = vec![["measure", "figure", "at most", ""].map(str::to_owned)];
-    for row in rows {
-        for figure in &row.figures {
-            let verdict = match (figure.at_most, figure.within) {
-                (None, _) => "",
-                (Some(_), true) => "ok",
-                (Some(_), false) => "ABOVE",
-            };
-            let limit = figure.at_most.map_or_else(String::new, |_| format_value(figure.at_most, &figure.unit));
-            let name = format!("{} {}", row.row, figure.name);
-            lines.push([name, format_value(figure.value, &figure.unit), limit, verdict.to_owned()]);
-        }
-    }
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or_default();
-    let widths = [width(0), width(1), width(2), width(3)];
-    let format = |line: &[String; 4]| {
-        let [a, b, c, d] = widths;
-        format!("| {:<a$} | {:>b$} | {:>c$} | {:<d$} |\n", line[0], line[1], line[2], line[3])
+/// Returns a table for each group of budgets, with the rows that have run.
+pub(super) fn all(budgets: &Budgets, figures: &Figures) -> String {
+    let section = |(name, budgets): (&String, &Vec<Budget>)| {
+        let lines: Vec<_> =
+            budgets.iter().filter_map(|budget| Some(line(budget, figures.row(budget.row())?))).collect();
+        (!lines.is_empty()).then(|| format!("\n## {name}\n\n{}", table(HEADER, &lines)))
     };
-    let rule = format!("|{}|\n", widths.map(|width| "-".repeat(width + 2)).join("|"));
-    lines.iter().enumerate().map(|(index, line)| if index == 0 { format(line) + &rule } else { format(line) }).collect()
+    budgets.0.iter().filter_map(section).collect()
 }
 
-/// Returns a Markdown table of the headline figures and their descriptions.
-pub(crate) fn headlines(rows: &[Row], budgets: &Budgets) -> String {
-    let mut table = "| | what is measured | figure | at most |\n|---|---|---|---|\n".to_owned();
-    for row in rows {
-        for figure in &row.figures {
-            let Some(budget) = budgets.find_budget(&row.row, &figure.name).filter(|budget| budget.headline) else {
-                continue;
-            };
-            let above = if figure.within { "" } else { " (**above**)" };
-            table.push_str(&format!(
-                "| {} | {} | {}{above} | {} |\n",
-                row.row,
-                budget.about,
-                format_value(figure.value, &figure.unit),
-                format_value(figure.at_most, &figure.unit),
-            ));
+/// Returns a block of the documentation.
+pub(super) fn block(name: &str, budgets: &Budgets, figures: &Figures) -> Result<String> {
+    let recorded = |budget: &Budget| {
+        let row = figures.row(budget.row()).filter(|row| budget.find(row).is_some());
+        let row = row.with_context(|| format!("{} is not recorded: run `cargo xtask bench --record`", budget.figure));
+        row.map(|row| line(budget, row))
+    };
+    match (name, budgets.0.get(name)) {
+        ("machine", _) => Ok(format!("Measured under {}, which also ran the servers.\n", figures.machine)),
+        ("headlines", _) => {
+            let mut lines = Vec::new();
+            for (budget, label) in budgets.iter().filter_map(|budget| Some((budget, budget.headline.clone()?))) {
+                let [_, ours, _, other, ..] = recorded(budget)?;
+                lines.push([label, ours, other]);
+            }
+            Ok(table(["", PILOTMAN, "other"], &lines))
+        }
+        (_, Some(budgets)) => Ok(table(HEADER, &budgets.iter().map(recorded).collect::<Result<Vec<_>>>()?)),
+        _ => bail!("budgets.toml has no table {name}"),
+    }
+}
+
+fn line(budget: &Budget, row: &Row) -> [String; 6] {
+    let mut cells = <[String; 6]>::default();
+    cells[0].clone_from(&budget.label);
+    let Some((figure, score)) = budget.find(row) else {
+        cells[1] = row.skipped.as_ref().map_or_else(|| "not measured".to_owned(), |why| format!("skipped: {why}"));
+        return cells;
+    };
+    for side in &figure.sides {
+        match side.name.as_str() {
+            PILOTMAN => cells[1] = quantity(side.value, figure),
+            BARE => cells[2] = quantity(side.value, figure),
+            name => cells[3] = format!("{name} {}", quantity(side.value, figure)),
         }
     }
-    table
-}
-
-/// Reads the recorded results. Returns an empty list if the file doesn't exist yet.
-///
-/// # Errors
-///
-/// Fails if the file can't be read or parsed.
-pub(crate) fn read(file: &Path) -> Result<Vec<Row>> {
-    match fs::read_to_string(file) {
-        Ok(text) => serde_json::from_str(&text).with_context(|| format!("cannot parse {}", file.display())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", file.display())),
+    let mut goal = quantity(budget.goal, figure);
+    if let Some(side) = budget.against.as_deref().and_then(|side| figure.side(side)) {
+        cells[4] = side.ratio.map(|(ratio, spread)| format!("{ratio:.2}±{spread:.2}")).unwrap_or_default();
+        goal = format!("{}× {}", budget.goal, side.name);
     }
+    let (sign, missed) = (if budget.floor.is_some() { '≥' } else { '≤' }, !budget.meets_goal(score));
+    cells[5] = format!("{sign}{goal}{}", if missed { ", **missed**" } else { "" });
+    cells
 }
 
-/// Writes these rows to the file, replacing rows of the same name.
-///
-/// # Errors
-///
-/// Fails if the file can't be read, parsed or written.
-pub(super) fn record(file: &Path, rows: Vec<Row>) -> Result<()> {
-    let mut all = read(file)?;
-    all.retain(|old| rows.iter().all(|new| new.row != old.row));
-    all.extend(rows);
-    all.sort_by(|a, b| a.row.cmp(&b.row));
-    let text = serde_json::to_string_pretty(&all)? + "\n";
-    fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
+/// Formats a value in the figure's unit, with three significant digits at most.
+fn quantity(value: f64, figure: &Figure) -> String {
+    let (value, unit) = match figure.unit.as_str() {
+        "µs" if value >= 1000.0 => (value / 1000.0, "ms"),
+        unit => (value, unit),
+    };
+    let rounded = format!("{value:.2e}").parse().unwrap_or(value);
+    format!("{rounded}{}{unit}", if matches!(unit, "/s" | "×") { "" } else { " " })
 }
 
-fn format_value(value: Option<f64>, unit: &str) -> String {
-    let Some(value) = value else { return "not measured".to_owned() };
-    let decimals = if value.fract() == 0.0 && value.abs() < 1e15 || value.abs() >= 100.0 { 0 } else { 2 };
-    let decimals = if value != 0.0 && value.abs() < 0.1 { 3 } else { decimals };
-    format!("{value:.decimals$} {unit}")
+/// Leaves out the columns that are empty.
+fn table<const N: usize>(header: [&str; N], lines: &[[String; N]]) -> String {
+    let columns: Vec<_> = (0..N).filter(|&column| lines.iter().any(|line| !line[column].is_empty())).collect();
+    let format = |cells: [&str; N]| {
+        format!("| {} |\n", columns.iter().map(|&column| cells[column]).collect::<Vec<_>>().join(" | "))
+    };
+    let body: String = lines.iter().map(|line| format(line.each_ref().map(String::as_str))).collect();
+    format!("{}|{}\n{body}", format(header), "---|".repeat(columns.len()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::budgets::tests::{headline_sample, sample};
+    use crate::bench::tests::{budgets, pair, row, skipped};
 
-    fn row(value: f64) -> Row {
-        let measure = |value, unit: &str| Measure { value, unit: unit.to_owned() };
-        let measures =
-            BTreeMap::from([("pair".to_owned(), measure(value, "×")), ("bare".to_owned(), measure(812.4, "ns"))]);
-        Row::new("file", measures, &sample())
+    fn figures(row: Row) -> Figures {
+        Figures { machine: "Linux".to_owned(), rows: vec![row] }
+    }
+
+    fn last_line(name: &str, row: Row) -> String {
+        block(name, &budgets(), &figures(row)).unwrap().lines().last().unwrap().to_owned()
     }
 
     #[test]
-    fn the_table_shows_figures_beside_ceilings() {
-        let expected = "\
-| measure   | figure | at most |    |
-|-----------|--------|---------|----|
-| file pair | 1.25 × |  1.50 × | ok |
-| file bare | 812 ns |         |    |
-";
-        assert_eq!(table(&[row(1.25)]), expected);
+    fn a_table_shows_the_sides_the_ratio_and_the_goal() {
+        let expected = "|  | pilotman | bare | ratio | goal |\n|---|---|---|---|---|\n\
+                        | file | 1.8 µs | 1.2 µs | 1.50±0.10 | ≤2× bare |\n";
+        assert_eq!(block("pair", &budgets(), &figures(pair(1.5))).unwrap(), expected);
+        assert_eq!(last_line("headlines", pair(1.5)), "| a pair | 1.8 µs |");
     }
 
     #[test]
-    fn headlines_include_descriptions() {
-        let budgets = sample();
-        assert!(
-            headlines(&[row(1.25)], &budgets).ends_with("|---|\n"),
-            "without headline figures, the table has no rows"
-        );
-        let table = headlines(&[row(1.25)], &headline_sample());
-        assert_eq!(table.lines().last(), Some("| file | a pair | 1.25 × | 1.50 × |"));
-        assert!(headlines(&[row(1.75)], &headline_sample()).contains("| 1.75 × (**above**) |"));
+    fn a_missed_goal_is_shown() {
+        assert!(last_line("pair", pair(2.1)).ends_with("| ≤2× bare, **missed** |"));
+        let rate = |ratio| last_line("tasks", row("tasks-redis rate", "/s", "rslock", 48_240.0, ratio));
+        assert_eq!(rate(0.5), "| Redis | 24100/s | rslock 48200/s | 0.50±0.10 | ≥0.95× rslock, **missed** |");
+        assert!(!rate(1.0).contains("missed"));
+        let memory = |bytes| last_line("scale", row("scale-memory hold", "B", "none", bytes, 1.0));
+        assert!(memory(1100.0).contains("missed") && !memory(1000.0).contains("missed"));
     }
 
     #[test]
-    fn failures_report_name_value_and_ceiling() {
-        assert_eq!(row(1.75).failures(), ["file.pair: 1.75 ×, at most 1.50 ×"]);
-        assert!(table(&[row(1.75)]).contains("ABOVE"));
-        assert!(row(1.5).failures().is_empty());
-        let nothing = Row::new("file", BTreeMap::new(), &sample());
-        assert_eq!(nothing.failures(), ["file.pair: not measured, at most 1.50 ×"]);
-    }
-
-    #[test]
-    fn recorded_figures_are_replaced_row_by_row() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("figures.json");
-        assert!(read(&file).unwrap().is_empty());
-        record(&file, vec![row(1.75), Row::new("run", BTreeMap::new(), &sample())]).unwrap();
-        record(&file, vec![row(1.25)]).unwrap();
-        let rows = read(&file).unwrap();
-        assert_eq!(rows.iter().map(|row| row.row.as_str()).collect::<Vec<_>>(), ["file", "run"]);
-        assert_eq!(table(&rows[..1]), table(&[row(1.25)]));
-        std::fs::write(&file, "{}").unwrap();
-        assert!(read(&file).is_err());
-    }
-
-    #[test]
-    fn json_has_figures_and_ceilings() {
-        let json: serde_json::Value = serde_json::from_str(&row(1.75).json().unwrap()).unwrap();
-        assert_eq!(json["figures"][0]["name"], "pair");
-        assert_eq!(json["figures"][0]["within"], false);
-        assert_eq!(json["figures"][1]["at_most"], serde_json::Value::Null);
+    fn a_skipped_row_is_reported_but_never_published() {
+        let figures = figures(skipped("pair-file"));
+        assert!(all(&budgets(), &figures).ends_with("| file | skipped: no server |\n"));
+        assert!(block("pair", &budgets(), &figures).is_err());
+        assert!(block("nonsense", &budgets(), &figures).is_err());
     }
 }

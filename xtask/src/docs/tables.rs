@@ -8,8 +8,6 @@ use anyhow::{Context, Result, bail};
 
 use super::backends::{self, Table};
 use super::urls;
-use crate::bench::budgets::Budgets;
-use crate::bench::report::{self, Row};
 use crate::{bench, shell, workspace};
 
 /// Generates and caches the blocks.
@@ -38,12 +36,7 @@ fn generate(name: &str) -> Result<String> {
     let backends_json = || pilotman(&["backends", "--json"]);
     let backends = |table| backends::table(&backends_json()?, table);
     match name.split(' ').collect::<Vec<_>>()[..] {
-        ["bench"] => bench_table(&report::read(&bench::figures_path())?),
-        ["bench", "headlines"] => Ok(report::headlines(&report::read(&bench::figures_path())?, &all_budgets()?)),
-        ["bench", part @ ("results" | "summary")] => {
-            fs::read_to_string(workspace::root().join(format!("benches/peers/{part}.txt")))
-                .context("no figures are recorded: run `cargo xtask bench peers --record`")
-        }
+        ["bench", name] => bench::block(name),
         ["backends"] => backends(Table::Locks),
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
@@ -57,21 +50,10 @@ fn generate(name: &str) -> Result<String> {
         ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
             "unknown block {name:?} (known: backends [holds | tokens | unverified], \
-             bench [headlines | results | summary], example NAME, metrics, exit-status, help [COMMAND], \
+             bench TABLE, example NAME, metrics, exit-status, help [COMMAND], \
              urls [BACKEND])"
         ),
     }
-}
-
-fn all_budgets() -> Result<Budgets> {
-    Budgets::read(&workspace::root().join("budgets.toml"))
-}
-
-fn bench_table(rows: &[Row]) -> Result<String> {
-    if rows.is_empty() {
-        return Ok("No figures are recorded yet: run `cargo xtask bench --record`.\n".to_owned());
-    }
-    Ok(report::table(rows))
 }
 
 /// Returns an example's source as a code block. The examples of the `pilotman` crate need no server, so they run
@@ -117,7 +99,7 @@ mod tests {
     fn only_known_blocks_are_generated() {
         let mut tables = Tables::default();
         let headlines = tables.get("bench headlines").unwrap();
-        assert!(headlines.contains("| zookeeper | "), "{headlines}");
+        assert!(headlines.contains("| rslock "), "{headlines}");
         assert_eq!(tables.get("bench headlines").unwrap(), headlines);
         assert!(tables.get("nonsense").is_err());
     }

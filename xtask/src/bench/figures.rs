@@ -1,0 +1,112 @@
+//! The figures that the benchmark program prints, and the file that records them.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use serde::{Deserialize, Serialize};
+
+pub(super) const PILOTMAN: &str = "pilotman";
+pub(super) const BARE: &str = "bare";
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Figures {
+    pub(super) machine: String,
+    pub(super) rows: Vec<Row>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Row {
+    pub(super) name: String,
+    /// Why the row didn't run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) skipped: Option<String>,
+    #[serde(default)]
+    pub(super) figures: Vec<Figure>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Figure {
+    pub(super) name: String,
+    pub(super) unit: String,
+    pub(super) sides: Vec<Side>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Side {
+    pub(super) name: String,
+    pub(super) value: f64,
+    /// Pilotman's value divided by this side's, and the spread of that ratio.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ratio: Option<(f64, f64)>,
+}
+
+impl Figure {
+    pub(super) fn side(&self, name: &str) -> Option<&Side> {
+        self.sides.iter().find(|side| side.name == name)
+    }
+}
+
+impl Figures {
+    /// Returns an empty set of figures.
+    pub(super) fn of_this_machine() -> Result<Self> {
+        let info = fs::read_to_string("/proc/cpuinfo").context("cannot read /proc/cpuinfo")?;
+        let model = info.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(':')?.1.trim()));
+        let machine = format!(
+            "Linux on a {} with {} processors ({})",
+            if info.contains(" hypervisor") { "virtual machine" } else { "machine" },
+            std::thread::available_parallelism()?,
+            model.unwrap_or(std::env::consts::ARCH)
+        );
+        Ok(Self { machine, rows: Vec::new() })
+    }
+
+    pub(super) fn read(path: &Path) -> Result<Self> {
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+        serde_json::from_str(&text).with_context(|| format!("cannot parse {}", path.display()))
+    }
+
+    /// Writes one row per line.
+    pub(super) fn write(&self, path: &Path) -> Result<()> {
+        let rows = self.rows.iter().map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?.join(",\n");
+        let text = format!("{{\"machine\":{},\"rows\":[\n{rows}\n]}}\n", serde_json::to_string(&self.machine)?);
+        fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    pub(super) fn row(&self, name: &str) -> Option<&Row> {
+        self.rows.iter().find(|row| row.name == name)
+    }
+
+    /// Replaces the rows that `new` has measured. The others stay, if they come from the same machine.
+    pub(super) fn updated_with(mut self, new: &Self) -> Result<Self> {
+        let measured = || new.rows.iter().filter(|row| row.skipped.is_none());
+        self.rows.retain(|old| measured().all(|row| row.name != old.name));
+        if let Some(old) = self.rows.first().filter(|_| self.machine != new.machine) {
+            bail!("{} was recorded on another machine; record all rows, with all servers installed", old.name);
+        }
+        self.rows.extend(measured().cloned());
+        self.rows.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Self { machine: new.machine.clone(), rows: self.rows })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::tests::{pair, row, skipped};
+
+    #[test]
+    fn recording_replaces_only_the_measured_rows_of_one_machine() {
+        let command = || row("command time", "µs", "flock", 1.0, 1.0);
+        let figures = |machine: &str, rows| Figures { machine: machine.to_owned(), rows };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        figures("a", vec![command(), pair(3.0)]).write(file.path()).unwrap();
+        let update = |machine, rows| Figures::read(file.path()).unwrap().updated_with(&figures(machine, rows));
+
+        let updated = update("a", vec![pair(2.0), skipped("command")]).unwrap();
+        let ratios: Vec<_> = updated.rows.iter().map(|row| row.figures[0].sides[1].ratio.unwrap().0).collect();
+        assert_eq!(ratios, [1.0, 2.0]);
+        assert!(update("b", vec![pair(2.0)]).is_err());
+        assert_eq!(update("b", vec![pair(2.0), command()]).unwrap().machine, "b");
+    }
+}
