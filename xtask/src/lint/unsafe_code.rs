@@ -5,8 +5,7 @@ use super::source::{self, Source, is_ident};
 use crate::workspace::Package;
 
 /// The crates that may contain unsafe code, and why.
-const ALLOWED: [(&str, &str); 5] = [
-    ("pilotman-bench", "a counting allocator"),
+const ALLOWED: [(&str, &str); 4] = [
     ("pilotman-cli", "code that runs between fork and exec in the child"),
     ("pilotman-core", "fork detection, the exit handler"),
     ("pilotman-file", "the memory-mapped waiter table, byte-range locks"),
