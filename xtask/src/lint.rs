@@ -2,6 +2,7 @@
 
 mod backends;
 mod clippy;
+mod code_blocks;
 mod dependencies;
 mod forbidden;
 mod length;
@@ -90,7 +91,9 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
     findings.extend(dependencies::check_directions(&metadata.packages));
     let lockfile = workspace::root().join("Cargo.lock");
     findings.extend(dependencies::check_tree(&lockfile, &dependencies::tree()?));
-    findings.extend(links::check(&workspace::files("md")?)?);
+    let pages = workspace::files("md")?;
+    findings.extend(links::check(&pages)?);
+    findings.extend(code_blocks::check(&pages, &sources)?);
     findings.extend(sources.iter().filter_map(length::check));
     findings.sort();
     Ok(findings)
