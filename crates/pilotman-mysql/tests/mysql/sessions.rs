@@ -8,7 +8,7 @@ use std::time::Duration;
 use pilotman_core::{JobOutcome, Locks, Primitive};
 use pilotman_mysql::{MySqlBackend, SessionOptions};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::mysql::PASSWORD;
 
 use crate::common::{SqlSession, TIMEOUT, is_timeout, locks_with, mariadb, options, unique, until, with_timeout};
@@ -75,10 +75,16 @@ async fn acquires_share_the_replacement_of_broken_sessions() {
 async fn attempt_that_timed_out_in_a_session_queue_is_not_sent() {
     let (proxy, _, locks) = behind_proxy(1).await;
     let (sent, queued) = (locks.mutex(unique("sent")), locks.mutex(unique("queued")).fenced().unwrap());
-    proxy.stall_existing();
-    let (sent, attempt) = tokio::join!(biased; sent.try_acquire(), queued.try_acquire());
+    proxy.replies(Flow::Hold);
+    let bytes = proxy.request_bytes();
+    let second = async {
+        // Otherwise both attempts would share one request.
+        until("the first attempt is sent", async || proxy.request_bytes() > bytes).await;
+        queued.try_acquire().await
+    };
+    let (sent, attempt) = tokio::join!(sent.try_acquire(), second);
     assert!(is_timeout(&sent.unwrap_err()) && is_timeout(&attempt.unwrap_err()));
-    proxy.resume_existing();
+    proxy.pass().unwrap();
     // Closing waits for the commands in the queue.
     with_timeout("close returns", locks.close()).await;
     let inspection = locks_with(options(mariadb())).inspect(queued.name(), Primitive::Mutex).await.unwrap();
