@@ -34,7 +34,7 @@ pub(crate) struct ConnectPermit<'a> {
 impl ConnectGate {
     /// Waits for the caller's turn. `room` returns how many more sessions the pool may have. If running logins may
     /// use up that room, also waits for their results.
-    pub(crate) async fn permit(&self, room: impl Fn() -> usize) -> ConnectPermit<'_> {
+    pub(crate) async fn permit(&self, room: impl Fn() -> usize + Send + Sync) -> ConnectPermit<'_> {
         let earlier_failures = self.failure_count();
         let lock = Some(self.permit.lock().await);
         // This can't fail, because `self` has the sender.
