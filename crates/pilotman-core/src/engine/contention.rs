@@ -26,14 +26,12 @@ pub(super) struct Contention {
     last_abandoned: AtomicU64,
     /// The latest request of the enqueued attempt, if the backend reports those requests.
     queue_request: Mutex<Option<QueueRequest>>,
-    /// The call of the enqueued attempt.
-    queue_call: Mutex<Option<Arc<Call>>>,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
 }
 
-#[derive(Clone, Copy)]
 struct QueueRequest {
+    call: Arc<Call>,
     sent: Time,
     is_answered: bool,
 }
@@ -55,7 +53,7 @@ impl LockQueue {
     pub(super) fn may_have_blocked_itself(&self, sent: Time) -> bool {
         self.contention.unanswered_requests.load(Ordering::Acquire) > 0
             || self.contention.last_abandoned.load(Ordering::Acquire) > sent.as_nanos()
-            || lock(&self.contention.queue_request).is_some_and(|request| !request.is_answered)
+            || lock(&self.contention.queue_request).as_ref().is_some_and(|request| !request.is_answered)
     }
 
     pub(super) fn hold_began(&self) {
@@ -123,8 +121,8 @@ impl LockQueue {
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
     /// A probe would only be one more rival, and until its end no report of contention would count.
     pub(super) fn is_racing_since(&self, since: Time) -> bool {
-        lock(&self.contention.queue_request).is_some_and(|request| !request.is_answered)
-            && lock(&self.contention.queue_call).as_ref().is_some_and(|call| call.is_answered_since(since))
+        let request = lock(&self.contention.queue_request);
+        request.as_ref().is_some_and(|request| !request.is_answered && request.call.is_answered_since(since))
     }
 
     /// Probes the backend to find out whether the lock is taken. Does nothing if a probe is in flight.
@@ -177,7 +175,6 @@ impl Drop for ContentionSubscription<'_> {
     fn drop(&mut self) {
         lock(&self.0.engine.enqueued).remove(&self.1);
         *lock(&self.0.contention.queue_request) = None;
-        *lock(&self.0.contention.queue_call) = None;
     }
 }
 
@@ -189,23 +186,24 @@ impl Engine {
         call: &Arc<Call>,
     ) -> ContentionSubscription<'a> {
         lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
-        *lock(&lock_queue.contention.queue_call) = Some(call.clone());
         ContentionSubscription(lock_queue, id)
+    }
+
+    fn find_enqueued(&self, id: AttemptId) -> Option<(Arc<LockQueue>, Arc<Call>)> {
+        lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())))
     }
 
     /// Handles the backend's report that an enqueued attempt sends a request.
     pub(super) fn request_reported(&self, id: AttemptId) {
-        let reported = lock(&self.enqueued).get(&id).and_then(|(queue, _)| queue.upgrade());
-        if let Some(lock_queue) = reported {
-            let request = QueueRequest { sent: self.clock.now(), is_answered: false };
+        if let Some((lock_queue, call)) = self.find_enqueued(id) {
+            let request = QueueRequest { call, sent: self.clock.now(), is_answered: false };
             *lock(&lock_queue.contention.queue_request) = Some(request);
         }
     }
 
     /// Handles the backend's report that an enqueued attempt found the lock taken.
     pub(super) fn contention_reported(&self, id: AttemptId) {
-        let reported = lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())));
-        if let Some((lock_queue, call)) = reported {
+        if let Some((lock_queue, call)) = self.find_enqueued(id) {
             call.measure();
             let sent = lock(&lock_queue.contention.queue_request).as_mut().map(|request| {
                 request.is_answered = true;

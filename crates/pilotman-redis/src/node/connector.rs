@@ -18,7 +18,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
-use super::socket::Socket;
+use super::socket;
 use crate::failure::{self, connect_error, failed};
 use crate::options::{Password, RedisNode, Tls};
 
@@ -140,7 +140,7 @@ impl Connector {
         login: RedisConnectionInfo,
         config: AsyncConnectionConfig,
     ) -> RedisResult<Opened> {
-        match (Socket::connect(&self.info).await?, tls) {
+        match (socket::connect(&self.info).await?, tls) {
             (Some(socket), Some((tls, name))) => {
                 let stream = Box::pin(tls.connect(name.clone(), socket)).await?;
                 let (connection, io) = MultiplexedConnection::new_with_config(&login, Box::new(stream), config).await?;
@@ -162,7 +162,7 @@ impl Connector {
         if let Some((tls, name)) = tls {
             // With TLS 1.3, the server rejects a client certificate only after the handshake, by sending an alert. A
             // write could fail before we read that alert, so only read here.
-            let socket = Socket::connect(&self.info).await.ok()??;
+            let socket = socket::connect(&self.info).await.ok()??;
             if let Err(error) = tls.connect(name.clone(), socket).await.ok()?.read_u8().await {
                 return (error.kind() == io::ErrorKind::InvalidData).then(|| error.into());
             }
