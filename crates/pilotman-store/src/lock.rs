@@ -20,7 +20,8 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
     pub(crate) key: String,
     pub(crate) name: Option<String>,
-    /// The last state seen. It stays locked during a change, which puts this process's writes in order.
+    /// The last state seen. It stays locked during a change, which puts this process's writes in order. Only an attempt
+    /// unlocks it in between, after a lost race.
     view: tokio::sync::Mutex<Option<View<S::Version>>>,
     /// The attempts that have sent a write, and that the engine may still abandon.
     pub(crate) writers: Mutex<BTreeSet<AttemptId>>,

@@ -200,8 +200,12 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
     let store = Memory::default();
     // Each time, another process has taken and released the lock.
     store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
-    let locks = store.locks_at(Duration::from_millis(200));
-    assert!(locks.mutex("x").try_acquire_for(Duration::from_secs(4)).await.unwrap().is_none());
+    let wait = async |primitive| {
+        let locks = store.locks_at(Duration::from_millis(200));
+        let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(4)).await;
+        assert!(matches!(guard, Ok(None)), "{primitive:?}: {guard:?}");
+    };
+    tokio::join!(wait(Primitive::Mutex), wait(Primitive::Read), wait(Primitive::Permit(2.try_into().unwrap())));
 }
 
 #[tokio::test]
