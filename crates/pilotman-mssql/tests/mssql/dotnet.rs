@@ -19,7 +19,8 @@ async fn connection_does_not_leak() {
     let server = server();
     let locks = locks(&server);
     for _ in 0..30 {
-        let guard = locks.mutex("m").acquire().await.unwrap();
+        // A slow wait would open a second session to probe the server.
+        let guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
         assert_eq!(server.sessions().len(), 1);
         guard.release().await.unwrap();
         assert_eq!(server.sessions().len(), 1);

@@ -39,7 +39,8 @@ async fn killed_session_loses_all_its_holds() {
     let (locks, others) = (locks(&server), locks(&server));
     let mut guards = Vec::new();
     for number in 0..5 {
-        guards.push(locks.mutex(format!("m{number}")).acquire().await.unwrap());
+        // A slow wait would open a second session to probe the server.
+        guards.push(locks.mutex(format!("m{number}")).try_acquire().await.unwrap().unwrap());
     }
     let read = others.rw_lock("r").read().await.unwrap();
     let session = holder(&server, "m0");
@@ -85,11 +86,15 @@ async fn many_holds_are_released_together() {
     let locks = locks(&server);
     let mut guards = Vec::new();
     for number in 0..100 {
-        guards.push(locks.mutex(format!("m{number}")).acquire().await.unwrap());
+        // A slow wait would open a second session to probe the server.
+        guards.push(locks.mutex(format!("m{number}")).try_acquire().await.unwrap().unwrap());
     }
     assert_eq!(server.sessions().len(), 1);
     server.clear_statements();
+    // Otherwise a slow thread might drop each guard only after the previous release has ended.
+    server.freeze();
     drop(guards);
+    server.thaw();
     assert_no_locks(&server).await;
     let releases = server.statements().iter().filter(|statement| statement.text.contains("sp_releaseapplock")).count();
     assert!((1..=50).contains(&releases), "{releases}");

@@ -17,7 +17,8 @@ async fn connection_does_not_leak() {
         let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
         let mut admin = SqlSession::admin(port).await;
         for _ in 0..30 {
-            let guard = locks.mutex(&name).acquire().await.unwrap();
+            // A slow wait would open a second session to probe the server.
+            let guard = locks.mutex(&name).try_acquire().await.unwrap().unwrap();
             assert_eq!(admin.count_sessions(&application).await, 1);
             guard.release().await.unwrap();
             assert_eq!(admin.count_sessions(&application).await, 1);

@@ -30,9 +30,11 @@ async fn killed_session_loses_all_its_holds() {
 
 #[tokio::test]
 async fn frozen_server_does_not_block_callers() {
-    keep_defaults();
     let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let new_client = locks(server.port());
+    keep_defaults();
     let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(3)));
+    until("a session is open", async || locks.check().await.is_ok()).await;
     let guard = locks.mutex("m").acquire().await.unwrap();
     server.freeze().unwrap();
     let attempt = with_timeout("the wait ends", locks.mutex("n").acquire_timeout(Duration::from_millis(300))).await;
@@ -42,7 +44,6 @@ async fn frozen_server_does_not_block_callers() {
     server.thaw().unwrap();
     // The hold is released when the server resumes, although the client couldn't kill the session while the server
     // was frozen.
-    let new_client = crate::common::locks(server.port());
     with_timeout("it is free again", new_client.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
@@ -87,7 +88,7 @@ async fn grant_with_a_lost_reply_is_released() {
     let hex: String = name.bytes().map(|byte| format!("{byte:02x}")).collect();
     proxy.lose_reply(hex, 0);
     let mutex = one.mutex(&name);
-    let attempt = tokio::spawn(async move { mutex.acquire_timeout(Duration::from_secs(1)).await });
+    let attempt = tokio::spawn(async move { mutex.acquire_timeout(TIMEOUT).await });
     let _ = with_timeout("the attempt ends", attempt).await.unwrap();
     assert!(proxy.wait_lost_replies(1, Duration::from_secs(10)));
     with_timeout("it is free", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();

@@ -50,10 +50,10 @@ async fn waiter_for_a_permit_misses_another_free_one() {
     let (mut first, mut second) = (SqlSession::user(port).await, SqlSession::user(port).await);
     first.value(&format!("SELECT GET_LOCK('{base}-0',0)")).await;
     second.value(&format!("SELECT GET_LOCK('{base}-1',0)")).await;
+    let mut admin = SqlSession::admin(port).await;
     let mut waiter = SqlSession::user(port).await;
     let sql = format!("SELECT GET_LOCK('{base}-0',2)");
     let waiting = tokio::spawn(async move { waiter.value(&sql).await });
-    let mut admin = SqlSession::admin(port).await;
     while admin.count_lock_rows(&format!("{base}-0"), "PENDING").await == 0 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -30,6 +30,7 @@ async fn behind_proxy(max_sessions: usize) -> (Proxy, Arc<MySqlBackend>, Locks) 
     (sessions.max_sessions, sessions.heartbeat) = (max_sessions, 10 * TIMEOUT);
     let backend = Arc::new(MySqlBackend::new(options(proxy.port()).sessions(sessions)).unwrap());
     let locks = Locks::builder_shared(backend.clone()).build();
+    until("a session is open", async || locks.check().await.is_ok()).await;
     locks.mutex(unique("first")).acquire().await.unwrap().release().await.unwrap();
     (proxy, backend, locks)
 }

@@ -106,6 +106,7 @@ async fn concurrent_acquires_share_sessions() {
     let port = mariadb();
     let backend = std::sync::Arc::new(MySqlBackend::new(options(port)).unwrap());
     let locks = Locks::builder_shared(backend.clone()).build();
+    until("a session is open", async || locks.check().await.is_ok()).await;
     let base = unique("many");
     for round in 0..5 {
         let waits = (0..100).map(|number| {

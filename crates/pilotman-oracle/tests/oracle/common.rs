@@ -58,3 +58,15 @@ pub(crate) async fn token(locks: &Locks) -> pilotman_core::Result<u64> {
     guard.release().await?;
     Ok(token)
 }
+
+/// Returns a session that waits for the lock. It reads the queue only once per poll, because a waiter leaves the queue
+/// between two slices.
+pub(crate) async fn waiting_session(database: &Database, name: &str) -> u64 {
+    let mut waiting = None;
+    until("a session waits", || {
+        waiting = database.lock_entries(name).into_iter().find(|entry| entry.requested_mode.is_some());
+        waiting.is_some()
+    })
+    .await;
+    waiting.unwrap().session
+}

@@ -14,7 +14,8 @@ async fn test_connection_does_not_leak() {
     let database = Database::start();
     let locks = locks_with(&database, options().application_name("leak"));
     for _ in 0..30 {
-        locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+        // A slow wait would open a second session to probe the server.
+        locks.mutex("m").try_acquire().await.unwrap().unwrap().release().await.unwrap();
         assert_eq!(database.sessions_of("leak").len(), 1);
     }
     with_timeout("the backend closes", locks.close()).await;

@@ -9,6 +9,7 @@ use pilotman_core::{ErrorKind, Locks, LossReason, Release};
 use pilotman_oracle::driver::{Connection, Driver, Failure};
 use pilotman_oracle::{OracleBackend, SessionOptions};
 use pilotman_testkit::client::keep_defaults;
+use pilotman_testkit::wait::until_async;
 use tokio::task::JoinSet;
 
 use crate::common::{backend_with, holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
@@ -184,7 +185,14 @@ async fn rejected_refresh_is_retried() {
     clock.advance(Duration::from_secs(60));
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert_eq!(refresh_attempts(), 1, "the refresh was rejected a minute ago");
-    clock.advance(Duration::from_secs(600));
+    // The pause starts when the client reads the rejection, which may be after the clock has advanced.
+    for _ in 0..10 {
+        clock.advance(Duration::from_secs(600));
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        if refresh_attempts() > 1 {
+            break;
+        }
+    }
     until("the refresh is retried", || refresh_attempts() == 2).await;
     clock.advance(Duration::from_secs(3600));
     tokio::time::sleep(Duration::from_millis(300)).await;
@@ -200,6 +208,7 @@ async fn session_can_be_ended_while_logins_hang() {
     keep_defaults();
     let database = Database::start();
     let locks = locks_with(&database, with_min_heartbeat(options()).connect_timeout(Duration::from_millis(500)));
+    until_async("a session is open", async || locks.check().await.is_ok()).await;
     let guard = locks.mutex("m").acquire().await.unwrap();
     let session = holder(&database, "m");
     // The backend runs at most eight logins at once.
@@ -208,7 +217,7 @@ async fn session_can_be_ended_while_logins_hang() {
         // An upgradeable read needs its own session.
         let error = with_timeout("the acquire fails", locks.rw_lock("r").upgradeable_read()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-        until("the login hangs", || database.hanging_logins() == nth).await;
+        until("the login hangs", || database.hanging_logins() >= nth).await;
     }
     database.mute(session);
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);

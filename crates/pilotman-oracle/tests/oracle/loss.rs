@@ -7,7 +7,7 @@ use pilotman_core::{Guard, LossReason, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
+use crate::common::{holder, locks, locks_with, options, until, waiting_session, with_min_heartbeat, with_timeout};
 use crate::fake::Database;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -92,10 +92,7 @@ async fn upgrade_reports_lost_session() {
     let mut upgradeable = locks.rw_lock("x").upgradeable_read().await.unwrap();
     let physical = locks.physical_name("x", pilotman_core::Primitive::Write).unwrap();
     let upgrade = tokio::spawn(async move { upgradeable.upgrade().await });
-    until("the upgrade waits", || database.lock_entries(&physical).iter().any(|entry| entry.requested_mode.is_some()))
-        .await;
-    let session = database.lock_entries(&physical).iter().find(|entry| entry.requested_mode.is_some()).unwrap().session;
-    database.kill(session);
+    database.kill(waiting_session(&database, &physical).await);
     let error = with_timeout("the loss is reported", upgrade).await.unwrap().unwrap_err();
     println!("{error}");
     assert!(!error.has_no_effect() || error.loss().is_some(), "{error}");

@@ -47,7 +47,8 @@ fn queue_is_in_order_of_arrival() {
 fn waiter_that_leaves_lets_the_next_in() {
     let locks = Arc::new(Locks::default());
     assert_eq!(locks.request(1, LOCK, SS, 0), Ok(SUCCESS));
-    let writer = spawn_waiter(&locks, 2, X, 1);
+    // The writer must still wait when the reader arrives.
+    let writer = spawn_waiter(&locks, 2, X, 3);
     let reader = spawn_waiter(&locks, 3, SS, MAXWAIT);
     assert_eq!(writer.join().unwrap(), Ok(TIMEOUT));
     assert_eq!(reader.join().unwrap(), Ok(SUCCESS));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::ErrorKind;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{holder, locks, locks_with, options, until, with_min_heartbeat, with_timeout};
+use crate::common::{holder, locks, locks_with, options, until, waiting_session, with_min_heartbeat, with_timeout};
 use crate::fake::Database;
 
 #[tokio::test]
@@ -80,13 +80,10 @@ async fn wait_continues_after_its_session_ends() {
     let database = Database::start();
     let (one, other) = (locks(&database), locks(&database));
     let guard = one.mutex("m").acquire().await.unwrap();
-    let session = holder(&database, "m");
     let mutex = other.mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
     for _ in 0..2 {
-        until("the second session waits", || database.lock_entries("m").len() == 2).await;
-        let waiting = database.lock_entries("m").into_iter().find(|entry| entry.session != session).unwrap().session;
-        database.kill(waiting);
+        database.kill(waiting_session(&database, "m").await);
     }
     until("the wait continues", || database.lock_entries("m").len() == 2).await;
     guard.release().await.unwrap();
@@ -101,8 +98,7 @@ async fn wait_continues_after_its_session_hangs() {
     let session = holder(&database, "m");
     let mutex = other.mutex("m");
     let waiter = tokio::spawn(async move { mutex.acquire().await });
-    until("the second session waits", || database.lock_entries("m").len() == 2).await;
-    let waiting = database.lock_entries("m").into_iter().find(|entry| entry.session != session).unwrap().session;
+    let waiting = waiting_session(&database, "m").await;
     database.mute(waiting);
     until("another session waits", || {
         database.lock_entries("m").iter().any(|entry| entry.session != session && entry.session != waiting)

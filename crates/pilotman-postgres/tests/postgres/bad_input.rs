@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::time::Instant;
 
-use pilotman_core::ErrorKind;
+use pilotman_core::{ErrorKind, Primitive};
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres as Cluster};
 
 use crate::common::{
-    Server, TIMEOUT, assert_error, client, count_locks, count_sessions, locks, ms, options_for_port, session_options,
-    unique, value, within,
+    Server, TIMEOUT, assert_error, client, count_locks, count_sessions, eventually, locks, ms, options_for_port,
+    session_options, unique, value, within,
 };
 use crate::pooler::run_on_console;
 
@@ -74,11 +74,15 @@ async fn certificate_check_follows_the_tls_mode() {
     }
     let error = locks(by_name().tls(TlsMode::VerifyFull).ca("no PEM")).check().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["PEM"]);
-    // The wait times out and is cancelled, so the cancel request must work over TLS too.
+    // The wait is cancelled, so the cancel request must work over TLS too.
     let (one, two) = (locks(by_name().tls(TlsMode::VerifyFull).ca(&trusted_ca)), locks(by_name().ca(&trusted_ca)));
     let guard = one.mutex("m").acquire().await.unwrap();
-    two.check().await.unwrap();
-    assert!(two.mutex("m").try_acquire_for(ms(1000)).await.unwrap().is_none());
+    let waiters = || async { one.inspect("m", Primitive::Mutex).await.unwrap().waiters };
+    let mutex = two.mutex("m");
+    let wait = tokio::spawn(async move { mutex.acquire().await });
+    eventually("it waits", || async { waiters().await == Some(1) }).await;
+    wait.abort();
+    eventually("the wait is cancelled", || async { waiters().await == Some(0) }).await;
     guard.release().await.unwrap();
     two.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }

@@ -17,7 +17,8 @@ async fn test_connection_does_not_leak() {
     let (server, name) = (Server::get(), unique("leak"));
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     for _ in 0..30 {
-        let guard = locks.mutex(&name).acquire().await.unwrap();
+        // A slow wait would open a second session to probe the server.
+        let guard = locks.mutex(&name).try_acquire().await.unwrap().unwrap();
         assert_eq!(count_sessions(&admin, &name).await, 1);
         guard.release().await.unwrap();
         assert_eq!(count_sessions(&admin, &name).await, 1);

@@ -25,7 +25,8 @@ async fn all_holds_of_a_killed_session_are_reported_at_once() {
     let (admin, locks) = (server.admin().await, locks(server.options(&name)));
     let mut guards = Vec::new();
     for nth in 0..20 {
-        guards.push(locks.mutex(format!("{name}-{nth}")).acquire().await.unwrap());
+        // A slow wait would open a second session to probe the server.
+        guards.push(locks.mutex(format!("{name}-{nth}")).try_acquire().await.unwrap().unwrap());
     }
     assert_eq!(count_sessions(&admin, &name).await, 1, "the holds share one session");
     terminate_sessions(&admin, &name).await;
@@ -102,6 +103,7 @@ fn pause_of_the_process_loses_nothing() {
     let heartbeat = ms(2000);
     let options = server.options("paused").sessions(session_options(|options| options.heartbeat = heartbeat));
     let locks = Locks::builder(PostgresBackend::new(options).unwrap()).runtime(runtime.handle().clone()).build();
+    runtime.block_on(eventually("a session is open", || async { locks.check().await.is_ok() }));
     let guard = runtime.block_on(locks.mutex(unique("paused")).acquire()).unwrap();
     // Block the only thread during the session's ping, for longer than the ping's timeout.
     std::thread::sleep(heartbeat / 2 - ms(20));

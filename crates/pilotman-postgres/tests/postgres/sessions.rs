@@ -32,12 +32,14 @@ async fn readers_share_a_session_and_let_a_waiting_writer_go_first() {
     let (readers, writer) = (locks(server.options(&name)), locks(server.options("writer")));
     let mut guards = Vec::new();
     for _ in 0..20 {
-        guards.push(readers.rw_lock(&name).read().await.unwrap());
+        // A slow wait would open a second session to probe the server.
+        guards.push(readers.rw_lock(&name).try_read().await.unwrap().unwrap());
     }
     assert_eq!(count_sessions(&admin, &name).await, 1);
     let lock = writer.rw_lock(&name);
     let wait = tokio::spawn(async move { lock.write().await });
-    eventually("the writer waits", || async { count_locks(&admin, "writer").await >= 1 }).await;
+    let sql = "select 1 from pg_stat_activity where application_name='writer' and wait_event='advisory'";
+    eventually("the writer waits", || async { value(&admin, sql).await.is_some() }).await;
     assert!(readers.rw_lock(&name).try_read().await.unwrap().is_none(), "a new reader overtook the writer");
     drop(guards);
     within("the writer gets the lock", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();

@@ -18,7 +18,7 @@ async fn setting(client: &Client, name: &str) -> String {
 async fn timeout_settings_are_restored() {
     let server = Server::get();
     let (mut connection, holder) = (client(server.port()).await, locks(server.options("restored")));
-    for (lock_timeout, statement_timeout) in [("1010ms", "510ms"), ("30s", "1min"), ("0", "0"), ("2h", "3s")] {
+    for (lock_timeout, statement_timeout) in [("1010ms", "20510ms"), ("30s", "1min"), ("0", "0"), ("2h", "3s")] {
         let name = unique("restored");
         let key = PostgresKey::of_name(&name);
         let transaction = connection.transaction().await.unwrap();

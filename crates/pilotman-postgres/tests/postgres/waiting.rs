@@ -185,14 +185,18 @@ async fn long_waits_are_listed_as_waiters() {
     let _waits: Vec<_> = [WAITS[0], WAITS[2]].iter().flat_map(|(_, start)| waiters.iter().map(start)).collect();
     for pause in [300, 2500] {
         tokio::time::sleep(ms(pause)).await;
-        let found = holder.inspect("m", pilotman_core::Primitive::Mutex).await.unwrap();
-        assert_eq!((found.holders.len(), found.waiters), (2, Some(4)), "{found:?}");
-        let listed = holder.list().await.unwrap();
-        // The permit has the same name.
-        let mutex = listed.iter().find(|lock| lock.physical == found.physical).unwrap();
-        assert_eq!((mutex.holders.len(), mutex.waiters), (1, Some(2)), "{mutex:?}");
-        // The three listed locks are the mutex, the permit, and the lock at which the semaphore's waiters queue.
-        assert_eq!(listed.len(), 3, "{listed:?}");
+        // A waiter may still be connecting, or be between two slices.
+        eventually("all waiters are listed, and no helper lock", || async {
+            let found = holder.inspect("m", pilotman_core::Primitive::Mutex).await.unwrap();
+            let listed = holder.list().await.unwrap();
+            // The permit has the same name.
+            let mutex = listed.iter().find(|lock| lock.physical == found.physical).unwrap();
+            // The three listed locks are the mutex, the permit, and the lock at which the semaphore's waiters queue.
+            (found.holders.len(), found.waiters) == (2, Some(4))
+                && (mutex.holders.len(), mutex.waiters) == (1, Some(2))
+                && listed.len() == 3
+        })
+        .await;
     }
 }
 

@@ -161,7 +161,7 @@ async fn faults_can_be_injected_before_or_after_a_statement_runs() {
     server.fault("sp_getapplock", Fault::StallAfter(5));
     let reply = crate::common::try_get(&mut one, "x", "Exclusive", "Session", Some(0));
     assert!(tokio::time::timeout(Duration::from_millis(300), reply).await.is_err());
-    assert_eq!(server.locks().len(), 1);
+    assert!(server.wait_until(TIMEOUT, |server| server.locks().len() == 1));
     drop(one);
     until_free(&server).await;
     server.fault("SELECT 5", Fault::Error(pilotman_testkit_mssql::SqlError::new(1205, "injected by the test")));

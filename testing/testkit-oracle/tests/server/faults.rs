@@ -154,8 +154,11 @@ fn stall_reply(reply: Reply, count: usize) -> bool {
     }
     assert!(matches!(connection.ping().unwrap_err().kind(), ErrorKind::NotConnected));
     assert_eq!(stand_in.locks().len(), 1, "the server hasn't noticed the closed connection yet");
-    stand_in.thaw();
-    wait_until("the server frees the lock", || stand_in.locks().is_empty());
+    wait_until("the server frees the lock", || {
+        // A slow server may reach the stall only after the first thaw.
+        stand_in.thaw();
+        stand_in.locks().is_empty()
+    });
     false
 }
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use pilotman_testkit::servers::azurite::{Azurite, Mode, endpoint_of};
 use pilotman_testkit::servers::{is_skipped, shared};
+use pilotman_testkit::wait::LIMIT;
 
 /// Returns the first line of the reply to a request without credentials.
-fn status_line(port: u16) -> Option<String> {
+fn status_line(port: u16, limit: Duration) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    stream.set_read_timeout(Some(limit)).unwrap();
     stream.write_all(b"GET /locker/locks/x HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").ok()?;
     let mut bytes = [0; 64];
     let count = stream.read(&mut bytes).ok()?;
@@ -26,7 +27,7 @@ fn a_shared_server_answers_at_its_url() {
     let endpoint = endpoint_of(server.url()).unwrap();
     let port = endpoint.rsplit(':').next().unwrap().trim_end_matches("/locker").parse().unwrap();
     // Without credentials, the service doesn't reveal whether a resource exists.
-    assert!(status_line(port).unwrap().starts_with("HTTP/1.1 40"), "{:?}", status_line(port));
+    assert!(status_line(port, LIMIT).unwrap().starts_with("HTTP/1.1 40"), "{:?}", status_line(port, LIMIT));
 }
 
 #[test]
@@ -37,16 +38,16 @@ fn a_server_can_be_frozen_killed_and_restarted() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let port = server.port();
     assert!(server.url().contains(&server.endpoint()) && server.certificates().is_none());
-    assert!(status_line(port).is_some());
+    assert!(status_line(port, LIMIT).is_some());
     server.freeze().unwrap();
-    assert_eq!(status_line(port), None, "a frozen server is silent");
+    assert_eq!(status_line(port, Duration::from_secs(2)), None, "a frozen server is silent");
     server.thaw().unwrap();
-    assert!(status_line(port).is_some());
+    assert!(status_line(port, LIMIT).is_some());
     server.kill().unwrap();
     assert!(TcpStream::connect(("127.0.0.1", port)).is_err());
     server.restart().unwrap();
     assert_eq!(server.port(), port);
-    assert!(status_line(port).is_some());
+    assert!(status_line(port, LIMIT).is_some());
 }
 
 #[test]

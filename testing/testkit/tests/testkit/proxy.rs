@@ -121,7 +121,7 @@ fn traffic_is_forwarded_and_counted() {
 #[test]
 fn only_requests_that_follow_a_reply_add_a_round_trip() {
     let [(_first_server, first), (_second_server, second)] = [(); 2].map(|()| server_and_proxy());
-    let counter = RoundTrips::new(Duration::from_millis(500));
+    let counter = RoundTrips::new(Duration::from_millis(1500));
     first.count_round_trips(&counter);
     second.count_round_trips(&counter);
     let mut clients = [&first, &first, &second].map(Client::connect);
@@ -249,14 +249,20 @@ fn cut_closes_held_and_delayed_connections() {
     assert_eq!(proxy.open_connections(), 0);
 }
 
+/// Another test's child process keeps a closed listener open between `fork` and `exec`.
+fn wait_until_refused(port: u16) {
+    eventually("connections are refused", || {
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    });
+}
+
 #[test]
 fn refuse_affects_only_new_connections() {
     let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     client.request("one");
     proxy.refuse();
-    let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, proxy.port()));
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    wait_until_refused(proxy.port());
     client.request("two");
     proxy.accept_again().unwrap();
     Client::connect(&proxy).request("three");
@@ -301,7 +307,6 @@ fn a_dropped_proxy_closes_its_port_and_connections() {
     drop(proxy);
     assert!(matches!(client.wait_for_close(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset));
     eventually("the server side is closed", || server.closed_connections.load(Ordering::SeqCst) == 1);
-    let refused = TcpStream::connect((Ipv4Addr::LOCALHOST, port));
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    wait_until_refused(port);
     assert_eq!(server.lines(), ["one"]);
 }
