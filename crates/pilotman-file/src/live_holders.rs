@@ -114,6 +114,7 @@ fn thread_time() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pilotman_testkit::wait::eventually;
     use std::os::unix::process::CommandExt;
 
     #[test]
@@ -145,13 +146,14 @@ mod tests {
             // The command owns the file, so this process closes the file at the end of the block.
             command.arg("60").spawn().unwrap()
         };
-        assert_eq!(LiveHolders::default().holder(id, me, None), Some(child.id()));
+        // A child of another test also has the file between its fork and its exec.
+        eventually("the child is the holder", || LiveHolders::default().holder(id, me, None) == Some(child.id()));
         let exhausted = LiveHolders { spent: SEARCH_BUDGET.into(), ..LiveHolders::default() };
         assert_eq!(exhausted.holder(id, me, None), Some(me), "the search went on without a budget");
         assert_eq!(exhausted.holder(id, u32::MAX, None), None);
         assert_eq!(exhausted.processes.borrow().len(), 2, "other processes were read without a budget");
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(LiveHolders::default().holder(id, me, None), None);
+        eventually("nobody is the holder", || LiveHolders::default().holder(id, me, None).is_none());
     }
 }

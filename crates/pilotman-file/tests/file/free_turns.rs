@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::thread::{sleep, spawn};
+use std::thread::{JoinHandle, sleep, spawn};
 use std::time::{Duration, Instant};
 
-use crate::common::{TIMEOUT, eventually, within};
+use crate::common::{TIMEOUT, eventually, poll_once, within};
 use pilotman_core::backend::FreeTurns;
-use pilotman_core::{Locks, Primitive};
+use pilotman_core::{Guard, Locks, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
@@ -22,47 +22,58 @@ fn period() -> Duration {
     FreeTurns::with_share(SHARE).unwrap().unwrap().period()
 }
 
-/// Starts a thread that waits for the lock. The thread returns the time at which it acquired the lock. This function
-/// sleeps briefly to let the wait begin.
-fn spawn_waiter(locks: &Locks) -> std::thread::JoinHandle<Instant> {
+/// Releases the lock, and returns the earliest end of the free turn that this starts.
+fn start_turn(guard: Guard) -> Instant {
+    // The turn's start is a file's timestamp, which comes from a coarse clock.
+    let end = Instant::now() + FreeTurns::LENGTH - Duration::from_millis(10);
+    drop(guard);
+    end
+}
+
+/// Begins a wait for the lock, and continues it on a thread that returns the time at which it acquired the lock.
+fn spawn_waiter(locks: &Locks) -> JoinHandle<Instant> {
     let mutex = locks.mutex("m");
-    let waiter = spawn(move || {
-        let _guard = block_on(within(TIMEOUT, mutex.acquire())).expect("a waiter never got the lock").unwrap();
+    let mut wait = Box::pin(async move {
+        let _guard = mutex.acquire().await.unwrap();
         Instant::now()
     });
-    sleep(Duration::from_millis(50));
-    waiter
+    let acquired_at = poll_once(wait.as_mut());
+    spawn(move || acquired_at.or_else(|| block_on(within(TIMEOUT, wait))).expect("a waiter never got the lock"))
+}
+
+fn assert_none_acquires_before(turn_end: Instant, waiters: impl IntoIterator<Item = JoinHandle<Instant>>) {
+    for waiter in waiters {
+        let acquired_at = waiter.join().unwrap();
+        assert!(acquired_at >= turn_end, "a waiter got the lock {:?} early", turn_end - acquired_at);
+    }
 }
 
 #[test]
 fn single_attempts_get_the_lock_in_free_turns() {
-    let directory = tempfile::tempdir().unwrap();
-    let (with_option, without_option) = (locks(directory.path(), SHARE), locks(directory.path(), 0));
-    let guard = block_on(with_option.mutex("m").acquire()).unwrap();
-    let waiters = [spawn_waiter(&without_option), spawn_waiter(&with_option)];
-    sleep(period());
-    let released_at = Instant::now();
-    drop(guard);
-    // No waiter takes the lock during the free turn, not even a new client that arrives late.
-    let late_waiter = spawn_waiter(&locks(directory.path(), 0));
-    let other_program = File::open(with_option.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
-    // Each attempt must succeed, unless the free turn is already over.
-    for client in [&locks(directory.path(), 0), &without_option, &with_option] {
-        let guard = block_on(client.mutex("m").try_acquire()).unwrap();
-        assert!(released_at.elapsed() >= FreeTurns::LENGTH || guard.is_some(), "a single attempt failed");
-        drop(guard);
-        let locked = other_program.try_lock();
-        assert!(released_at.elapsed() >= FreeTurns::LENGTH || locked.is_ok(), "another program's attempt failed");
-        other_program.unlock().unwrap();
-    }
-    for waiter in waiters.into_iter().chain([late_waiter]) {
-        let acquired_at = waiter.join().unwrap();
-        assert!(
-            acquired_at >= released_at + FreeTurns::LENGTH - Duration::from_millis(10),
-            "{:?}",
-            acquired_at - released_at
-        );
-    }
+    // A busy machine can stall the test for a whole turn.
+    eventually("all single attempts succeed within one turn", || {
+        let directory = tempfile::tempdir().unwrap();
+        let (with_option, without_option) = (locks(directory.path(), SHARE), locks(directory.path(), 0));
+        let guard = block_on(with_option.mutex("m").acquire()).unwrap();
+        let waiters = [spawn_waiter(&without_option), spawn_waiter(&with_option)];
+        sleep(period());
+        let turn_end = start_turn(guard);
+        let is_over = || Instant::now() >= turn_end;
+        // No waiter takes the lock during the free turn, not even a new client that arrives late.
+        let late_waiter = spawn_waiter(&locks(directory.path(), 0));
+        let other_program = File::open(with_option.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
+        // A waiter locks the file for an instant before it notices the turn, which can fail an attempt.
+        for client in [&locks(directory.path(), 0), &without_option, &with_option] {
+            eventually("a single attempt", || {
+                block_on(client.mutex("m").try_acquire()).unwrap().is_some() || is_over()
+            });
+            eventually("another program's attempt", || other_program.try_lock().is_ok() || is_over());
+            other_program.unlock().unwrap();
+        }
+        let was_in_time = !is_over();
+        assert_none_acquires_before(turn_end, waiters.into_iter().chain([late_waiter]));
+        was_in_time
+    });
 }
 
 #[test]
@@ -72,15 +83,11 @@ fn local_hand_offs_end_when_a_free_turn_is_due() {
     let guard = block_on(with_option.mutex("m").acquire()).unwrap();
     let waiters: Vec<_> = (0..3).map(|_| spawn_waiter(&with_option)).collect();
     sleep(period());
-    let released_at = Instant::now();
-    drop(guard);
+    let turn_end = start_turn(guard);
     let file = File::open(with_option.physical_name("m", Primitive::Mutex).unwrap()).unwrap();
     eventually("the lock is left free", || file.try_lock().is_ok());
-    assert!(released_at.elapsed() < FreeTurns::LENGTH || waiters.iter().any(|waiter| waiter.is_finished()));
     file.unlock().unwrap();
-    for waiter in waiters {
-        waiter.join().unwrap();
-    }
+    assert_none_acquires_before(turn_end, waiters);
 }
 
 #[test]

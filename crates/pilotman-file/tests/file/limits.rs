@@ -201,7 +201,8 @@ fn inaccessible_file_is_reported_or_skipped() {
 fn executable_can_be_its_own_lock_file() {
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("job");
-    std::fs::copy("/bin/sleep", &program).unwrap();
+    // If this process wrote the file, a child of another test could inherit it while it is open for writing.
+    assert_succeeds(Command::new("cp").arg("/bin/sleep").arg(&program).spawn().unwrap());
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let exact = FileOptions::new(directory.path()).names(NameRule::Exact);
     let lock = lock_of(&Arc::new(FileBackend::new(exact).unwrap()), "job", MUTEX);

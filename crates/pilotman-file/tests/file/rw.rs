@@ -169,7 +169,8 @@ fn dropped_permit_is_released() {
     let directory = tempfile::tempdir().unwrap();
     let lock = lock(directory.path(), "a", permits(1));
     drop(lock.take());
-    assert!(lock.is_free());
+    // A child of another test shares the open file between its fork and its exec.
+    eventually("the permit is free", || lock.is_free());
 }
 
 #[test]
@@ -226,6 +227,9 @@ fn stopped_writer_blocks_readers_only_briefly() {
     let reading = reader.take();
     let writer = child(TEST, "writer", directory.path()).spawn().unwrap();
     eventually("the waiting writer blocks new readers", || !new_reader.is_free());
+    // The writer locks the gate first, and then writes the timestamp by which readers tell that it has stopped.
+    let gate = reader.backend.physical_name(&target("a", Mutex)).unwrap() + ".gate";
+    eventually("the gate has a timestamp", || std::fs::metadata(&gate).unwrap().len() > 0);
     let pid = Pid::from_raw(writer.id().try_into().unwrap()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "the writer is still running");

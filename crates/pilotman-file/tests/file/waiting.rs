@@ -131,13 +131,13 @@ fn waiters_do_not_wake_each_other() {
         let mut watch = pollster::block_on(lock.backend.watch(&attempt)).unwrap();
         let start = Instant::now();
         let mut wake_ups = 0;
-        while start.elapsed() < Duration::from_secs(1) {
+        while wake_ups < 2 || start.elapsed() < Duration::from_secs(1) {
             assert!(lock.try_with(&attempt).unwrap().is_none());
-            pollster::block_on(watch.changed());
+            pollster::block_on(within(TIMEOUT, watch.changed())).expect("no timer woke the waiter");
             wake_ups += 1;
         }
         // Expect one wake-up at the start, then one for each timeout of at least 100 ms.
-        assert!((2..=15).contains(&wake_ups), "{}: woken {wake_ups} times in a second", kind());
+        assert!(wake_ups <= 15, "{}: woken {wake_ups} times in a second", kind());
         drop(others);
     }
 }
@@ -153,8 +153,9 @@ fn dropped_wait_loses_no_event() {
     pollster::block_on(watch.changed());
     assert!(lock.try_with(&attempt).unwrap().is_none());
     for _ in 0..3 {
-        let mut changed = watch.changed();
-        assert!(poll_once(changed.as_mut()).is_none());
+        let (start, mut changed) = (Instant::now(), watch.changed());
+        // The waiter's timer fires after 100 ms or more.
+        assert!(poll_once(changed.as_mut()).is_none() || start.elapsed() >= Duration::from_millis(100));
     }
     held[0].0.release(&held[0].1);
     let start = Instant::now();
