@@ -11,6 +11,7 @@ use pilotman_core::{Error, ErrorKind, HoldState, NameRule, Primitive, Release};
 use pilotman_os::{OsBackend, OsOptions};
 use pilotman_testkit::harness::{only, skip};
 pub(crate) use pilotman_testkit::wait::eventually;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ROLE_ENV_VAR: &str = "PILOTMAN_OS_TEST_ROLE";
@@ -367,6 +368,20 @@ fn force_release_spares_holders_that_were_not_shown() {
     assert!(shown_and_held.ensure_held().is_err() && second.ensure_held().is_ok());
 }
 
+/// Stops a child that waits for the lock `a`. In the middle of an attempt, it would block every use of that lock.
+fn stop_between_attempts(child: &Child, locks: &Locks, primitive: Primitive) -> Pid {
+    let pid = Pid::from_raw(child.id().try_into().unwrap()).unwrap();
+    eventually("the child stops between two attempts", || {
+        kill_process(pid, Signal::CONT).unwrap();
+        // Let the child finish the attempt in which it was last stopped.
+        eventually("the lock is usable", || locks.inspect("a", primitive).is_ok());
+        kill_process(pid, Signal::STOP).unwrap();
+        assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "the child has ended");
+        locks.inspect("a", primitive).is_ok()
+    });
+    pid
+}
+
 #[test]
 fn stopped_waiter_blocks_nobody() {
     const TEST: &str = "linux::stopped_waiter_blocks_nobody";
@@ -380,23 +395,19 @@ fn stopped_waiter_blocks_nobody() {
     let mut first = child(TEST, "waiter", directory.path());
     let has_waiters = |count| one.inspect("a", Primitive::Mutex).unwrap().waiters == Some(count);
     eventually("the child waits", || has_waiters(1));
+    let pid = stop_between_attempts(&first, &one, Primitive::Mutex);
     let waiting = other.mutex("a");
     let second = std::thread::spawn(move || waiting.acquire().map(drop));
     eventually("both wait", || has_waiters(2));
-    let pid = rustix::process::Pid::from_raw(first.id().try_into().unwrap()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
-    let status = format!("/proc/{}/status", first.id());
-    eventually("the child is stopped", || std::fs::read_to_string(&status).unwrap().contains("State:\tT"));
     guard.release().unwrap();
     // The first waiter is notified but can't act. The second waiter's timer finds the free lock.
     second.join().unwrap().unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
+    kill_process(pid, Signal::CONT).unwrap();
     assert!(first.wait().unwrap().success());
 }
 
 #[test]
 fn stopped_writer_blocks_readers_only_briefly() {
-    use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
     const TEST: &str = "linux::stopped_writer_blocks_readers_only_briefly";
     if let Some((_, directory)) = role() {
         return drop(locks(&directory).rw_lock("a").writer().acquire().unwrap());
@@ -407,9 +418,7 @@ fn stopped_writer_blocks_readers_only_briefly() {
     let reading = locks.rw_lock("a").reader().acquire().unwrap();
     let mut writer = child(TEST, "writer", directory.path());
     eventually("the writer keeps readers out", || !admits_readers());
-    let pid = Pid::from_raw(writer.id().try_into().unwrap()).unwrap();
-    kill_process(pid, Signal::STOP).unwrap();
-    assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "all of its threads are stopped");
+    let pid = stop_between_attempts(&writer, &locks, Primitive::Read);
     reading.release().unwrap();
     let holders = || locks.inspect("a", Primitive::Read).unwrap().holders;
     if !admits_readers() {
