@@ -120,18 +120,16 @@ impl Recorder for Sums {
 
 #[tokio::test]
 async fn every_metric_is_recorded_and_described() {
-    let sums = Sums::get();
-    let locks = Locks::memory();
-    let mutex = locks.mutex("a").lease(Duration::from_millis(60));
+    let (sums, test) = (Sums::get(), TestLocks::new());
+    let locks = test.locks();
+    let mutex = locks.mutex("a").lease(Duration::from_secs(30));
     let guard = mutex.acquire().await.unwrap();
-    assert!(mutex.try_acquire_for(Duration::from_millis(1)).await.unwrap().is_none());
-    let waiting = tokio::spawn({
-        let mutex = mutex.clone();
-        async move { mutex.acquire().await.unwrap() }
-    });
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let mut waiting = Box::pin(mutex.acquire());
+    assert!(poll_once(waiting.as_mut()).is_pending());
+    test.advance(Duration::from_secs(10));
+    eventually("the lease should be renewed", async || guard.renewals() > 0).await;
     drop(guard);
-    let guard = waiting.await.unwrap();
+    let guard = with_timeout(waiting).await.unwrap();
     locks.force_release("a", Primitive::Mutex).await.unwrap();
     guard.lost().await;
     drop(guard);
@@ -146,7 +144,7 @@ async fn every_metric_is_recorded_and_described() {
         "pilotman_losses_total{backend=memory,cause=gone,primitive=mutex}",
         "pilotman_queue_length{backend=memory,primitive=mutex}",
     ] {
-        assert!(sums.by_series().contains_key(metric), "{metric} is missing in {:#?}", sums.by_series());
+        eventually(&format!("{metric} is missing"), async || sums.by_series().contains_key(metric)).await;
     }
     let described = sums.1.lock().unwrap().clone();
     for metric in sums.by_series().keys() {

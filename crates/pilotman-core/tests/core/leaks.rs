@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::{Flag, Scripted, TIMEOUT, eventually, poll_once};
 use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{HoldState, Locks, blocking};
+use pilotman_core::{HoldState, LockOptions, Locks, blocking};
 
 /// A manual clock that counts its pending alarms.
 #[derive(Debug)]
@@ -138,8 +138,9 @@ async fn panicking_attempt_does_not_block_the_lock() {
 #[tokio::test]
 async fn lock_is_free_after_its_lease_if_the_release_panics() {
     let (backend, script) = Scripted::remote();
-    let locks = Locks::new(backend);
-    let mutex = locks.mutex("a").lease(Duration::from_secs(2));
+    // The default for this lease is a third of a second, which a busy machine can exceed.
+    let options = LockOptions::default().operation_timeout(Duration::from_secs(2));
+    let mutex = Locks::new(backend).with_options(options).mutex("a").lease(Duration::from_secs(2));
     let guard = mutex.acquire().await.unwrap();
     script.panic_in("release");
     guard.release().await.unwrap_err();

@@ -13,6 +13,8 @@ use pilotman_core::testing::TestLocks;
 use pilotman_core::{Error, ErrorKind, LockOptions, Locks, Primitive, blocking};
 
 const WAIT_LIMIT: Duration = Duration::from_millis(100);
+/// Long enough for an answer on a busy machine.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 #[tokio::test]
 async fn silent_server_is_unavailable() {
@@ -53,10 +55,8 @@ async fn lock_held_elsewhere_is_contended() {
     let _other_guard = other_client.mutex("a").acquire().await.unwrap();
     let mutex = locks.mutex("a");
     assert!(mutex.try_acquire().await.unwrap().is_none());
-    // Long enough for an answer on a busy machine.
-    let limit = Duration::from_secs(1);
-    assert!(mutex.try_acquire_for(limit).await.unwrap().is_none());
-    assert_eq!(mutex.acquire_timeout(limit).await.unwrap_err().kind(), ErrorKind::TimedOut);
+    assert!(mutex.try_acquire_for(ANSWER_LIMIT).await.unwrap().is_none());
+    assert_eq!(mutex.acquire_timeout(ANSWER_LIMIT).await.unwrap_err().kind(), ErrorKind::TimedOut);
     // Contention seen by an earlier wait must not hide a later outage.
     script.hang();
     assert_eq!(mutex.try_acquire_for(WAIT_LIMIT).await.unwrap_err().kind(), ErrorKind::Unavailable);
@@ -75,7 +75,7 @@ async fn late_waiter_also_sees_contention() {
     })
     .await;
     for _ in 0..2 {
-        assert!(mutex.try_acquire_for(Duration::from_secs(1)).await.unwrap().is_none());
+        assert!(mutex.try_acquire_for(ANSWER_LIMIT).await.unwrap().is_none());
         assert!(mutex.try_acquire().await.unwrap().is_none());
     }
     drop(other_guard);
@@ -157,8 +157,8 @@ async fn concurrent_acquire_is_contention_only_if_it_leaves_no_room() {
 async fn timeouts_of_several_releases_do_not_add_up() {
     let (backend, script) = Scripted::remote();
     let mut options = LockOptions::default();
-    // With this lease, each release times out after 0.5 s, so a hundred in a row would exceed the test's timeout.
-    options.lease = Some(Duration::from_secs(3));
+    // With this lease, each release times out after 2 s, so a hundred in a row would exceed the test's timeout.
+    options.lease = Some(Duration::from_secs(12));
     let locks = Locks::new(backend).with_options(options);
     let acquire = async |prefix: &str| locks.acquire_all((0..100).map(|n| format!("{prefix}{n}"))).await.unwrap();
     let (first, second) = (acquire("a").await, acquire("b").await);
