@@ -16,7 +16,7 @@ mod settle;
 
 pub(crate) use hold::Hold;
 use hold::Inner;
-use settle::after_first_poll;
+use settle::{after_first_poll, wait_for_first_poll};
 pub(crate) use settle::{raise_settle_time, settle_time};
 
 /// How late a timeout is allowed to fire on a busy machine. This delay must be below the clients' operation
@@ -524,6 +524,9 @@ impl Lock {
     /// Starts to acquire in the background, and leaves time for the wait to join the queue.
     pub(crate) fn start_waiting(&self) -> Pending {
         let pending = self.start(Wait::Forever);
+        if let Cancel::Token(token) = &pending.cancel {
+            wait_for_first_poll(token);
+        }
         std::thread::sleep(settle_time());
         pending
     }

@@ -1,7 +1,9 @@
 //! Tells when a new waiter has joined a queue.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+use pilotman_core::blocking::CancelToken;
 
 /// The value of [`settle_time`] in milliseconds: the maximum over all backends in this program.
 static SETTLE_MILLIS: AtomicU64 = AtomicU64::new(120);
@@ -13,6 +15,16 @@ pub(crate) fn settle_time() -> Duration {
 
 pub(crate) fn raise_settle_time(time: Duration) {
     SETTLE_MILLIS.fetch_max(u64::try_from(time.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+}
+
+/// Waits until the blocking call that got the new `token` has been polled, and so has its place in the queue of this
+/// process. The call then registers with the token, which only the token's `Debug` output shows. A call that returns at
+/// once never registers, so this gives up after a while.
+pub(super) fn wait_for_first_poll(token: &CancelToken) {
+    let (unused, start) = (format!("{:?}", CancelToken::new()), Instant::now());
+    while format!("{token:?}") == unused && start.elapsed() < Duration::from_secs(2) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// Runs `work`, and calls `notify` once it has been polled.

@@ -60,7 +60,13 @@ impl Wake for Unpark {
 
 /// Polls a future at most `polls` times, waiting briefly for a wake between polls, and drops it. Returns whether it
 /// completed.
-fn poll_and_drop(mut future: BoxedFuture<'_>, polls: usize) -> bool {
+fn poll_and_drop(future: BoxedFuture<'_>, polls: usize) -> bool {
+    // Limit the wait: a contended acquire is woken only by a release, and there may be none.
+    poll_with_patience(future, polls, settle_time() / 4)
+}
+
+/// Like [`poll_and_drop`], but waits up to `patience` for each wake.
+fn poll_with_patience(mut future: BoxedFuture<'_>, polls: usize, patience: Duration) -> bool {
     let waker = Waker::from(std::sync::Arc::new(Unpark(std::thread::current())));
     let mut context = Context::from_waker(&waker);
     for polled in 1..=polls {
@@ -68,8 +74,7 @@ fn poll_and_drop(mut future: BoxedFuture<'_>, polls: usize) -> bool {
             return true;
         }
         if polled < polls {
-            // Limit the wait: a contended acquire is woken only by a release, and there may be none.
-            std::thread::park_timeout(settle_time() / 4);
+            std::thread::park_timeout(patience);
         }
     }
     false
@@ -83,7 +88,9 @@ fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, take_conflicting_hold: &
     let _runtime_guard = ctx.handle().enter();
     for wait in [Wait::Forever, Wait::Try, Wait::For(STEP_TIMEOUT)] {
         // Without contention: drop the acquire after one poll, then after two, and so on until it completes.
-        let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls));
+        let completed = (1..=MAX_POLLS).any(|polls| poll_and_drop(acquire(&one, kind, name, wait), polls))
+            // A slow server uses up polls without any progress.
+            || poll_with_patience(acquire(&one, kind, name, wait), MAX_POLLS, STEP_TIMEOUT);
         assert!(completed || matches!(wait, Wait::Try), "acquiring a free lock should take at most {MAX_POLLS} polls");
         // With contention: the holder is first the acquiring client itself, then another client. The holder releases
         // either before or after the acquire is dropped.

@@ -49,9 +49,9 @@ fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
     let hold = with_short_lease(ctx, primitive.lock(&client, &name)).take();
     let start = Instant::now();
     while start.elapsed() < ctx.lease() * 3 / 2 {
+        std::thread::sleep(ctx.lease() / 20);
         assert_ne!(hold.state(), HoldState::Lost, "lost after {:?}", start.elapsed());
         primitive.lock(&other, &name).assert_contended();
-        std::thread::sleep(ctx.lease() / 20);
     }
     match hold.try_release() {
         Ok(release) => assert!(matches!(release, pilotman_core::Release::Released), "{release:?}"),

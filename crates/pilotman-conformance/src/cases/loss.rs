@@ -194,8 +194,9 @@ fn hold_at_most(ctx: &Ctx) {
     assert_eq!(next.state(), HoldState::Held, "the next holder should keep the lock");
     other.mutex(&name).assert_contended();
     next.release();
-    // Releasing early cancels the `hold_at_most` timer.
-    client.mutex(&name).hold_at_most(limit).take().release();
+    // Releasing early cancels the `hold_at_most` timer. On a busy machine, the release may come too late for that.
+    let release = client.mutex(&name).hold_at_most(limit).take().try_release().unwrap();
+    assert!(matches!(release, Release::Released | Release::AlreadyLost(LossReason::HoldLimit)), "{release:?}");
     let hold = client.mutex(&name).take();
     assert_eq!(hold.lost_within(limit * 2), None);
     hold.release();

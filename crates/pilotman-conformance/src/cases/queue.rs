@@ -52,15 +52,21 @@ fn first_in_first_out_between_clients(ctx: &Ctx) {
     let count_waiters = || {
         ctx.capabilities.inspect.then(|| clients[0].inspect(&Kind::Mutex, &name).expect("inspect").waiters).flatten()
     };
-    for client in &clients[1..] {
-        let before = count_waiters();
+    // The first waiter stays in its client's own queue, so the backend doesn't count it.
+    for (position, client) in clients.iter().enumerate().skip(1) {
         waiters.push(client.mutex(&name).start_waiting());
-        // If the backend can't count waiters, the settle time has to suffice.
         let start = Instant::now();
-        while before.is_some() && count_waiters() <= before && start.elapsed() < STEP_TIMEOUT {
+        let may_be_missing = || match count_waiters() {
+            Some(count) => count < position && start.elapsed() < STEP_TIMEOUT,
+            // Without a count, leave the time that a new connection may need.
+            None => start.elapsed() < Duration::from_secs(3),
+        };
+        while may_be_missing() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
+    // Within their first second, PostgreSQL's waiters move to another queue. A release at that instant can swap two.
+    std::thread::sleep(Duration::from_secs(2));
     hold.release();
     assert_eq!(acquisition_order(waiters), [0, 1, 2, 3]);
 }

@@ -197,8 +197,8 @@ fn runs_again_after_its_interval(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_least(Duration::from_secs(1));
-        assert!(matches!(job.run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         let start = std::time::Instant::now();
+        assert!(matches!(job.run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         while job.run(async |_| JobResult::Ok(2)).await.unwrap().is_skipped() {
             assert!(start.elapsed() < STEP_TIMEOUT, "the interval never ends");
             tokio::time::sleep(Duration::from_millis(100)).await;

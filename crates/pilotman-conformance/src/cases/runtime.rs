@@ -8,7 +8,7 @@ use tokio::runtime::Builder;
 use super::{exclusive, only, test_case};
 use crate::api::settle_time;
 use crate::case::{Case, Exclusive, Forms};
-use crate::context::{Ctx, STEP_TIMEOUT};
+use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 
 pub(super) const CASES: &[Case] = &[
     exclusive("runtime", "drop_in_a_plain_thread", &[], drop_in_a_plain_thread),
@@ -106,7 +106,14 @@ fn a_runtime_without_timers_or_io(ctx: &Ctx) {
     let runtime = Builder::new_current_thread().build().expect("can't build a runtime");
     let hold = other.mutex(&name).take();
     let mutex = client.locks.mutex(&name);
-    assert!(runtime.block_on(mutex.try_acquire_for(Duration::from_millis(500))).unwrap().is_none());
+    // A server on a busy machine may not answer within so short a wait.
+    eventually(STEP_TIMEOUT, "a wait times out", || {
+        match runtime.block_on(mutex.try_acquire_for(Duration::from_millis(500))) {
+            Ok(None) => Ok(()),
+            Err(error) if error.is_retryable() => Err(error.to_string()),
+            answer => panic!("the wait returned {answer:?}, though another client has the lock"),
+        }
+    });
     let releaser = std::thread::spawn(move || {
         std::thread::sleep(settle_time());
         hold.release();

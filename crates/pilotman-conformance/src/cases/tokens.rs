@@ -61,7 +61,9 @@ fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
             let (client, name, tokens) = (&clients[worker % 2], &name, &tokens);
             scope.spawn(move || {
                 for round in 0..125 {
-                    let hold = client.mutex(name).fenced().take();
+                    // A polling client may lose every race until the other one is done.
+                    let hold = client.mutex(name).fenced().get(Wait::Forever).expect("acquiring failed");
+                    let hold = hold.expect("a wait with no timeout gave up");
                     tokens.lock().unwrap().push(hold.fenced_token());
                     match round % 2 {
                         0 => hold.release(),

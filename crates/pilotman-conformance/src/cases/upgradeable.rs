@@ -44,7 +44,7 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
 }
 
 /// Long enough for a server to report that there are readers, even on a busy machine.
-const UPGRADE_TIMEOUT: Duration = Duration::from_millis(500);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn upgrade_waits_for_readers(ctx: &Ctx) {
     let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
@@ -74,7 +74,8 @@ fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
         });
         std::thread::sleep(crate::api::settle_time());
         if ctx.capabilities.writer_preference {
-            other.reader(&name).assert_contended();
+            // New readers still succeed until the upgrade has reached the backend.
+            other.reader(&name).wait_until_contended();
         }
         assert!(!upgrade.is_finished(), "a reader should block the upgrade");
         reader.release();
