@@ -4,9 +4,10 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use object_store::memory::InMemory;
-use pilotman_core::{Error, ErrorKind, Locks};
+use pilotman_core::{Error, ErrorKind, LockOptions, Locks};
 use pilotman_s3::{S3, URL_FORMAT};
 use pilotman_testkit::servers::minio;
 
@@ -33,7 +34,10 @@ async fn attempt(answer: impl Fn(&str) -> (u16, &'static str) + Send + 'static) 
             stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
         }
     });
-    Locks::new(S3::from_url(&url).unwrap().into_backend().unwrap()).mutex("a").try_acquire().await.unwrap_err()
+    // Each request needs a new connection, which a busy machine may not make within the default timeout.
+    let options = LockOptions::default().operation_timeout(Duration::from_secs(10));
+    let locks = Locks::builder(S3::from_url(&url).unwrap().into_backend().unwrap()).options(options).build();
+    locks.mutex("a").try_acquire().await.unwrap_err()
 }
 
 #[tokio::test]

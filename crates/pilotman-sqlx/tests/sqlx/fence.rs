@@ -2,18 +2,18 @@
 
 use pilotman::mysql::mysql_async::{Conn, Opts, TxOpts};
 use pilotman::postgres::tokio_postgres::{NoTls, connect};
-use pilotman::{ErrorKind, Fence, Locks, Result, fence};
+use pilotman::{ErrorKind, Fence, Result, fence};
 use pilotman_sqlx::{mysql, postgres};
 use sqlx::{AssertSqlSafe, Executor, MySqlPool, PgPool};
 
-use crate::{assert_error, unique, url_of};
+use crate::{assert_error, open, unique, url_of};
 
 /// Checks two ways to admit a fence and commit. Each must reject a fence that is older than one of the other.
 async fn assert_shared_order(
     mut with_sqlx: impl AsyncFnMut(&Fence) -> Result<()>,
     mut with_driver: impl AsyncFnMut(&Fence) -> Result<()>,
 ) {
-    let mutex = Locks::open(&url_of("redis")).unwrap().mutex(unique("invoice")).fenced().unwrap();
+    let mutex = open(&url_of("redis")).mutex(unique("invoice")).fenced().unwrap();
     let mut fences = Vec::new();
     for _ in 0..3 {
         let guard = mutex.acquire().await.unwrap();
@@ -61,7 +61,7 @@ async fn postgres_drivers_reject_the_stale_writes_of_each_other() {
 async fn mysql_drivers_reject_the_stale_writes_of_each_other() {
     let url = url_of("mariadb");
     let sqlx_url = format!("{url}?sslmode=disabled&charset=utf8mb4&statement-cache-capacity=10&time-zone=%2B00:00");
-    Locks::open(&sqlx_url).unwrap().check().await.unwrap();
+    open(&sqlx_url).check().await.unwrap();
     let pool = MySqlPool::connect(&sqlx_url).await.unwrap();
     let mut connection = Conn::new(Opts::from_url(&format!("{url}?prefer_socket=false")).unwrap()).await.unwrap();
     mysql::create_table(&pool).await.unwrap();

@@ -8,14 +8,14 @@ use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluste
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgConnection, PgPool};
 
-use crate::{assert_error, unique, url_of};
+use crate::{assert_error, open, unique, url_of};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BRIEFLY: Wait = Wait::For(Duration::from_millis(50));
 
 async fn connect() -> (PgPool, Locks) {
     let url = url_of("postgres");
-    (PgPool::connect(&url).await.unwrap(), Locks::open(&url).unwrap())
+    (PgPool::connect(&url).await.unwrap(), open(&url))
 }
 
 async fn process_of(connection: &mut PgConnection) -> i32 {
@@ -44,7 +44,7 @@ async fn next_wait(pool: &PgPool, process: i32, after: f64) -> f64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_is_that_of_the_mutex_under_every_name_rule() {
     let (pool, plain) = connect().await;
-    let with = |options: &str| Locks::open(&format!("{}?{options}", url_of("postgres"))).unwrap();
+    let with = |options: &str| open(&format!("{}?{options}", url_of("postgres")));
     let physical = Locks::from(plain.with_physical_names());
     for (locks, name) in [
         (plain.clone(), unique("longer than nine")),
@@ -150,8 +150,7 @@ async fn pooler_is_supported_and_standby_is_refused() {
     let server = Cluster::start(&[]).unwrap();
     let (pooler, standby) = (PgBouncer::start(Pooling::Transaction, &server).unwrap(), server.standby(&[]).unwrap());
     let url = format!("{}?statement-cache-capacity=0", pooler.url());
-    let (pool, locks) =
-        (PgPool::connect(&url).await.unwrap(), Locks::open(&format!("{url}&scope=transaction")).unwrap());
+    let (pool, locks) = (PgPool::connect(&url).await.unwrap(), open(&format!("{url}&scope=transaction")));
     let (mut first, mut second) = (pool.begin().await.unwrap(), pool.begin().await.unwrap());
     assert!(lock_in(&mut first, &locks, "m", Wait::No).await.unwrap());
     assert!(!lock_in(&mut second, &locks, "m", BRIEFLY).await.unwrap());
@@ -172,7 +171,7 @@ async fn one_url_configures_sqlx_and_the_locks_alike() {
     let url = format!("{}?{options}", url_of("postgres"));
     let pool = PgPool::connect(&url).await.unwrap();
     pool.execute(sqlx::AssertSqlSafe(format!("create schema {schema}"))).await.unwrap();
-    let locks = Locks::open(&format!("{url}&token-sequence=own_tokens")).unwrap();
+    let locks = open(&format!("{url}&token-sequence=own_tokens"));
     let guard = locks.mutex(&schema).fenced().unwrap().acquire().await.unwrap();
     let sql = sqlx::AssertSqlSafe(format!("select last_value from {schema}.own_tokens"));
     assert_eq!(sqlx::query_scalar::<_, i64>(sql).fetch_one(&pool).await.unwrap().unsigned_abs(), guard.token());

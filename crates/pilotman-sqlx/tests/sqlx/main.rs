@@ -6,12 +6,18 @@ mod table;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
-use pilotman::{Error, ErrorKind};
+use pilotman::{Error, ErrorKind, Locks};
 use pilotman_testkit::servers::shared;
 
 fn url_of(server: &str) -> String {
     shared(server).unwrap().url().to_owned()
+}
+
+/// On a busy machine, a new connection may take longer than the default operation timeout.
+fn open(url: &str) -> Locks {
+    Locks::builder().use_url(url).operation_timeout(Duration::from_secs(60)).build().unwrap()
 }
 
 /// Returns a name that no other test uses.

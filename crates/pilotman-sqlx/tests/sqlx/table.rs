@@ -13,12 +13,12 @@ use pilotman_testkit::wait::until_async as until;
 use sqlx::pool::PoolOptions;
 use sqlx::{Executor, MySqlPool, PgPool};
 
-use crate::{assert_error, unique, url_of};
+use crate::{assert_error, open, unique, url_of};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn with_driver(url: &str) -> Locks {
-    Locks::builder().use_url(&format!("{url}?scope=lease")).operation_timeout(TIMEOUT).build().unwrap()
+    open(&format!("{url}?scope=lease"))
 }
 
 fn with_backend(backend: impl Backend) -> Locks {
@@ -64,7 +64,7 @@ async fn driver_and_pool_exclude_each_other_but_not_sessions() {
         }
     }
     let (url, name) = (url_of("postgres"), unique("both"));
-    let (leases, sessions) = (with_driver(&url), Locks::connect(&url).await.unwrap());
+    let (leases, sessions) = (with_driver(&url), open(&url));
     let _both = (take(&leases, &name).await, take(&sessions, &name).await);
     let pool: PgPool = pool_of_two(&url);
     let refused = postgres::lock_in(&mut pool.begin().await.unwrap(), &leases, &name, postgres::Wait::No).await;
