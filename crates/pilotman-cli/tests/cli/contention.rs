@@ -103,14 +103,14 @@ fn wait_ends_at_its_timeout() {
 fn second_job_waits_and_then_runs() {
     let scratch = Scratch::new();
     let holder = scratch.hold("x", &[]);
-    let output = thread::scope(|scope| {
-        let waiter = scope.spawn(|| scratch.run(&["run", "--json", "x", "--", "sh", "-c", "echo ran"]));
-        thread::sleep(Duration::from_millis(200));
-        drop(holder);
-        waiter.join().unwrap()
-    });
+    let mut waiter = scratch.pilotman(&["run", "--json", "x", "--", "sh", "-c", "echo ran"]);
+    waiter.stdout(Stdio::piped()).stderr(std::fs::File::create(scratch.path("events")).unwrap());
+    let waiter = waiter.spawn().unwrap();
+    until("the wait", || scratch.read("events").contains("waiting"));
+    drop(holder);
+    let output = waiter.wait_with_output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "ran\n"));
-    let events = events(&err(&output));
+    let events = events(&scratch.read("events"));
     assert_eq!(kinds(&events), ["waiting", "acquired", "released", "exit"]);
     let owner = events[0]["holders"][0]["owner"].as_str().unwrap();
     assert!(owner.contains("pid") && owner.contains("sh"), "{owner}");

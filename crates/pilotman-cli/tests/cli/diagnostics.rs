@@ -144,8 +144,10 @@ fn status_reader_that_resumes_gets_whole_lines() {
 #[test]
 fn closed_status_pipe_warns_once() {
     let scratch = Scratch::new();
-    let (reader, writer) = std::io::pipe().unwrap();
+    let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
+    // Another test's child has a copy of the reader until its `exec`.
+    until("the pipe closes", || writer.write(b".").is_err());
     let script = format!("exec 3>&1; exec {} run --status-fd 3 x -- true", env!("CARGO_BIN_EXE_pilotman"));
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", &script]).env("PILOTMAN_BACKEND", scratch.url()).current_dir(scratch.path(""));

@@ -114,8 +114,7 @@ fn missing_command_exits_with_127_and_non_executable_with_126() {
     }
     assert_eq!(count_lock_files(&scratch.path("locks")), 0, "nothing must be locked");
 
-    let without_interpreter = scratch.write("orphan", "#!/no/such/interpreter\n");
-    std::fs::set_permissions(&without_interpreter, PermissionsExt::from_mode(0o755)).unwrap();
+    let without_interpreter = scratch.write_script("orphan", "#!/no/such/interpreter\n");
     let output = scratch.run(&["run", "x", "--", without_interpreter.to_str().unwrap()]);
     assert_eq!(code(&output), 127);
     assert!(err(&output).contains("interpreter"), "{output:?}");

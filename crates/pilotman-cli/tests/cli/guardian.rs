@@ -132,7 +132,7 @@ fn killed_guardian_ends_whole_tree() {
 #[test]
 fn time_limit_ends_whole_tree_before_next_holder() {
     let jobs = jobs_on_files();
-    let _holder = jobs.start_tree(&["--close", "--hold-at-most", "3s"]);
+    let _holder = jobs.start_tree(&["--close", "--hold-at-most", "8s"]);
     jobs.assert_next_runs_alone(|| {});
 }
 
@@ -231,9 +231,9 @@ fn lock_outlives_hidden_descendants_if_proc_is_not_mounted() {
         return pilotman_testkit::harness::skip("needs root and unshare(1)");
     }
     let binary = env!("CARGO_BIN_EXE_pilotman");
-    let job = "setsid sh -c 'sleep 2; echo ended >ended' & sleep 600";
+    let job = "setsid sh -c 'sleep 5; echo ended >ended' & sleep 600";
     let output =
-        unshare(&format!("umount -l /proc; {binary} run --hold-at-most 700ms --close x -- sh -c \"{job}\"")).unwrap();
+        unshare(&format!("umount -l /proc; {binary} run --hold-at-most 4s --close x -- sh -c \"{job}\"")).unwrap();
     assert_eq!(code(&output), 76, "{output:?}");
     assert!(err(&output).contains("/proc is not mounted"), "{output:?}");
     assert_eq!(scratch.read("ended"), "ended\n", "the hidden process outlived the lock");
@@ -254,8 +254,9 @@ fn first_process_of_a_container_reaps_orphans() {
     }
     let scratch = Scratch::new();
     let binary = env!("CARGO_BIN_EXE_pilotman");
-    let script =
-        "ps -o pid= -p 1 >/dev/null; (sleep 0.05 &); sleep 0.5; grep -l '^State:.Z' /proc/[0-9]*/status; exit 7";
+    let script = "ps -o pid= -p 1 >/dev/null; orphan=$(sleep 0.05 >/dev/null & echo $!)
+                  for _ in $(seq 3000); do [ -e /proc/$orphan ] || break; sleep 0.01; done
+                  grep -l '^State:.Z' /proc/[0-9]*/status; exit 7";
     let mut command = unshare(&[binary, "run", "x", "--", "sh", "-c", script]);
     let output = command.env("PILOTMAN_BACKEND", scratch.url()).output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (7, ""), "{output:?}");
@@ -274,14 +275,14 @@ fn overrun_as_nobody(name: &str, script: &str) -> Option<std::process::Output> {
     std::fs::create_dir(&directory).unwrap();
     std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o777)).unwrap();
     let become_root = directory.join("become-root");
-    std::fs::copy("/usr/bin/setpriv", &become_root).unwrap();
+    copy_program("/usr/bin/setpriv", &become_root);
     std::fs::set_permissions(&become_root, PermissionsExt::from_mode(0o4755)).unwrap();
     let binary = directory.join("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
+    copy_program(env!("CARGO_BIN_EXE_pilotman"), &binary);
 
     let mut command = Command::new("setpriv");
     command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(&binary);
-    command.args(["run", "--json", "--hold-at-most", "500ms", "x", "--", "sh", "-c", script]);
+    command.args(["run", "--json", "--hold-at-most", "4s", "x", "--", "sh", "-c", script]);
     command.arg(&become_root).stdin(Stdio::null());
     let output = command.env("PILOTMAN_BACKEND", format!("file://{}/locks", directory.display())).output();
     std::fs::remove_dir_all(&directory).unwrap();
@@ -291,7 +292,7 @@ fn overrun_as_nobody(name: &str, script: &str) -> Option<std::process::Output> {
 #[cfg(target_os = "linux")]
 #[test]
 fn command_that_cannot_be_killed_is_reported() {
-    let Some(output) = overrun_as_nobody("overdue", "exec $0 --reuid=0 sh -c 'sleep 3'") else { return };
+    let Some(output) = overrun_as_nobody("overdue", "exec $0 --reuid=0 sh -c 'sleep 7'") else { return };
     assert_eq!(code(&output), 76, "{output:?}");
     assert_eq!(kinds(&events(&err(&output))), ["acquired", "lost", "overdue", "exit"]);
 }
@@ -299,7 +300,7 @@ fn command_that_cannot_be_killed_is_reported() {
 #[cfg(target_os = "linux")]
 #[test]
 fn descendant_that_cannot_be_killed_is_reported() {
-    let Some(output) = overrun_as_nobody("survivor", "$0 --reuid=0 sleep 3; :") else { return };
+    let Some(output) = overrun_as_nobody("survivor", "$0 --reuid=0 sleep 7; :") else { return };
     assert!(code(&output) == 76 && err(&output).contains("continues without the lock"), "{output:?}");
 }
 

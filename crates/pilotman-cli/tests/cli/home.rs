@@ -10,7 +10,7 @@ use crate::common::*;
 pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let scratch = Scratch::new();
     let binary = scratch.path("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
+    copy_program(env!("CARGO_BIN_EXE_pilotman"), &binary);
     let root_home_is_standard = std::fs::read_to_string("/etc/passwd").is_ok_and(|users| users.contains(":/root:"));
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");

@@ -91,14 +91,12 @@ fn wait_waits_until_a_lock_is_free() {
     let holder = scratch.hold("x", &[]);
     assert_eq!(code(&scratch.run(&["wait", "-w", "100ms", "x"])), 75);
     assert_eq!(code(&scratch.run(&["wait", "-n", "-E", "9", "x"])), 9);
-    let waited = std::thread::scope(|scope| {
-        let waiter = scope.spawn(|| scratch.run(&["wait", "-v", "x"]));
-        std::thread::sleep(std::time::Duration::from_millis(200));
-        drop(holder);
-        waiter.join().unwrap()
-    });
-    assert_eq!(code(&waited), 0);
-    assert!(err(&waited).contains("waiting for 'x'") && err(&waited).contains("was free"), "{waited:?}");
+    let errors = std::fs::File::create(scratch.path("errors")).unwrap();
+    let mut waiter = scratch.pilotman(&["wait", "-v", "x"]).stderr(errors).spawn().unwrap();
+    until("the wait", || scratch.read("errors").contains("waiting for 'x'"));
+    drop(holder);
+    assert_eq!(waiter.wait().unwrap().code(), Some(0));
+    assert!(scratch.read("errors").contains("was free"), "{}", scratch.read("errors"));
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0, "`wait` must leave the lock free");
 }
 

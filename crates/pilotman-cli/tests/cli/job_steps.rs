@@ -38,7 +38,18 @@ fn ptrace(request: impl Into<i64>, thread: Pid, data: i32) -> Result<(), Errno> 
 
 /// Runs the command, and calls `interrupt` while its guardian is stopped before step number `step`. Returns whether the
 /// command succeeded, or `None` if it ended before that step.
-fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + Send) -> Option<bool> {
+fn run_interrupted(command: Command, step: usize, interrupt: impl Fn(Pid) + Send) -> Option<bool> {
+    let (steps, succeeded) = run_traced(command, libc::PTRACE_O_TRACECLONE, move |number, thread| {
+        if number == step {
+            interrupt(thread);
+        }
+    });
+    (steps > step).then_some(succeeded)
+}
+
+/// Runs the command, and calls `before_step` while its guardian is stopped before each step. Only the main thread is
+/// traced, unless `options` has `PTRACE_O_TRACECLONE`. Returns the number of steps, and whether the command succeeded.
+fn run_traced(mut command: Command, options: i32, before_step: impl Fn(usize, Pid) + Send) -> (usize, bool) {
     #[expect(unsafe_code, reason = "tracing must begin before exec")]
     // SAFETY: the closure makes one system call.
     unsafe {
@@ -46,7 +57,7 @@ fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + 
     }
     let trace = move || {
         let wrapper = Pid::from_raw(command.stderr(Stdio::null()).spawn().map(|child| child.id() as i32).unwrap());
-        let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK | libc::PTRACE_O_TRACECLONE;
+        let options = options | libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK;
         let (mut steps, mut succeeded, mut in_step) = (0, false, std::collections::HashSet::new());
         // Wait only for the children of this thread: other tests have their own.
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::__WALL | WaitPidFlag::__WNOTHREAD)) {
@@ -60,23 +71,25 @@ fn run_interrupted(mut command: Command, step: usize, interrupt: impl Fn(Pid) + 
                 // A thread stops both before and after a system call. Count only the first stop.
                 WaitStatus::PtraceSyscall(_) if thread != wrapper && !in_step.remove(&thread) && is_at_step(thread) => {
                     in_step.insert(thread);
-                    if steps == step {
-                        interrupt(thread);
-                    }
+                    before_step(steps, thread);
                     steps += 1;
                 }
                 _ => {}
             }
             ptrace(libc::PTRACE_SYSCALL, thread, signal_to_forward).unwrap();
         }
-        (steps > step).then_some(succeeded)
+        (steps, succeeded)
     };
     std::thread::scope(|scope| scope.spawn(trace).join().unwrap())
 }
 
 fn is_at_step(thread: Pid) -> bool {
+    syscall_of(thread).is_some_and(|number| STEP_SYSCALLS.contains(&number))
+}
+
+fn syscall_of(thread: Pid) -> Option<c_long> {
     let call = std::fs::read_to_string(format!("/proc/{thread}/syscall")).unwrap_or_default();
-    call.split(' ').next().and_then(|number| number.parse().ok()).is_some_and(|number| STEP_SYSCALLS.contains(&number))
+    call.split(' ').next()?.parse().ok()
 }
 
 /// For each step, runs a separate job, interrupts it at that step, and calls `recover`. Then starts each job again
@@ -153,15 +166,20 @@ fn interrupted_job_runs_at_most_once_on_postgres() {
 fn delayed_waiter_names_the_holder() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
-    let names_holder = |step| {
+    for delayed in 0..8 {
         let mut waiter = scratch.pilotman(&["run", "--status-fd", "1", "-w", "1ms", "x", "true"]);
         waiter.stdout(std::fs::File::create(scratch.path("events")).unwrap());
-        run_interrupted(waiter, step, |_| std::thread::sleep(std::time::Duration::from_millis(55)));
+        run_traced(waiter, 0, |step, thread| {
+            if step == delayed {
+                std::thread::sleep(std::time::Duration::from_millis(55));
+            }
+            // The guardian waits only briefly for the thread that writes its events, so hold back its exit.
+            if syscall_of(thread) == Some(libc::SYS_exit_group) {
+                until("the last event", || scratch.read("events").contains(r#""event":"exit""#));
+            }
+        });
         let events = events(&scratch.read("events"));
-        events.iter().any(|event| event["event"] == "not-acquired" && event["holders"][0]["owner"].is_string())
-    };
-    for step in 0..8 {
-        // If this machine is busy too, the delays can add up to more than `pilotman` may exceed its limit.
-        assert!((0..50).any(|_| names_holder(step)), "step {step}");
+        assert_eq!(kinds(&events), ["waiting", "not-acquired", "exit"], "step {delayed}");
+        assert!(events[1]["holders"][0]["owner"].is_string(), "step {delayed}: {events:?}");
     }
 }

@@ -52,9 +52,7 @@ fn job_runs_once_in_its_interval() {
 #[test]
 fn command_that_never_started_does_not_use_up_the_interval() {
     let scratch = Scratch::new();
-    let script = scratch.path("job");
-    std::fs::write(&script, "#!/no/such/interpreter\n").unwrap();
-    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let script = scratch.write_script("job", "#!/no/such/interpreter\n");
     let job = |command: &[&str]| code(&scratch.run(&[&["run", "--at-least", "1h", "x", "--"], command].concat()));
     assert_eq!(job(&[script.to_str().unwrap()]), 127);
     assert_eq!(job(&["sh", "-c", "exit 3"]), 3);

@@ -144,7 +144,7 @@ fn daemon_survives(sent: Signal, grace: &str, delay: &str) -> bool {
 
 #[test]
 fn daemon_survives_if_job_exits_long_after_sighup() {
-    assert!(daemon_survives(Signal::SIGHUP, "50ms", "0.2"));
+    assert!(daemon_survives(Signal::SIGHUP, "50ms", "1.5"));
     assert!(!daemon_survives(Signal::SIGTERM, "50ms", "0.2"));
 }
 

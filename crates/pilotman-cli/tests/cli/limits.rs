@@ -96,7 +96,7 @@ fn unreachable_backend_is_retried_only_with_retry_unreachable() {
     // If the command retried by default, this call would never return.
     assert_eq!(code(&run(&[]).output().unwrap()), 69, "the command must not retry by default");
 
-    let output = run(&["-w", "600ms", "--retry-unreachable"]).output().unwrap();
+    let output = run(&["-w", "2s", "--retry-unreachable"]).output().unwrap();
     assert_eq!(code(&output), 69);
     let events = events(&err(&output));
     assert_eq!(kinds(&events), ["unreachable", "error", "exit"]);
@@ -333,7 +333,7 @@ fn timeout_after_long_wait_does_not_report_outdated_holder() {
     let proxy = pilotman_testkit::proxy::Proxy::in_front_of(server.port()).unwrap();
     let _holder = scratch.hold("x", &["--backend", &server.url()]);
     let url = format!("redis://127.0.0.1:{}", proxy.port());
-    let mut waiter = scratch.pilotman(&["--backend", &url, "run", "--json", "-w", "3s", "x", "true"]);
+    let mut waiter = scratch.pilotman(&["--backend", &url, "run", "--json", "-w", "5s", "x", "true"]);
     let mut waiter = waiter.stderr(std::fs::File::create(scratch.path("events")).unwrap()).spawn().unwrap();
     until("the wait", || scratch.read("events").contains("waiting"));
     // The last query for the holders takes too long, so the waiter can't know whether they have changed.

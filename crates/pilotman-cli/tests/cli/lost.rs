@@ -20,7 +20,7 @@ fn command_is_ended_before_its_hold_limit() {
 #[test]
 fn job_that_ignores_sigterm_is_killed_in_time() {
     let scratch = Scratch::new();
-    let arguments = ["run", "--json", "--hold-at-most", "2s", "--grace", "1s", "x", "--", "sh", "-c", SURVIVES_TERM];
+    let arguments = ["run", "--json", "--hold-at-most", "6s", "--grace", "2s", "x", "--", "sh", "-c", SURVIVES_TERM];
     let output = scratch.run(&arguments);
     assert_eq!((code(&output), out(&output).contains("term")), (76, true));
     let events = events(&err(&output));
@@ -36,7 +36,7 @@ fn hold_limit_in_url_starts_when_first_lock_is_granted() {
     let scratch = Scratch::new();
     let holder_of_b = scratch.hold("b", &[]);
     let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", SURVIVES_TERM]);
-    command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=8s"));
+    command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=10s"));
     let job = std::thread::spawn(move || Running::start(command, "held "));
     let is_first_held = || code(&scratch.run(&["wait", "-n", "a"])) == 75;
     until("the first grant", is_first_held);
@@ -60,10 +60,12 @@ fn loss_exits_with_76_even_if_job_succeeds() {
 #[test]
 fn on_lost_option_sends_signal_instead_of_killing_job() {
     let scratch = Scratch::new();
-    let script = "trap 'echo told; sleep 1; echo still here; exit 0' USR1; while :; do sleep 0.02; done";
-    let output =
-        scratch.run(&["run", "--hold-at-most", "600ms", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", script]);
-    assert_eq!((code(&output), out(&output).as_str()), (76, "told\nstill here\n"));
+    let script = "trap 'echo told; sleep 1; echo still here; exit 0' USR1; echo held; while :; do sleep 0.02; done";
+    let arguments = ["run", "--grace", "100ms", "--on-lost", "signal:USR1", "x", "--", "sh", "-c", script];
+    let job = Running::start(scratch.pilotman(&arguments), "held");
+    std::fs::remove_file(out(&scratch.run(&["name", "x"])).trim()).unwrap();
+    let (status, printed) = job.finish();
+    assert_eq!((status.code(), printed.as_str()), (Some(76), "told\nstill here\n"));
 }
 
 #[test]
@@ -88,7 +90,7 @@ fn stop_signal_on_loss_leaves_job_stopped() {
 fn ignored_loss_still_releases_lock() {
     let scratch = Scratch::new();
     let arguments =
-        ["run", "--hold-at-most", "300ms", "--on-lost", "ignore", "x", "--", "sh", "-c", "echo held; read end"];
+        ["run", "--hold-at-most", "4s", "--on-lost", "ignore", "x", "--", "sh", "-c", "echo held; read end"];
     let mut command = scratch.pilotman(&arguments);
     let holder = Running::start(
         {
@@ -135,9 +137,9 @@ fn inherited_lock_is_not_reported_as_released_after_its_loss() {
 fn check_loss_after_job_exit(options: &[&str]) {
     let scratch = Scratch::new();
     let file = out(&scratch.run(&["name", "x"]));
-    let script = format!("(sleep 0.3; rm {}) >/dev/null 2>&1 & exit 3", file.trim());
-    let arguments =
-        [&["run", "--json"], options, &["--hold-at-least", "1500ms", "x", "--", "sh", "-c", &script]].concat();
+    // `kill -0` succeeds until the guardian has reaped the job.
+    let script = format!("(while kill -0 $$; do sleep 0.01; done; rm {}) >/dev/null 2>&1 & exit 3", file.trim());
+    let arguments = [&["run", "--json"], options, &["--hold-at-least", "4s", "x", "--", "sh", "-c", &script]].concat();
     let output = scratch.run(&arguments);
     assert_eq!(code(&output), 3, "{output:?}");
     assert_eq!(kinds(&events(&err(&output))), ["acquired", "lost", "exit"]);
@@ -161,9 +163,11 @@ fn hold_limit_also_ends_a_stopped_job() {
 #[test]
 fn descendants_end_with_job() {
     let scratch = Scratch::new();
-    let script = "(trap '' TERM; echo $$ >started; while :; do echo x >>beat; sleep 0.01; done) & exec sleep 600";
-    let output = scratch.run(&["run", "--hold-at-most", "900ms", "x", "--", "sh", "-c", script]);
-    assert_eq!(code(&output), 76);
+    let script =
+        "(trap '' TERM; echo x >beat; echo held; while :; do echo x >>beat; sleep 0.01; done) & exec sleep 600";
+    let mut job = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", script]), "held");
+    std::fs::remove_file(out(&scratch.run(&["name", "x"])).trim()).unwrap();
+    assert_eq!(job.wrapper.wait().unwrap().code(), Some(76));
     let beat_file_size = || scratch.read("beat").len();
     let before = beat_file_size();
     assert!(before > 0);

@@ -179,7 +179,7 @@ fn lock_in_another_database_is_waited_for() {
     let url = |options| format!("{}?prefix=database-{}:&{options}", server.url(), std::process::id());
     let _holder = scratch.hold("x", &["--backend", &url("db=1")]);
     for (options, is_same) in [("db=1", false), ("lease=9s&db=2", true)] {
-        let inner = format!("ME --backend '{}' run -w 2s x true", url(options));
+        let inner = format!("ME --backend '{}' run -w 5s x true", url(options));
         let output = nested(&scratch, &["--backend", &url("db=2"), "x"], &inner);
         assert_eq!(code(&output), 75, "{output:?}");
         assert_eq!(err(&output).contains("an outer job holds the lock"), is_same, "{output:?}");

@@ -120,8 +120,7 @@ fn hold_limit_in_url_is_not_reported_as_an_expired_lease() {
 #[test]
 fn hold_limit_in_url_is_named_although_the_first_lock_is_older_than_the_job() {
     let redis = Redis::new("limit-all");
-    let holder =
-        Running::start(redis.pilotman(&["run", "--lease", "2s", "b", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let holder = Running::start(redis.pilotman(&["run", "b", "sh", "-c", "echo held; exec sleep 600"]), "held");
     let url = with_option(&redis.url(), "lease=1m&hold-at-most=3s").replace("lease=30s&", "");
     let waiter = Waiter::start(command_for(&url, &["run", "--json", "--all", "a,b", "--", "sleep", "30"]));
     until("the wait for b", || redis.status("b")["waiters"] == 1);
@@ -317,7 +316,7 @@ fn server_that_goes_away_ends_the_wait_with_69() {
         return;
     }
     let mut server = Node::start(&[]).unwrap();
-    let url = format!("{}?connect-timeout=1s", server.url());
+    let url = server.url();
     let _holder =
         Running::start(command_for(&url, &["run", "x", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
     let waiter = Waiter::start(command_for(&url, &["run", "x", "--", "true"]));

@@ -84,8 +84,8 @@ fn job_waits_out_a_quarantine_unless_it_must_not_wait() {
     // A shorter lease would shorten the time that the nodes have to answer.
     let url = named_url(nodes.iter().map(Node::port)) + "&longest-lease=12s";
     assert_ends(start_job(&url, &[], "first"), 0, "ran\n");
-    nodes[..2].iter_mut().for_each(|node| node.restart().unwrap());
     let start = Instant::now();
+    nodes[..2].iter_mut().for_each(|node| node.restart().unwrap());
     let patient = [start_job(&url, &[], "a"), start_job(&url, &["-w", "60"], "b"), start_job(&url, &TICK, "c")];
     let impatient = [&["-n"][..], &["-n", "--skip-if-held"], &["-w", "0.5", "--skip-if-held"]];
     for job in impatient.map(|options| start_job(&url, options, "d")) {

@@ -152,9 +152,12 @@ fn job_of_killed_wrapper_dies_before_next_holder_in_real_time() {
 #[test]
 fn signal_after_job_interrupts_hold_at_least() {
     let scratch = Scratch::new();
-    let command = scratch.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over"]);
-    let holder = Running::start(command, "over");
-    until("the lock is kept", || code(&scratch.run(&["run", "-n", "x", "--", "true"])) == 75);
+    let command = scratch.pilotman(&["run", "--hold-at-least", "600s", "x", "--", "sh", "-c", "echo over $$"]);
+    let holder = Running::start(command, "over ");
+    // Until the job is reaped, a signal goes to the job.
+    let job = nix::unistd::Pid::from_raw(holder.child_pid());
+    until("the end of the job", || nix::sys::signal::kill(job, None).is_err());
+    assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75, "the lock is kept");
     signal(holder.wrapper_pid(), Signal::SIGTERM);
     let (status, _) = holder.finish();
     assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));

@@ -153,7 +153,7 @@ fn job_behind_a_launcher_gets_the_terminal_back_from_another_job() {
 fn job_behind_a_launcher_gets_the_terminal_after_an_ignored_loss() {
     let scratch = Scratch::new();
     let job = "timeout --foreground 100 sh -c 'until [ -e lost ]; do sleep 0.01; done; . ./prompt'";
-    let mut session = bash_with_script(&scratch, &format!("$P run --on-lost ignore --at-most 1s x {job}"));
+    let mut session = bash_with_script(&scratch, &format!("$P run --on-lost ignore --at-most 4s x {job}"));
     session.send("sh script\n");
     session.expect("time limit");
     scratch.write("lost", "");

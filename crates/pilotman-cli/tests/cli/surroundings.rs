@@ -78,8 +78,7 @@ fn program_sees_its_name_as_it_was_given() {
 #[test]
 fn script_without_interpreter_line_runs_with_many_arguments() {
     let scratch = Scratch::new();
-    let script = scratch.write("script", "echo $#\n");
-    std::fs::set_permissions(script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    scratch.write_script("script", "echo $#\n");
     let output = scratch.pilotman(&["run", "x", "--", "./script"]).args(vec!["a"; 20_000]).output().unwrap();
     assert_eq!(out(&output), "20000\n", "{output:?}");
 }
@@ -197,7 +196,7 @@ fn install_for(user: u32, scratch: &Scratch) -> (std::path::PathBuf, std::path::
     use std::os::unix::fs::PermissionsExt;
 
     let binary = scratch.path("pilotman");
-    std::fs::copy(env!("CARGO_BIN_EXE_pilotman"), &binary).unwrap();
+    copy_program(env!("CARGO_BIN_EXE_pilotman"), &binary);
     let directory = scratch.path("of the user");
     std::fs::create_dir(&directory).unwrap();
     std::os::unix::fs::chown(&directory, Some(user), None).unwrap();

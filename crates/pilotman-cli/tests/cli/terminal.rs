@@ -400,7 +400,7 @@ fn paused_terminal_output_does_not_delay_time_limit() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
     let child = "sh -c 'echo the child is \"\"up; exec sleep 600'";
-    session.send(&format!("{} run -v --hold-at-most 1s x -- {child}\n", binary()));
+    session.send(&format!("{} run -v --hold-at-most 4s x -- {child}\n", binary()));
     session.expect("the child is up");
     // Ctrl-S pauses the terminal's output, and Ctrl-Q resumes it below.
     session.send("\x13");

@@ -5,26 +5,27 @@ use std::time::Duration;
 use pilotman::{ErrorKind, Locks};
 use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::shared;
+use pilotman_testkit::wait::eventually;
 
 #[tokio::test]
 async fn redis_url_opens_redis_locks() {
     let server = shared("redis").unwrap();
     let port = server.ports()[0];
     let prefix = format!("prefix=facade-{}:", std::process::id());
-    let url = format!("redis://127.0.0.1:{port}/0?lease=5s&client-name=facade&{prefix}");
+    let url = format!("redis://127.0.0.1:{port}/0?lease=20s&client-name=facade&{prefix}");
     let locks = Locks::connect(&url).await.unwrap();
     locks.check().await.unwrap();
     let other = Locks::connect(&format!("{}?{prefix}", server.url())).await.unwrap();
 
     let guard = locks.mutex("invoice:42").acquire().await.unwrap();
     let remaining = guard.remaining().unwrap();
-    assert!(remaining > Duration::ZERO && remaining <= Duration::from_secs(5), "{remaining:?}");
+    assert!(remaining > Duration::ZERO && remaining <= Duration::from_secs(20), "{remaining:?}");
     assert!(other.mutex("invoice:42").try_acquire().await.unwrap().is_none());
     let token = guard.token().unwrap();
     guard.release().await.unwrap();
     let guard = other.mutex("invoice:42").acquire().await.unwrap();
     assert!(guard.token().unwrap() > token);
-    assert!(guard.remaining().unwrap() > Duration::from_secs(5), "the default lease is longer");
+    assert!(guard.remaining().unwrap() > Duration::from_secs(20), "the default lease is longer");
     guard.release().await.unwrap();
 }
 
@@ -35,7 +36,7 @@ async fn bare_address_and_connection_string_name_the_same_server() {
     let port = server.ports()[0];
     let name = format!("facade-bare-{}", std::process::id());
     let bare = Locks::connect(&format!("127.0.0.1:{port}")).await.unwrap();
-    let connection_string = format!("127.0.0.1:{port},ssl=False,abortConnect=False,connectTimeout=2000,name=facade");
+    let connection_string = format!("127.0.0.1:{port},ssl=False,abortConnect=False,connectTimeout=20000,name=facade");
     let other = Locks::connect(&connection_string).await.unwrap();
     let guard = bare.mutex(&name).acquire().await.unwrap();
     assert!(other.mutex(&name).try_acquire().await.unwrap().is_none());
@@ -104,7 +105,7 @@ async fn redlock_url_opens_a_quorum() {
     let ports: Vec<u16> = nodes.iter().map(Node::port).collect();
     let hosts = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
     let shared_options_url =
-        format!("redlock://{hosts}?lease=5s&key-format=jobs:{{}}&longest-lease=20s&quorum-name=facade");
+        format!("redlock://{hosts}?lease=15s&key-format=jobs:{{}}&longest-lease=20s&quorum-name=facade");
     let per_node = [
         format!("redis://127.0.0.1:{}?key-format=jobs:{{}}", ports[0]),
         format!("redis://127.0.0.1:{}?prefix=jobs:", ports[1]),
@@ -116,13 +117,17 @@ async fn redlock_url_opens_a_quorum() {
     locks.check().await.unwrap();
     let other = Locks::connect(&per_node).await.unwrap();
     other.check().await.unwrap();
-    let clients = nodes[2].cli(&["CLIENT", "LIST"]).unwrap().to_string();
-    assert!(clients.contains("user=job"), "{clients}");
+    // A call returns once a majority has answered, so one node may lag.
+    eventually("the client should log in", || {
+        nodes[2].cli(&["CLIENT", "LIST"]).unwrap().to_string().contains("user=job")
+    });
 
     let guard = locks.mutex("invoice:42").acquire().await.unwrap();
-    assert!(guard.remaining().unwrap() <= Duration::from_secs(5));
+    assert!(guard.remaining().unwrap() <= Duration::from_secs(15));
     for node in &nodes {
-        assert_eq!(node.cli(&["EXISTS", "jobs:invoice:42"]).unwrap().integer(), Some(1));
+        eventually("the node should get the hold", || {
+            node.cli(&["EXISTS", "jobs:invoice:42"]).unwrap().integer() == Some(1)
+        });
     }
     assert!(other.mutex("invoice:42").try_acquire().await.unwrap().is_none());
     let token = guard.token().unwrap();

@@ -22,7 +22,7 @@ const RESUME_FILE: &str = "PILOTMAN_TEST_RESUME_FILE";
 /// child process runs again.
 pub(crate) fn after_lease_expiry<R: Resource>(module: &str, test: &str) {
     let module = module.split_once("::").expect("the module path starts with the crate name").1;
-    run_scenario::<R>(&format!("{module}::{test}"), "redis", "lease=1s&prefix=fencing:", false);
+    run_scenario::<R>(&format!("{module}::{test}"), "redis", "lease=1s&operation-timeout=30s&prefix=fencing:", false);
 }
 
 /// Runs the scenario in which the frozen holder's session is killed. `test` names the calling test, which the child
@@ -55,7 +55,8 @@ fn run_scenario<R: Resource>(test: &str, server: &str, options: &str, ends_sessi
             process.wait_ready(TIMEOUT, || read_log().contains("lock acquired")).unwrap();
             process.freeze().unwrap();
 
-            let locks = Locks::connect(&url).await.unwrap();
+            // Only the frozen holder needs a short lease.
+            let locks = Locks::connect(&url.replace("lease=1s&", "")).await.unwrap();
             if ends_session {
                 locks.force_release(&lock, Primitive::Mutex).await.unwrap();
             }

@@ -63,9 +63,21 @@ impl Scratch {
         path
     }
 
+    pub fn write_script(&self, name: &str, content: &str) -> PathBuf {
+        let path = self.path(name);
+        copy_program(self.write(&format!("{name}.txt"), content), &path);
+        path
+    }
+
     pub fn read(&self, name: &str) -> String {
         std::fs::read_to_string(self.path(name)).unwrap_or_default()
     }
+}
+
+/// Makes an executable copy of a file. Another process writes it: a child of another test could inherit a descriptor
+/// of this one, and `exec` refuses a file that is open for writing.
+pub fn copy_program(from: impl AsRef<Path>, to: &Path) {
+    assert!(Command::new("install").args(["-m", "755"]).arg(from.as_ref()).arg(to).status().unwrap().success());
 }
 
 /// Returns a `pilotman` command that inherits no `PILOTMAN*` variables and has no input.
