@@ -154,10 +154,10 @@ async fn non_redis_server_causes_an_error_not_a_panic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_server_is_unavailable_at_once() {
-    let port = {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.local_addr().unwrap().port()
-    };
+    // The socket refuses connections, and keeps the servers of other tests off its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
     let start = Instant::now();
     let error = locks_at(port).mutex("m").try_acquire().await.unwrap_err();
     assert!(start.elapsed() < ms(4000), "{:?}", start.elapsed());

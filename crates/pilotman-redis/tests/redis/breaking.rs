@@ -129,6 +129,8 @@ async fn stopped_waiter_is_shown_as_holder_until_its_grant_expires() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (ours, stopped, reader_locks) = (locks_at(node.port()), locks_at(proxy.port()), locks_at(node.port()));
+    // Connect now, because the waiter's grant lasts only 3 s.
+    reader_locks.check().await.unwrap();
     let read = ours.rw_lock("rw").read().await.unwrap();
     let write = waiter(stopped.rw_lock("rw").lease(ms(3000)).writer());
     let queue = ["ZCARD", "pilotman:queue:rw:{rw}"];

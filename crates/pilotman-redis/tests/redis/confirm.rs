@@ -47,7 +47,7 @@ async fn unsynced_grant_is_not_confirmed() {
 /// The connection for confirmations is idle while its client waits for a lock, so the server might close it.
 #[tokio::test(flavor = "multi_thread")]
 async fn grant_is_confirmed_after_a_long_wait() {
-    let set = Replicated::start(1, &["--timeout", "1"]).unwrap();
+    let set = Replicated::start(1, &[]).unwrap();
     let (holder, waiting) = (locks_at(set.primary.port()), locks(at(set.primary.port()).wait_replicas(1, ms(2000))));
     drop(waiting.mutex("first").acquire().await.unwrap());
     let confirmation_clients = || {
@@ -55,6 +55,7 @@ async fn grant_is_confirmed_after_a_long_wait() {
         list.lines().filter(|line| line.contains("cmd=wait")).count()
     };
     assert_eq!(confirmation_clients(), 1);
+    set.primary.cli(&["CONFIG", "SET", "timeout", "1"]).unwrap();
     let guard = holder.mutex("m").acquire().await.unwrap();
     let next = waiter(&waiting.mutex("m"));
     queued(&set.primary, "m", 1).await;

@@ -12,7 +12,7 @@ use pilotman_core::{Guard, Held, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerVersion};
 
-use crate::common::{LONG, considers_held, eventually, locks, ms, run_isolated, within};
+use crate::common::{LONG, considers_held, eventually, granted, locks, ms, retrying_waiter, run_isolated, within};
 
 const LOCKS: usize = 100;
 /// The number of rival tasks, which divide the locks among them. The small tests use one lock per task.
@@ -82,8 +82,8 @@ async fn fail_over(
     let mut set = Sentinels::start_version(version, &[]).unwrap();
     let ours = locks(node(&set, confirmed));
     let mutexes: Vec<_> = (0..count).map(|nth| ours.mutex(format!("m{nth}")).lease(lease)).collect();
-    let held: Vec<Guard> =
-        join_all(mutexes.iter().map(|mutex| mutex.acquire())).await.into_iter().map(Result::unwrap).collect();
+    // A slow replica fails an acquire.
+    let held = join_all(mutexes.iter().map(|mutex| granted("the lock is free", LONG, retrying_waiter(mutex)))).await;
     let others = locks(node(&set, confirmed));
     others.check().await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
@@ -129,9 +129,7 @@ async fn fail_over(
     let fresh = locks(node(&set, confirmed));
     let all = mutexes.iter().map(|mutex| mutex.name().to_owned());
     let all: Vec<_> = all.map(|name| fresh.mutex(name).lease(lease)).collect();
-    let all = within("all locks are available", LONG, join_all(all.iter().map(|mutex| mutex.acquire()))).await;
-    assert!(all.iter().all(Result::is_ok));
-    drop(all);
+    drop(join_all(all.iter().map(|mutex| granted("the lock is free", LONG, retrying_waiter(mutex)))).await);
     let primary = set.primary().unwrap();
     eventually("no keys are left", LONG, || crate::common::keys(primary).is_empty()).await;
     outcome

@@ -129,12 +129,12 @@ async fn nodes_of_a_quorum_leave_lock_free_at_the_same_time() {
     assert!(!is_order_known || first < second, "the last waiter got it first");
     // A free turn also interrupts local hand-offs.
     let guard = ours.mutex("m").acquire().await.unwrap();
-    let waits = waiter(&ours.mutex("m"));
+    let waits = release_when_granted(waiter(&ours.mutex("m")));
     tokio::time::sleep(period()).await;
+    let begun = Instant::now();
     guard.release().await.unwrap();
-    eventually("the lock is left free", LONG, || quorum.0.iter().filter(|node| get(node, "m").is_none()).count() > 1)
-        .await;
-    granted("the waiter gets the lock after the turn", SHORT_TIMEOUT, waits).await.release().await.unwrap();
+    let granted_at = within("the waiter gets the lock", SHORT_TIMEOUT, waits).await.unwrap();
+    assert!(granted_at >= begun + FreeTurns::LENGTH, "the waiter got it within the turn");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,8 +144,9 @@ async fn hand_offs_within_a_process_end_when_a_turn_is_due() {
     let guard = ours.mutex("m").acquire().await.unwrap();
     let waits: Vec<_> = (0..3).map(|_| release_when_granted(waiter(&ours.mutex("m")))).collect();
     tokio::time::sleep(period()).await;
+    let begun = Instant::now();
     guard.release().await.unwrap();
-    eventually("the lock is left free", LONG, || free_turn_left(&node).is_some() && get(&node, "m").is_none()).await;
+    wait_during_turn(begun, || free_turn_left(&node).is_some() && get(&node, "m").is_none()).await;
     // The single attempt succeeds, although other tasks in its process were waiting first.
     match ours.mutex("m").try_acquire().await.unwrap() {
         Some(single) => {
@@ -154,7 +155,8 @@ async fn hand_offs_within_a_process_end_when_a_turn_is_due() {
         None => assert!(free_turn_left(&node).is_none(), "try_acquire succeeds in a free turn"),
     }
     for wait in waits {
-        within("none is forgotten", SHORT_TIMEOUT, wait).await.unwrap();
+        let granted_at = within("none is forgotten", SHORT_TIMEOUT, wait).await.unwrap();
+        assert!(granted_at >= begun + FreeTurns::LENGTH, "a waiter got it within the turn");
     }
     nothing_left(&node, SHORT_TIMEOUT).await;
 }

@@ -33,12 +33,12 @@ async fn cancelled_acquire_leaves_nothing() {
     let locks = locks_at(proxy.port());
     locks.check().await.unwrap();
     proxy.replies(Flow::Hold);
-    let mutex = locks.mutex("m");
-    let attempt = tokio::spawn(async move { mutex.acquire_timeout(ms(500)).await });
+    let attempt = waiter(&locks.mutex("m"));
     eventually("the server has granted the lock", LONG, || get(&node, "m").is_some()).await;
-    // Also hold back the release that the client sends when the attempt times out.
+    // Also hold back the release that the client sends when the attempt is cancelled.
     proxy.requests(Flow::Hold);
-    assert!(attempt.await.unwrap().is_err());
+    attempt.abort();
+    assert!(attempt.await.unwrap_err().is_cancelled());
     assert!(get(&node, "m").is_some());
     proxy.cut(Cut::Reset);
     proxy.pass().unwrap();

@@ -9,8 +9,8 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply, ServerVersion};
 
 use crate::common::{
-    LONG, SHORT_TIMEOUT, assert_error, at, considers_held, eventually, get, granted, keys, locks, locks_at, ms, queued,
-    replica_set, waiter,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, assert_error, at, considers_held, eventually, get, granted, keys, locks, locks_at,
+    ms, queued, replica_set, retrying_waiter, waiter,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,8 +69,9 @@ async fn replica_set_without_a_primary_fails_at_once_and_works_after_a_promotion
     assert_eq!(set.primary.cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0));
 }
 
+/// The client waits only 500 ms for a second primary to answer.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_primaries_are_refused() {
+async fn two_primaries_are_refused_in_real_time() {
     let (one, other) = (Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     let start = Instant::now();
     let error = locks(replica_set(&[one.port(), other.port()])).mutex("m").try_acquire().await.unwrap_err();
@@ -116,7 +117,7 @@ async fn unreplicated_grant_fails_with_wait_replicas() {
     keep_defaults();
     let (set, proxy) = start_with_proxied_replica().await;
     let locks = locks(at(set.primary.port()).wait_replicas(1, ms(300)));
-    let guard = locks.mutex("held").lease(ms(6000)).acquire().await.unwrap();
+    let guard = granted("the replica confirms", LONG, retrying_waiter(&locks.mutex("held").lease(SAFE_LEASE))).await;
     assert_eq!(get(&set.replicas[0], "held"), get(&set.primary, "held"), "the replica has it");
     proxy.replies(Flow::Hold);
     let start = Instant::now();

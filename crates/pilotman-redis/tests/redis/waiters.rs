@@ -198,9 +198,11 @@ async fn force_release_notifies_the_holder_and_hands_off() {
 async fn a_waiter_outlives_a_restart_of_the_server() {
     let mut node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
-    let guard = ours.mutex("m").lease(ms(6000)).acquire().await.unwrap();
+    let guard = ours.mutex("m").lease(ms(12_000)).acquire().await.unwrap();
     let next = waiter(&others.mutex("m"));
     queued(&node, "m", 1).await;
+    // A wait survives an outage only once it knows that the lock is held. This reply follows the one that says so.
+    others.check().await.unwrap();
     node.restart().unwrap();
     // The restart loses the lock, because nothing was persisted.
     let next = granted("the waiter gets the lock on the restarted server", LONG, next).await;

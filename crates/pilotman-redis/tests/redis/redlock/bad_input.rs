@@ -340,7 +340,7 @@ async fn locks_reuse_their_connections_until_closed() {
         list.lines().filter(|line| line.contains("name=pilotman")).count()
     };
     for nth in 0..3 {
-        assert_eq!(connections(nth), 1, "one connection to each node");
+        eventually("one connection to each node", LONG, || connections(nth) == 1).await;
     }
     let held = locks.mutex("held").acquire().await.unwrap();
     drop(locks.mutex("dropped").acquire().await.unwrap());

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
+use pilotman_core::{ErrorKind, HoldState, LockOptions, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
@@ -23,24 +23,12 @@ use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, scripts_run};
 ///
 /// A lease shorter than the library's internal 500 ms constant caused a panic, or was never extended.
 #[tokio::test(flavor = "multi_thread")]
-async fn short_lease_does_not_underflow() {
+async fn short_lease_does_not_underflow_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
-    let mutex = locks.mutex("m").lease(ms(400));
-    let start = Instant::now();
-    loop {
-        let work = mutex.run(|held| async move {
-            while held.renewals() < 5 {
-                tokio::time::sleep(ms(10)).await;
-            }
-        });
-        match work.await {
-            Ok(()) => break,
-            // On a busy machine, such a short lease may really expire.
-            Err(error) => assert_eq!(error.kind(), ErrorKind::Lost, "{error}"),
-        }
-        assert!(start.elapsed() < LONG, "it was never renewed five times");
-    }
+    let mutex = locks.mutex("m").lease(ms(490));
+    let work = mutex.run(|held| async move { eventually("five renewals", LONG, || held.renewals() >= 5).await });
+    work.await.unwrap();
 }
 
 /// Guards against a defect of rslock.
@@ -92,7 +80,7 @@ async fn status_does_not_trust_the_first_node() {
     assert_eq!(holders().await.len(), 0, "one node is no quorum");
     quorum.0[0].cli(&["DEL", "m"]).unwrap();
     let guard = locks.mutex("m").acquire().await.unwrap();
-    quorum.held_on("m", 3).await;
+    quorum.granted_by_all(&guard).await;
     for node in &quorum.0 {
         assert_eq!(holders().await.len(), 1);
         assert_eq!(holders().await[0].token, guard.token());
@@ -111,9 +99,9 @@ async fn status_does_not_trust_the_first_node() {
 /// The work under a lock paused during each extension.
 #[tokio::test(flavor = "multi_thread")]
 async fn work_continues_during_a_renewal() {
-    keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
-    let locks = quorum.ready().await;
+    // A renewal waits 3 s for frozen nodes, which is longer than the work may pause below.
+    let locks = quorum.ready().await.with_options(LockOptions::default().operation_timeout(ms(4000)));
     let ticks = Arc::new(AtomicU64::new(0));
     let (ticking, mutex) = (ticks.clone(), locks.mutex("m").lease(SAFE_LEASE));
     let work = tokio::spawn(async move {
@@ -129,13 +117,10 @@ async fn work_continues_during_a_renewal() {
     eventually("the work starts", LONG, || ticks.load(Ordering::Relaxed) > 5).await;
     quorum.0.iter_mut().for_each(|node| node.freeze().unwrap());
     let frozen = Instant::now();
-    let mut last = ticks.load(Ordering::Relaxed);
     // A renewal starts after a third of the lease.
-    while frozen.elapsed() < SAFE_LEASE * 2 / 3 {
-        tokio::time::sleep(ms(300)).await;
-        let now = ticks.load(Ordering::Relaxed);
-        assert!(now > last, "the work stalled after {:?}", frozen.elapsed());
-        last = now;
+    while frozen.elapsed() < SAFE_LEASE / 2 {
+        let before = ticks.load(Ordering::Relaxed);
+        eventually("the work continues", ms(2000), || ticks.load(Ordering::Relaxed) > before).await;
     }
     let ended: pilotman_core::Result<()> = within("lease expiry cancels the work", SAFE_LEASE * 2, work).await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Lost);

@@ -338,7 +338,8 @@ fn test_cancel_blocking_lock() {
     assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
     cancelling.join().unwrap();
     assert_eq!(guard.release().unwrap(), Release::Released);
-    assert!(other.mutex("m").try_acquire().unwrap().is_some(), "the cancelled wait must leave nothing behind");
+    // The cancelled waiter leaves the queues in the background.
+    other.mutex("m").acquire_timeout(SHORT_TIMEOUT).map(drop).expect("the cancelled wait must leave nothing behind");
 }
 
 /// `TestCancelBlockingLock` in async form: the wait is dropped.
@@ -404,9 +405,12 @@ async fn a_lock_of_redlock_net_excludes_and_is_excluded() {
     let locks = quorum_locks(redlock(quorum.ports().into_iter().map(node_with_format)));
     let id = "3f2504e0-4f89-11d3-9a0c-0305e82c3301";
     for node in &quorum.0[..2] {
-        node.cli(&["SET", "redlock:m", id, "NX", "PX", "2000"]).unwrap();
+        node.cli(&["SET", "redlock:m", id, "NX", "PX", "600000"]).unwrap();
     }
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
+    for node in &quorum.0[..2] {
+        node.cli(&["PEXPIRE", "redlock:m", "500"]).unwrap();
+    }
     let guard = within("the RedLock.net lock expires", LONG, locks.mutex("m").acquire()).await.unwrap();
     quorum.held_on("redlock:m", 3).await;
     for node in &quorum.0 {

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pilotman_core::{Locks, Verdict, Votes};
+use pilotman_core::{Guard, Locks, Verdict, Votes};
 use pilotman_redis::{RedisNode, Redlock, RedlockBackend};
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
@@ -138,6 +138,12 @@ impl TestNodes {
     #[track_caller]
     pub(crate) fn held_on<'a>(&'a self, name: &'a str, count: usize) -> impl Future<Output = ()> + 'a {
         eventually("the expected nodes have the lock", LONG, move || self.holding(name) == count)
+    }
+
+    /// Waits until the holder has counted every node's grant. Before that, a follow-up renewal can restore a key that
+    /// the test has deleted.
+    pub(crate) async fn granted_by_all(&self, guard: &Guard) {
+        eventually("all nodes have voted", LONG, || guard.votes().unwrap().granted() == self.0.len()).await;
     }
 
     /// Waits until nothing of any lock is left on these nodes.

@@ -71,7 +71,7 @@ async fn release_of_a_deleted_lock_reports_the_loss() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").acquire().await.unwrap();
-    quorum.held_on("m", 3).await;
+    quorum.granted_by_all(&guard).await;
     for node in &quorum.0[1..] {
         node.cli(&["DEL", "m"]).unwrap();
     }

@@ -87,7 +87,7 @@ async fn renewal_recreates_no_deleted_keys() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
-    quorum.held_on("m", 3).await;
+    quorum.granted_by_all(&guard).await;
     for node in &quorum.0[..2] {
         assert_eq!(node.cli(&["DEL", "m"]).unwrap(), Reply::Integer(1));
     }

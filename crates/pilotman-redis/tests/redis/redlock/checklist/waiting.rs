@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::Release;
 use pilotman_testkit::client::keep_defaults;
 
-use crate::common::{LONG, SHORT_TIMEOUT, granted, ms, waiter, within};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, granted, ms, waiter, within};
 use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, queued};
 
@@ -41,7 +41,7 @@ async fn order_is_kept(count: usize, missing: usize, should_hang: bool) {
     for (nth, locks) in others.into_iter().enumerate() {
         let order = order.clone();
         waits.push(tokio::spawn(async move {
-            let guard = locks.mutex("q").lease(ms(6000)).acquire().await.unwrap();
+            let guard = locks.mutex("q").lease(SAFE_LEASE).acquire().await.unwrap();
             order.lock().unwrap().push((nth, guard.token().unwrap()));
             assert_eq!(guard.release().await.unwrap(), Release::Released);
         }));
