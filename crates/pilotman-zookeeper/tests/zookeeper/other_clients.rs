@@ -170,7 +170,7 @@ async fn waiter_gets_lock_after_unreadable_holder() {
     let private = locks_with(options(port).digest("me", "hunter2").acl([AccessControl::creator()]).unwrap());
     let (guard, others) = (private.mutex(&name).acquire().await.unwrap(), locks(port));
     others.check().await.unwrap();
-    assert!(others.mutex(&name).try_acquire_for(ms(900)).await.unwrap().is_none());
+    assert!(tokio::time::timeout(ms(900), others.mutex(&name).acquire()).await.is_err());
     wait_for_queue(&client, &path, 1).await;
     let waiting = waiter(&others.mutex(&name));
     wait_for_queue(&client, &path, 2).await;

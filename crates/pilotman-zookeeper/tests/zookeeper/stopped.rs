@@ -35,8 +35,8 @@ async fn child_process() {
     let mut last_check = std::time::Instant::now();
     loop {
         // The first check after the process resumes must show the loss.
-        let state = guard.state();
-        if last_check.elapsed() > Duration::from_secs(2) {
+        let (now, state) = (std::time::Instant::now(), guard.state());
+        if now - last_check > Duration::from_secs(2) {
             println!("\nlooked {state:?}");
             println!(
                 "\nreleased {:?}",
@@ -44,8 +44,9 @@ async fn child_process() {
             );
             return;
         }
-        assert_ne!(state, HoldState::Lost);
-        last_check = std::time::Instant::now();
+        // The process can also be stopped between reading the clock and reading the state.
+        assert!(state != HoldState::Lost || now.elapsed() > Duration::from_secs(2));
+        last_check = now;
         tokio::time::sleep(ms(20)).await;
     }
 }
