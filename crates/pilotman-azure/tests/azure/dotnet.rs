@@ -184,19 +184,14 @@ async fn triggers_handle_lost_if_lease_expires_naturally() {
     proxy.requests(pilotman_testkit::proxy::Flow::Drop);
     let start = Instant::now();
     let waiter = tokio::spawn({
-        let mutex = other.mutex("a");
-        async move { (mutex.acquire().await, Instant::now()) }
+        let (mutex, held) = (other.mutex("a"), guard.held());
+        async move { (mutex.acquire().await, held.state()) }
     });
     assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
-    let reported = Instant::now();
     assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
     assert!(callback.await.unwrap_err().is_panic());
-    let (next, acquired) = with_timeout("the waiter gets the lock", waiter).await.unwrap();
-    assert!(
-        reported <= acquired + Duration::from_millis(20),
-        "reported {:?} after another holder had the lock",
-        reported - acquired
-    );
+    let (next, state_at_grant) = with_timeout("the waiter gets the lock", waiter).await.unwrap();
+    assert_eq!(state_at_grant, HoldState::Lost, "two holders");
     proxy.pass().unwrap();
     assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Expired)));
     assert_eq!(next.unwrap().release().await.unwrap(), Release::Released);
