@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause, within};
+use pilotman_core::backend::{Attempt, AttemptId, Grant, Outcome, next_pause, within};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Primitive, Result};
 
@@ -25,6 +25,15 @@ struct Contender<'a, S: Store> {
     has_lost_a_turn: bool,
     /// When the attempt last wrote its claim.
     claimed: Time,
+}
+
+/// Takes an attempt off the lock's waiters when it is dropped.
+struct Waiting<'a, S: Store>(&'a Lock<S>, AttemptId);
+
+impl<S: Store> Drop for Waiting<'_, S> {
+    fn drop(&mut self) {
+        locked(&self.0.waiters).remove(&self.1);
+    }
 }
 
 /// The result of one look.
@@ -53,6 +62,8 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn wait(&self, attempt: &Attempt) -> Result<Grant> {
+        locked(&self.waiters).insert(attempt.id, attempt.spec.target.primitive);
+        let _waiting = Waiting(self, attempt.id);
         self.let_others_write().await;
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
@@ -111,11 +122,10 @@ impl<'a, S: Store> Contender<'a, S> {
             }
             draft.record.remove_expired(draft.now);
             let has_room = draft.record.admits(&self.id, attempt.spec.target.primitive);
-            // A waiter can lose races until its time is up, so it reports contention without waiting for their end.
             if waits && draft.is_current {
-                let was_overtaken = raced_token.replace(draft.record.token).is_some_and(|old| old < draft.record.token);
-                self.has_lost_a_turn |= was_overtaken;
-                if !has_room || was_overtaken {
+                self.has_lost_a_turn |=
+                    raced_token.replace(draft.record.token).is_some_and(|old| old < draft.record.token);
+                if !has_room {
                     lock.requests.environment().events.contended(attempt.id);
                 }
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::{Sleep, Time};
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Primitive, Result};
 
 use crate::record::{MAX_BYTES, Record, Stamp};
 use crate::requests::{Requests, Slot, micros, stamp};
@@ -25,6 +25,7 @@ pub(crate) struct Lock<S: Store> {
     view: tokio::sync::Mutex<Option<View<S::Version>>>,
     /// The attempts that have sent a write, and that the engine may still abandon.
     pub(crate) writers: Mutex<BTreeSet<AttemptId>>,
+    pub(crate) waiters: Mutex<BTreeMap<AttemptId, Primitive>>,
     busy: Mutex<Run>,
 }
 
@@ -100,7 +101,8 @@ impl<V> View<V> {
 impl<S: Store> Lock<S> {
     pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
         let busy = Mutex::new(Run { began: Time::ZERO, ended: Time::ZERO, turn: S::TURN });
-        Self { requests, key, name, view: tokio::sync::Mutex::new(None), writers: Mutex::default(), busy }
+        let view = tokio::sync::Mutex::new(None);
+        Self { requests, key, name, view, writers: Mutex::default(), waiters: Mutex::default(), busy }
     }
 
     /// Reads the record without waiting for this process's writes.
@@ -158,7 +160,7 @@ impl<S: Store> Lock<S> {
             }
             (Some(store_time), None) if last.is_some() => last.iter_mut().for_each(|view| view.store_time = store_time),
             _ => {
-                self.refresh(&mut slot, &mut last).await?;
+                self.refresh(&mut slot, &mut last, None).await?;
                 is_current = true;
             }
         }
@@ -172,7 +174,7 @@ impl<S: Store> Lock<S> {
             }
             let (nonce, sent) = (requests.nonce(), requests.now());
             let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
-            let follows_failure = failure.is_some();
+            let (follows_failure, raced_token) = (failure.is_some(), is_current.then_some(record.token));
             let mut draft =
                 Draft { record, version, nonce: &nonce, follows_failure, is_current, now: sent, store_time };
             match change(&mut draft) {
@@ -203,7 +205,7 @@ impl<S: Store> Lock<S> {
                     unsettled.push((nonce, result));
                 }
             }
-            match self.refresh(&mut slot, &mut last).await {
+            match self.refresh(&mut slot, &mut last, raced_token).await {
                 Ok(()) => is_current = true,
                 Err(error) => break error,
             }
@@ -211,10 +213,38 @@ impl<S: Store> Lock<S> {
         Err(if unsettled.is_empty() { outcome } else { outcome.may_have_taken_effect() })
     }
 
-    async fn refresh(&self, slot: &mut Slot<'_, S>, last: &mut Option<View<S::Version>>) -> Result<()> {
+    async fn refresh(
+        &self,
+        slot: &mut Slot<'_, S>,
+        last: &mut Option<View<S::Version>>,
+        raced_token: Option<u64>,
+    ) -> Result<()> {
         let snapshot = slot.get(&self.key).await?;
-        *last = Some(self.view_of(snapshot, last.as_mut())?);
+        let view = self.view_of(snapshot, last.as_mut())?;
+        self.report_rivals(&last.insert(view).record, raced_token);
         Ok(())
+    }
+
+    /// Reports the waiters that `record` keeps out, or that were overtaken since the token was `raced_token`. Any read
+    /// counts, because a waiter can spend all its time behind another change of this process that keeps losing races.
+    fn report_rivals(&self, record: &Record, raced_token: Option<u64>) {
+        let waiters = locked(&self.waiters).clone();
+        if waiters.is_empty() {
+            return;
+        }
+        let mut rivals = record.clone();
+        for id in locked(&self.writers).iter() {
+            rivals.remove(&id.to_string());
+        }
+        let has_last_token = |record: &Record| record.holds.iter().any(|hold| hold.token == record.token);
+        let was_own_turn = has_last_token(record) && !has_last_token(&rivals);
+        let was_overtaken = raced_token.is_some_and(|token| token < record.token) && !was_own_turn;
+        rivals.remove_expired(self.requests.now());
+        for (id, primitive) in waiters {
+            if was_overtaken || !rivals.admits(&id.to_string(), primitive) {
+                self.requests.environment().events.contended_by_rival(id);
+            }
+        }
     }
 
     /// Replaces `view` with `record`. Returns `None` after a conflict.

@@ -28,6 +28,7 @@ pub(crate) trait Sink: Send + Sync {
     fn extended(&self, id: AttemptId, valid_from: Time);
     fn asking(&self, id: AttemptId);
     fn contended(&self, id: AttemptId);
+    fn contended_by_rival(&self, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
     fn reconnected(&self);
 }
@@ -82,6 +83,15 @@ impl Events {
     pub fn contended(&self, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.contended(id);
+        }
+    }
+
+    /// Like [`contended`](Self::contended), if the backend knows that no unfinished attempt of its own is the cause.
+    /// The report then counts even while such attempts have no answer.
+    #[doc(hidden)]
+    pub fn contended_by_rival(&self, id: AttemptId) {
+        if let Some(sink) = self.sink.upgrade() {
+            sink.contended_by_rival(id);
         }
     }
 

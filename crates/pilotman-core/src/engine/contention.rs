@@ -215,6 +215,13 @@ impl Engine {
             lock_queue.log_first_waiter();
         }
     }
+
+    /// Handles the backend's report that somebody else keeps an enqueued attempt out.
+    pub(super) fn rival_reported(&self, id: AttemptId) {
+        if let Some((lock_queue, _)) = self.find_enqueued(id) {
+            lock_queue.note_contended();
+        }
+    }
 }
 
 /// A request that the backend may have granted. It exists until the reply arrives or the attempt has been abandoned.

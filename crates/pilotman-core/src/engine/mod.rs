@@ -324,6 +324,10 @@ impl crate::backend::Sink for Engine {
         self.contention_reported(id);
     }
 
+    fn contended_by_rival(&self, id: AttemptId) {
+        self.rival_reported(id);
+    }
+
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay> {
         self.delay_exit_for_cleanup()
     }

@@ -194,7 +194,8 @@ async fn a_distant_tight_loop_pauses_for_several_round_trips() {
     assert!(guard.unwrap().is_some());
 }
 
-/// The first race ends after a second, when the engine's probe is due.
+/// The first race ends after a second, when the engine's probe is due. The second wait spends its time behind the
+/// cleanup of the first, which loses every race too.
 #[tokio::test]
 async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_time() {
     let store = Memory::default();
@@ -202,8 +203,10 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
     store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
     let wait = async |primitive| {
         let locks = store.locks_at(Duration::from_millis(200));
-        let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(4)).await;
-        assert!(matches!(guard, Ok(None)), "{primitive:?}: {guard:?}");
+        for seconds in [4, 2] {
+            let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(seconds)).await;
+            assert!(matches!(guard, Ok(None)), "{primitive:?}, {seconds} s: {guard:?}");
+        }
     };
     tokio::join!(wait(Primitive::Mutex), wait(Primitive::Read), wait(Primitive::Permit(2.try_into().unwrap())));
 }
