@@ -14,10 +14,10 @@ use crate::args::Verbosity;
 use crate::duration::format_duration;
 use crate::exit::{Ending, Failure};
 
-/// How long to wait for queued lines at exit.
+/// How long to wait for a slow reader at exit.
 const FINISH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long to wait for queued lines before starting the job, so that they precede its output.
+/// How long to wait for a slow reader before starting the job, so that the lines precede its output.
 const FLUSH_BEFORE_JOB_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Sends events to the outputs that the user chose.

@@ -15,6 +15,12 @@ use crate::platform::Output;
 /// The maximum number of bytes buffered for a slow reader.
 const CAPACITY: usize = 64 * 1024;
 
+/// How long a flush waits while the output has room. On a busy machine, the thread may take a while to run.
+const SLOW_WRITER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often to try again while the output has no room.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Formats the line that reports dropped lines.
 pub(crate) type DropNotice = fn(name: &str, dropped: u64) -> String;
 
@@ -73,16 +79,16 @@ impl Sink {
         self.queue.changed.notify_all();
     }
 
-    /// Waits up to `limit` for all lines to be written. Returns `false` on a timeout.
+    /// Waits for all lines to be written. Returns `false` if the reader holds that up for longer than `limit`.
     pub(crate) fn flush(&self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
+        let start = Instant::now();
         let mut state = self.queue.lock();
         while state.bytes > 0 && !state.closed {
-            let time_left = deadline.saturating_duration_since(Instant::now());
-            if time_left.is_zero() {
+            let waited = start.elapsed();
+            if waited >= limit && (waited >= SLOW_WRITER_TIMEOUT || !self.queue.target.is_ready()) {
                 return false;
             }
-            state = self.queue.changed.wait_timeout(state, time_left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.queue.changed.wait_timeout(state, RECHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
         }
         true
     }
@@ -159,7 +165,7 @@ fn write_whole(target: &dyn Output, mut line: &[u8]) -> std::io::Result<()> {
             Ok(written) => line = &line[written..],
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             // Another process made the shared descriptor non-blocking, and the reader is slow.
-            Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(Duration::from_millis(10)),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(RECHECK_INTERVAL),
             Err(error) => return Err(error),
         }
     }
@@ -193,6 +199,14 @@ mod tests {
         }
         assert_eq!(received, format!("{} of x\n", 1_000 - written));
         assert!(sink.flush(Duration::from_secs(30)));
+    }
+
+    #[test]
+    fn flush_waits_for_a_late_thread_while_the_output_has_room() {
+        let (_reader, sink) = pipe();
+        let start = Instant::now();
+        sink.send("x\n".into());
+        assert!(sink.flush(Duration::ZERO) || start.elapsed() >= SLOW_WRITER_TIMEOUT);
     }
 
     #[test]

@@ -145,7 +145,7 @@ async fn holder_whose_quorum_includes_a_silent_node_is_contention() {
         for result in join_all(locks.iter().map(Lock::try_acquire)).await {
             assert!(matches!(result, Ok(None)), "{silence:?}: {result:?}");
         }
-        let result = locks[0].try_acquire_for(ms(1000)).await;
+        let result = locks[0].try_acquire_for(ms(5000)).await;
         assert!(matches!(result, Ok(None)), "{silence:?}: {result:?}");
     };
     tokio::join!(trial(Silence::Down), trial(Silence::Hung));
