@@ -69,7 +69,7 @@ async fn a_single_attempt_takes_over_by_the_stores_clock() {
     let store = Memory::default();
     leave_a_hold(&store, 30_000);
     for (seconds, is_free) in [(31, false), (35, true)] {
-        store.server().time = Duration::from_secs(seconds);
+        store.server().time = Duration::from_secs(4);
         assert_eq!(store.locks().mutex("x").try_acquire().await.unwrap().is_some(), is_free, "after {seconds} s");
     }
 }
@@ -203,9 +203,9 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
     store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
     let wait = async |primitive| {
         let locks = store.locks_at(Duration::from_millis(200));
-        for seconds in [4, 2] {
+        for wait in ["first", "second"] {
             let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(seconds)).await;
-            assert!(matches!(guard, Ok(None)), "{primitive:?}, {seconds} s: {guard:?}");
+            assert!(matches!(guard, Ok(None)), "{primitive:?}, {wait} wait: {guard:?}");
         }
     };
     tokio::join!(wait(Primitive::Mutex), wait(Primitive::Read), wait(Primitive::Permit(2.try_into().unwrap())));

@@ -5,7 +5,7 @@ use pilotman_testkit::servers::redis::Node;
 use super::{Bounds, Servers};
 
 #[test]
-fn one_server() {
+fn one_server_in_real_time() {
     let node = Node::start(&[]).unwrap();
     // The login, the setup, the acquire and the release. The driver sends nothing before the login's answer, and
     // commands behind a failed login or `SELECT` would run as another user or in another database.
@@ -16,7 +16,7 @@ fn one_server() {
 }
 
 #[test]
-fn quorum() {
+fn quorum_in_real_time() {
     let nodes: Vec<_> = (0..3).map(|_| Node::start(&[]).unwrap()).collect();
     let servers = Servers::new(&nodes.iter().map(Node::port).collect::<Vec<_>>(), |ports| {
         let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();

@@ -8,7 +8,7 @@ use super::{Bounds, Servers};
 /// token sequence to the server's clock, reads its record, and writes it twice. `--all` sends the other names in one
 /// or two batches.
 #[test]
-fn postgres() {
+fn postgres_in_real_time() {
     let bounds = Bounds { run: 7, job: 11, all: 10 };
     Servers::at(shared("postgres").unwrap().url()).assert_round_trips(bounds, bounds);
 }
@@ -16,7 +16,7 @@ fn postgres() {
 /// `run`: a greeting that offers no TLS, the greeting of a second connection, the login, the setup, the lock and the
 /// release. A job also creates its token, reads its record, and writes it twice.
 #[test]
-fn mariadb() {
+fn mariadb_in_real_time() {
     let bounds = Bounds { run: 6, job: 10, all: 9 };
     Servers::at(shared("mariadb").unwrap().url()).assert_round_trips(bounds, bounds);
 }

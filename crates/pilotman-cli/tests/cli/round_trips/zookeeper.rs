@@ -10,13 +10,13 @@ use crate::common::with_option;
 const MISSING_NODES: Bounds = Bounds { run: 6, job: 9, all: 8 };
 
 #[test]
-fn dotnet_layout() {
+fn dotnet_layout_in_real_time() {
     // The release deletes the lock's node, so a used name costs as much as a new one.
     Servers::at(shared("zookeeper").unwrap().url()).assert_round_trips(MISSING_NODES, MISSING_NODES);
 }
 
 #[test]
-fn curator_layout() {
+fn curator_layout_in_real_time() {
     // The server deletes the node of a used name at a time of its choice.
     let url = with_option(shared("zookeeper").unwrap().url(), "layout=curator");
     Servers::at(&url).assert_round_trips(MISSING_NODES, MISSING_NODES);

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use pilotman_core::{ErrorKind, Guard, Lock, Locks};
-use pilotman_testkit::client::keep_defaults;
+use pilotman_core::{ErrorKind, Guard, Lock, LockOptions, Locks};
+use pilotman_redis::RedlockBackend;
 use pilotman_testkit::proxy::{Flow, Proxy};
 
 use crate::common::{LONG, assert_error, at, eventually, get, ms, within};
@@ -34,7 +34,11 @@ async fn winners(count: usize, silent: usize, silence: Silence, contenders: &[Co
     let mut clients: Vec<(Proxies, Lock, &[usize])> = Vec::new();
     for (lock, near) in contenders {
         let proxies = quorum.proxies();
-        let lock = lock(&checked(quorum_locks(proxies.redlock().semaphores(true))).await);
+        // A loser may need the whole timeout, so the test kit's is too long. The default is too short for a stall.
+        let locks = Locks::builder(RedlockBackend::new(proxies.redlock().semaphores(true)).unwrap())
+            .options(LockOptions::default().operation_timeout(ms(6000)))
+            .runtime(tokio::runtime::Handle::current());
+        let lock = lock(&checked(locks.build()).await);
         clients.push((proxies, lock, near));
     }
     let live = count - silent;
@@ -68,7 +72,6 @@ fn mutex(locks: &Locks) -> Lock {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_clients_wins_while_a_node_is_silent() {
-    keep_defaults();
     for silence in [Silence::Down, Silence::Hung] {
         assert_eq!(winners(3, 1, silence, &[(mutex, &[0]), (mutex, &[1])]).await.len(), 1, "{silence:?}");
     }
@@ -76,7 +79,6 @@ async fn one_of_two_clients_wins_while_a_node_is_silent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_four_clients_wins_while_two_of_five_nodes_are_silent() {
-    keep_defaults();
     let contenders: [Contender; 4] = [(mutex, &[0]), (mutex, &[1]), (mutex, &[2]), (mutex, &[])];
     for silence in [Silence::Down, Silence::Hung] {
         assert_eq!(winners(5, 2, silence, &contenders).await.len(), 1, "{silence:?}");
@@ -85,7 +87,6 @@ async fn one_of_four_clients_wins_while_two_of_five_nodes_are_silent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_or_a_writer_win_while_a_node_is_down() {
-    keep_defaults();
     let reader = |locks: &Locks| locks.rw_lock("rw").reader().clone();
     let writer = |locks: &Locks| locks.rw_lock("rw").writer().clone();
     let won = winners(3, 1, Silence::Down, &[(reader, &[0]), (reader, &[0]), (writer, &[1])]).await;
@@ -95,7 +96,6 @@ async fn readers_or_a_writer_win_while_a_node_is_down() {
 /// Each client has two nodes, and needs all three.
 #[tokio::test(flavor = "multi_thread")]
 async fn free_permits_are_taken_after_a_split() {
-    keep_defaults();
     let permit = |locks: &Locks| Lock::clone(&locks.semaphore("s", 2));
     let won = winners(3, 0, Silence::Down, &[(permit, &[0, 1]), (permit, &[1, 2]), (permit, &[2, 0])]).await;
     assert_eq!(won.len(), 2);
