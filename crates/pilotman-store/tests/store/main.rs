@@ -69,7 +69,7 @@ async fn a_single_attempt_takes_over_by_the_stores_clock() {
     let store = Memory::default();
     leave_a_hold(&store, 30_000);
     for (seconds, is_free) in [(31, false), (35, true)] {
-        store.server().time = Duration::from_secs(4);
+        store.server().time = Duration::from_secs(seconds);
         assert_eq!(store.locks().mutex("x").try_acquire().await.unwrap().is_some(), is_free, "after {seconds} s");
     }
 }
@@ -204,7 +204,7 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
     let wait = async |primitive| {
         let locks = store.locks_at(Duration::from_millis(200));
         for wait in ["first", "second"] {
-            let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(seconds)).await;
+            let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(4)).await;
             assert!(matches!(guard, Ok(None)), "{primitive:?}, {wait} wait: {guard:?}");
         }
     };
