@@ -101,8 +101,10 @@ impl<S: Session> Drop for PendingGrant<S> {
         let now = self.clock.now();
         let held_until = match self.has_failed {
             Some(has_failed) => (has_failed && self.statement == Statement::WithToken).then_some(now),
-            // A session that fails at once was already broken, or the server has ended it. It holds nothing.
-            None => (now >= self.began.after(HANG_THRESHOLD)).then(|| now.after(TERMINATION_TIME)),
+            None if now >= self.began.after(HANG_THRESHOLD) => Some(now.after(TERMINATION_TIME)),
+            // A session that fails at once was already broken, or the server has ended it. It holds nothing now, but may
+            // have kept out an attempt that is already on its way.
+            None => (now > self.began).then(|| now.before(Duration::from_nanos(1))),
         };
         self.requests.entries().retain_mut(|entry| {
             if entry.id != self.id || entry.held_until.is_some() {
