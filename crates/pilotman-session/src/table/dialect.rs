@@ -166,7 +166,7 @@ impl Statements {
         let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
         // A hexadecimal literal doesn't depend on the connection's encoding and escaping.
         let body = hex(body.as_bytes());
-        let body = if *is_postgres { format!("pg_catalog.decode('{body}','hex')") } else { format!("X'{body}'") };
+        let body = if *is_postgres { format!(r"E'\\x{body}'") } else { format!("X'{body}'") };
         self.write(&match expected {
             Some(expected) => format!(
                 "UPDATE {table} SET version='{version:032x}',written={now},body={body} \
@@ -187,7 +187,8 @@ impl Statements {
     fn write(&self, statement: &str) -> String {
         let Dialect { prefix, now, state, .. } = self.dialect;
         match self.dialect.is_postgres {
-            true => format!("{prefix}{statement} RETURNING {now},{state}"),
+            // A server that has accepted the write isn't read-only.
+            true => format!("{prefix}{statement} RETURNING written,'off'"),
             // `read_only` doesn't stop an administrator's write, so the state is needed here too.
             false => format!("{statement};SELECT {now},{state} FROM DUAL WHERE ROW_COUNT()>0"),
         }
