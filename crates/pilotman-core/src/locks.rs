@@ -468,7 +468,8 @@ impl Locks {
     ///
     /// # Cost
     ///
-    /// Continues while the backend answers. If it hangs, at most two operation timeouts: 4 s by default.
+    /// Continues while the backend answers. If it hangs, at most two operation timeouts: 4 s by default. Database
+    /// sessions can add a heartbeat.
     pub async fn close(&self) {
         self.engine.close().await;
     }

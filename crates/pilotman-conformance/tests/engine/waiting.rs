@@ -509,3 +509,19 @@ fn try_acquire_retries_if_an_abandoned_attempt_blocked_it() {
     world.advance(SECOND);
     assert!(world.run(second).unwrap());
 }
+
+#[test]
+fn hold_that_expires_during_its_hand_off_is_not_handed_over() {
+    let world = world();
+    let guard = world.take("a");
+    let mutex = world.locks.mutex("a").lease(LEASE);
+    let waiter = world.spawn(async move { mutex.acquire().await });
+    world.faults.fail(Operation::Renew, outage());
+    world.advance(LEASE - SECOND);
+    world.faults.delay_replies(Operation::Mint, SECOND);
+    drop(guard);
+    world.advance(2 * SECOND);
+    assert_eq!(world.calls(Operation::Mint), 1);
+    assert!(waiter.is_finished());
+    world.run(waiter).unwrap().unwrap().ensure_held().unwrap();
+}

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::contention::AbandonedRequest;
 use super::queue::Queue;
 use super::{Hold, LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Holding, drift};
@@ -28,7 +29,7 @@ impl LockQueue {
         let holding = Holding { attempt, state: grant.state };
         if lease.is_some() && engine.clock.now() >= deadline {
             // No caller has held the lock, so this is neither a loss nor a reason to call a wait contended.
-            engine.releaser.clean_up(Arc::new(holding));
+            engine.releaser.clean_up(Arc::new(holding), Some(AbandonedRequest(self.begin_request())));
             self.update(Queue::returned);
             engine.close_backend_if_unused();
             let error = Error::unavailable("the lease ran out before the backend's grant arrived");

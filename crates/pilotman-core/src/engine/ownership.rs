@@ -127,7 +127,7 @@ impl Ownership {
                 if !was_released && reason != LossReason::HoldLimit {
                     // Remove whatever is left of the hold at the backend. This is safe because a release only ever
                     // removes its own hold.
-                    engine.releaser.clean_up(hold.holding().clone());
+                    engine.releaser.clean_up(hold.holding().clone(), None);
                 }
                 return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
             }
@@ -257,7 +257,9 @@ pub(super) fn send_grant(
 /// Sends the hold and its new token to the waiter. If creating the token failed, requeues the waiter and releases the
 /// hold.
 fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
-    let error = match token {
+    // The lease may have run out while the token was on its way.
+    let loss = ownership.hold().lease.status().loss.clone();
+    let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {
         Ok(token) => {
             ownership.set_token(token);
             return next.1.send(Ok(Some(ownership)));

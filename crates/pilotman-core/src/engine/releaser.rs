@@ -48,7 +48,7 @@ struct Jobs {
     is_flush_scheduled: bool,
 }
 
-type CleanUp = (Arc<Holding>, (Pending, Option<ExitDelay>));
+type CleanUp = (Arc<Holding>, (Option<AbandonedRequest>, Pending, Option<ExitDelay>));
 
 impl Jobs {
     fn len(&self) -> usize {
@@ -98,8 +98,9 @@ impl Releaser {
         self.push(|jobs| jobs.releases.push(job));
     }
 
-    pub(super) fn clean_up(&self, holding: Arc<Holding>) {
-        let job = (holding, (self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
+    /// Removes what is left of a hold. `request` is set if no caller got that hold.
+    pub(super) fn clean_up(&self, holding: Arc<Holding>, request: Option<AbandonedRequest>) {
+        let job = (holding, (request, self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
         self.push(|jobs| jobs.clean_ups.push(job));
     }
 

@@ -441,8 +441,16 @@ impl JobRun {
     ///
     /// # Cost
     ///
-    /// A durable write; nothing without [`at_least`](Job::at_least).
+    /// A durable write, and for a failure also a read; nothing without [`at_least`](Job::at_least).
     pub async fn finish(self, succeeded: bool) -> Result<()> {
+        // A run may have failed because the server lost its lock and its record. A new record would start the interval
+        // again, and so could skip the next run. If the read fails, the write reports why.
+        if let Some((records, _)) = self.record.as_ref().filter(|_| !succeeded)
+            && let Ok(stored) = records.read().await
+            && stored.is_none_or(|stored| stored.version.token != self.token)
+        {
+            return Ok(());
+        }
         let state = if succeeded { State::Succeeded } else { State::Failed };
         // A rejected write is not an error: it means that a later holder has replaced the record.
         self.write_with_retries(state).await.map(drop)
