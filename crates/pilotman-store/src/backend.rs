@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
+    Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
     Leftover, Outcome, Prepared, RecordStore, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
@@ -87,7 +87,8 @@ fn for_each_lock<'a, S: Store, T: Send + 'a>(
         let spec = &group[0].1.spec;
         let changed = change(spec.prepared(), group.iter().map(|(_, one)| one.id).collect());
         async move {
-            let results: Vec<_> = match changed.await {
+            // A change that is stuck behind a hung write must not cost the results of the other locks.
+            let results: Vec<_> = match Budget::current().request(changed).await {
                 Ok(results) => results.into_iter().map(Ok).collect(),
                 Err(error) => group.iter().map(|_| Err(error.clone())).collect(),
             };

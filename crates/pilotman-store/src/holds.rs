@@ -24,13 +24,15 @@ impl<S: Store> Lock<S> {
         let renewed = self.update(|draft| {
             let mut renew = |id: &AttemptId| draft.record.hold(&id.to_string()).map(|hold| hold.renew(draft.nonce));
             let renewed: Vec<_> = ids.iter().map(|id| renew(id).is_some()).collect();
-            write_if(renewed.contains(&true), renewed)
+            write_if(renewed.contains(&true), (renewed, draft.now))
         });
+        // Lost races can take a good part of a lease, so the new one counts from the write that won.
+        let (renewed, sent) = renewed.await?;
         let renewal = |is_renewed| match is_renewed {
-            true => Renewal::Renewed { valid_from: None },
+            true => Renewal::Renewed { valid_from: Some(sent) },
             false => Renewal::Gone(LossReason::Gone),
         };
-        Ok(renewed.await?.into_iter().map(renewal).collect())
+        Ok(renewed.into_iter().map(renewal).collect())
     }
 
     pub(crate) async fn mint(&self, id: AttemptId) -> Result<u64> {
@@ -44,19 +46,21 @@ impl<S: Store> Lock<S> {
     }
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
-    pub(crate) async fn release(&self, ids: &[AttemptId]) -> Result<Vec<Released>> {
-        self.settle(ids);
-        let ids: Vec<_> = ids.iter().map(AttemptId::to_string).collect();
+    pub(crate) async fn release(&self, attempts: &[AttemptId]) -> Result<Vec<Released>> {
+        let ids: Vec<_> = attempts.iter().map(AttemptId::to_string).collect();
         let were_held = self.update(|draft| {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
             let were_held: Vec<_> =
                 ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
             write_if(ids.iter().filter(|id| draft.record.remove(id)).count() > 0, were_held)
         });
+        let were_held = were_held.await;
+        // Only now, so that a grant that came too late for its caller never counts as that caller's rival.
+        self.settle(attempts);
         // Claims and pauses of the protocol give others their turn.
         let released =
             |was_held| if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) };
-        Ok(were_held.await?.into_iter().map(released).collect())
+        Ok(were_held?.into_iter().map(released).collect())
     }
 
     /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails.

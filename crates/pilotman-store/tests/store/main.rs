@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use memory::Memory;
 use pilotman_core::backend::Severity;
-use pilotman_core::{ErrorKind, Primitive, Release};
-use pilotman_store::ForeignHold;
+use pilotman_core::clock::ManualClock;
+use pilotman_core::{ErrorKind, JobStart, Locks, Primitive, Release};
+use pilotman_store::{ForeignHold, StoreBackend};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Only ends a test that would hang.
@@ -235,4 +236,36 @@ async fn a_full_record_refuses_more_readers_and_keeps_the_others() {
     let error = store.locks().rw_lock("x").read().await.unwrap_err();
     assert!(error.to_string().contains("has 200 holders, and no room for more"), "{error}");
     assert_eq!(requests(&store), ["get"]);
+}
+
+#[tokio::test]
+async fn a_renewal_counts_from_the_write_that_won() {
+    let (store, clock) = (Memory::default(), ManualClock::new());
+    let locks = Locks::builder(StoreBackend::new(store.clone())).clock(clock.clone()).build();
+    let guard = locks.mutex("x").lease(HOUR).acquire().await.unwrap();
+    let whole_lease = guard.remaining().unwrap();
+    store.server().client_clock = Some(clock.clone());
+    clock.advance(HOUR / 3);
+    let renewed = async {
+        while guard.renewals() == 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, renewed).await.unwrap();
+    assert_eq!(requests(&store), ["get", "put", "get", "put"]);
+    assert_eq!(guard.remaining(), Some(whole_lease - Duration::from_secs(1)));
+}
+
+/// A new record would start the interval again.
+#[tokio::test]
+async fn a_failed_job_does_not_re_create_a_lost_record() {
+    for is_lost in [false, true] {
+        let store = Memory::default();
+        let mutex = store.locks().mutex("x");
+        let (job, guard) = (mutex.job().at_least(HOUR), mutex.fenced().unwrap().acquire().await.unwrap());
+        let JobStart::Started(run) = job.start(&guard).await.unwrap() else { panic!("the first run is skipped") };
+        store.server().objects.retain(|_, _| !is_lost);
+        run.finish(false).await.unwrap();
+        assert_eq!(job.last_run().await.unwrap().map(|last| last.succeeded), (!is_lost).then_some(Some(false)));
+    }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pilotman_core::clock::ManualClock;
 use pilotman_core::{Error, Locks, Name, Result};
 use pilotman_store::{Family, ForeignHold, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 
@@ -19,6 +20,8 @@ pub(crate) struct Server {
     pub(crate) next_text: Option<&'static str>,
     /// What another process writes right before each put. `{n}` is a number that rises.
     pub(crate) rival_text: Option<&'static str>,
+    /// A client's clock, on which each request takes a second.
+    pub(crate) client_clock: Option<Arc<ManualClock>>,
     pub(crate) ignores_conditions: bool,
     pub(crate) has_no_stamps: bool,
     last_version: u64,
@@ -64,6 +67,7 @@ impl Memory {
         tokio::time::sleep(self.latency).await;
         self.server().requests.push(what);
         let reply = run(&mut self.server());
+        self.server().client_clock.iter().for_each(|clock| clock.advance(Duration::from_secs(1)));
         tokio::time::sleep(self.latency).await;
         reply
     }
