@@ -121,16 +121,15 @@ impl QuorumAcquire<'_> {
 
     /// Returns the vote of each node, given the nodes whose grants count.
     pub(super) fn node_votes(&self, counted: NodeSet) -> impl Iterator<Item = Vote> {
-        let is_majority_voting = self.quorum.votes_count_from() != Time::NEVER;
         let now = self.quorum.now();
         let is_quarantined =
             move |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
         self.nodes.iter().enumerate().map(move |(index, node)| match node {
             NodeState { error: Some(error), .. } => Vote::Failed(error.clone()),
             NodeState { vote: Some(_), .. } if counted & bit(index) != 0 => Vote::Granted,
-            // No grant counts until a majority is out of quarantine. This node itself is not quarantined, so don't
-            // report it as `SetAside`.
-            NodeState { vote: Some(_), .. } if !is_majority_voting && !is_quarantined(index) => Vote::Granted,
+            // A grant also doesn't count while it is stale, while a check of its node's clock is due, or until a
+            // majority is out of quarantine. Such a node can vote, so don't report it as `SetAside`.
+            NodeState { vote: Some(_), .. } if !is_quarantined(index) => Vote::Granted,
             NodeState { vote: Some(_), .. } => Vote::SetAside,
             // This is no proof of contention: the node's "holder" may be a client that waits for the quarantine to end.
             NodeState { refusal: Some(_), .. } if is_quarantined(index) => Vote::SetAside,
