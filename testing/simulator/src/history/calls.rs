@@ -117,7 +117,7 @@ impl<'a> Calls<'a> {
                     self.end_calls_of(process, at);
                 }
             }
-            Event::WriteAccepted(_) | Event::WriteRefused(_) | Event::Found(_) | Event::Closed(_) | Event::Note(_) => {}
+            _ => {}
         }
     }
 

@@ -81,6 +81,8 @@ pub enum Event {
     WriteRefused(u64),
     /// An inspection of the server shows the process as a holder of this lock.
     Found(String),
+    /// A store has refused the process's write to this lock, because another write came first.
+    LostRace(String),
     /// `close` has returned after this time.
     Closed(Duration),
     /// A fault begins, and lasts this long.

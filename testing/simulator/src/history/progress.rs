@@ -20,8 +20,19 @@ pub(super) fn losses(calls: &Calls<'_>) -> Vec<String> {
         };
         causes.is_empty() || calls.guarantees.lease.is_some_and(should_have_survived)
     };
-    let lost = calls.all().filter(|call| call.is_lost).filter(is_unexplained);
+    let lost = calls.all().filter(|call| call.is_lost && !was_outraced(calls, call)).filter(is_unexplained);
     lost.map(|call| format!("{call} lost its lock at {:?} without sufficient cause", call.ended)).collect()
+}
+
+/// On a store, a lease of a few round trips has no room for a renewal that keeps losing races.
+fn was_outraced(calls: &Calls<'_>, call: &Call<'_>) -> bool {
+    let last_lease = call.ended.saturating_sub(calls.guarantees.lease.unwrap_or_default())..call.ended;
+    let races = calls.history.entries.iter().filter(|entry| {
+        matches!(&entry.event, Event::LostRace(lock) if lock == call.lock)
+            && entry.process == Some(call.process)
+            && last_lease.contains(&entry.at)
+    });
+    races.count() >= 3
 }
 
 pub(super) fn served(calls: &Calls<'_>) -> Vec<String> {
@@ -82,7 +93,7 @@ pub(super) fn leftovers(calls: &Calls<'_>) -> Vec<String> {
 }
 
 pub(super) fn ticks(calls: &Calls<'_>) -> Vec<String> {
-    calls.by_lock.values().flat_map(|job| [doubled_ticks(calls, job), missed_ticks(job)]).flatten().collect()
+    calls.by_lock.values().flat_map(|job| [doubled_ticks(calls, job), missed_ticks(calls, job)]).flatten().collect()
 }
 
 /// A process that comes later than the interval may run the job again, and so may any process after a lost record. Two
@@ -106,7 +117,8 @@ fn doubled_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
 }
 
 /// A tick may be skipped everywhere if its winner crashed, or if another tick is still running or ran recently.
-fn missed_ticks(job: &[Call<'_>]) -> Vec<String> {
+/// If the record is lost just as a run ends, the write of that end starts the interval.
+fn missed_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
     let mut ticks: BTreeMap<u64, Vec<&Call<'_>>> = BTreeMap::new();
     for call in job {
         if let Mode::Job { tick, .. } = call.mode {
@@ -120,7 +132,11 @@ fn missed_ticks(job: &[Call<'_>]) -> Vec<String> {
         let is_in_the_way = |other: &Call<'_>| match other.mode {
             Mode::Job { tick: other_tick, .. } if other_tick == tick => false,
             Mode::Job { at_least, .. } if other.answer != Some(&Answer::Contended) => {
-                other.occupies_until.max(other.answered.saturating_add(at_least)) >= from
+                let is_record_lost = calls.faults.iter().any(|fault| {
+                    fault.kind == Fault::RecordsLost && (other.answered..other.occupies_until).contains(&fault.from)
+                });
+                let start = if is_record_lost && other.is_acquired() { other.occupies_until } else { other.answered };
+                other.occupies_until.max(start.saturating_add(at_least)) >= from
             }
             _ => other.occupies_until >= from,
         };

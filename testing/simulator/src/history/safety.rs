@@ -106,10 +106,14 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
             found.push(format!("{call} had a timeout of {limit:?}, and returned after {took:?}"));
         }
     }
-    let allowed = CLOSE_LIMIT + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
+    // A session that hangs is given up after a heartbeat, which ends its releases and so counts as progress.
+    let heartbeat = if calls.guarantees.lease.is_none() { calls.guarantees.loss_notice / 2 } else { Duration::ZERO };
+    let allowed = CLOSE_LIMIT + heartbeat + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
+    // `close` goes on while a server answers some of its requests.
+    let prolongs_close = |kind| matches!(kind, Fault::Paused | Fault::Message);
     for entry in &calls.history.entries {
         if let (&Event::Closed(took), Some(process)) = (&entry.event, entry.process)
-            && entry.at > calls.deadline(process, entry.at - took, allowed, is_pause)
+            && entry.at > calls.deadline(process, entry.at - took, allowed, prolongs_close)
         {
             found.push(format!("p{process} took {took:?} to close"));
         }

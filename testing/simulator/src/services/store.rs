@@ -17,7 +17,7 @@ use serde_json::Value;
 use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use super::Service;
 use crate::Defect;
-use crate::history::{Fault, Guarantees};
+use crate::history::{Event, Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::Plan;
 use crate::world::{Mailbox, World, lock, ms};
@@ -80,6 +80,7 @@ impl Server {
 
     fn put(&mut self, process: usize, key: &str, body: Version, expected: Option<&Version>) -> PutOutcome<Version> {
         if self.objects.get(key).map(|object| &object.version) != expected {
+            self.world.record(Some(process), Event::LostRace(key.to_owned()));
             return PutOutcome::Conflict;
         }
         let nonce = body.split(r#""nonce":""#).nth(1).and_then(|rest| rest.split('"').next());

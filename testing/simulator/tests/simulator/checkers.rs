@@ -128,6 +128,9 @@ fn errors_and_losses_need_a_fault() {
     let lost = [&mutex(0, 0, 0)[..2], &event(0, 5000, Event::Lost(0))].concat();
     let message = |at| fault(0, Fault::Message, at, 0);
     expect(Some(Checker::Losses), &[lost.clone(), message(3000)]);
+    let race = |process, at| event(process, at, Event::LostRace("x".to_owned()));
+    expect(Some(Checker::Losses), &[lost.clone(), race(0, 100), race(1, 4100), race(0, 4300), race(0, 4600)]);
+    expect(None, &[lost.clone(), race(0, 4100), race(0, 4300), race(0, 4600)]);
     expect(None, &[lost, message(3000), message(4000)]);
 }
 

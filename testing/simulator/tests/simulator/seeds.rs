@@ -31,4 +31,16 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(1_798_299_227_049)]);
     // An attempt on a store timed out behind the answered requests of its own process.
     assert_clean([Run::new(1589)]);
+    // A probe met the grant of its own wait, whose session then ended.
+    assert_clean([1_798_332_979_668, 1_798_332_995_773].map(Run::new));
+    // A renewal on a store counted from before the races that it had lost.
+    assert_clean([Run::new(1_798_332_989_738)]);
+    // A renewal was discarded with its batch, because another lock was stuck behind a lost write.
+    assert_clean([Run::new(1_798_332_997_275)]);
+    // A waiter was handed a hold that had expired while its token was on the way.
+    assert_clean([Run::new(1_798_333_001_335)]);
+    // The failure of a job re-created a record that the server had lost, so the next tick was skipped.
+    assert_clean([5_002_291, 6_024_213].map(Run::new));
+    // A wait took its own grant for contention, which had expired during a pause and was still in the store.
+    assert_clean([9_021_255, 11_013_714].map(Run::new));
 }
