@@ -42,7 +42,7 @@ fn connect(namespace: &str, access: Access, rule: NameRule) -> AzureBackend {
         Access::SharedKey => azure.account_key(KEY).expect("a valid key"),
         Access::Sas => azure.sas(account_sas("rwdlc", SAS_VALIDITY)).expect("a valid SAS"),
     };
-    let azure = azure.names(rule).create_container(true).lease(AzureBackend::SHORTEST_LEASE).expect("a valid lease");
+    let azure = azure.names(rule).create_container(true).lease(AzureBackend::LONGEST_LEASE).expect("a valid lease");
     AzureBackend::new(azure).expect("valid options")
 }
 

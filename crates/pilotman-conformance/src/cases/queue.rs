@@ -159,7 +159,8 @@ fn many_waiters_on_one_name(ctx: &Ctx) {
             }
             None => true,
         });
-        std::thread::yield_now();
+        // Spinning would take a processor from the server.
+        std::thread::sleep(Duration::from_micros(200));
     }
 }
 

@@ -9,8 +9,8 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{
-    LONG, SAFE_LEASE, SHORT_TIMEOUT, considers_held, get, granted, locks_at, ms, nothing_left, queued, retrying_waiter,
-    waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, considers_held, eventually, get, granted, locks_at, ms, nothing_left, queued,
+    retrying_waiter, waiter, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,7 +44,7 @@ async fn shortest_lease_is_renewed_and_handed_off() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
-    const LEASE: Duration = Duration::from_secs(2);
+    const LEASE: Duration = SAFE_LEASE;
     let node = Node::start(&[]).unwrap();
     let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
     node.cli(&["EVAL", noise, "0"]).unwrap();
@@ -58,12 +58,12 @@ async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
     ];
     let waits = [waiter(&others.mutex("m")), waiter(others.rw_lock("rw").writer()), waiter(&others.semaphore("s", 1))];
     queued(&node, "m", 1).await;
-    tokio::time::sleep(LEASE).await;
+    eventually("the leases are renewed", LONG, || held.iter().all(|guard| guard.renewals() > 0)).await;
     proxy.requests(Flow::Drop);
     let died = Instant::now();
     for (guard, next) in held.iter().zip(waits) {
         // Redis's background scan for expired keys would take minutes to reach the lock's key.
-        let limit = (LEASE * 5).saturating_sub(died.elapsed());
+        let limit = (LEASE + SHORT_TIMEOUT).saturating_sub(died.elapsed());
         let next = granted("the waiter gets the dead holder's lock", limit, next).await;
         assert!(!considers_held(&guard.held()), "{} has two holders", guard.name());
         assert_eq!(guard.ensure_held().unwrap_err().loss(), Some(&LossReason::Expired));

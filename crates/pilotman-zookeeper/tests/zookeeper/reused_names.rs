@@ -2,6 +2,7 @@
 
 use pilotman_core::{Guard, HoldState, Locks, LossReason, Primitive, Release};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+use pilotman_zookeeper::zookeeper_client::Error;
 
 use crate::common::{
     children, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter,
@@ -12,7 +13,9 @@ use crate::common::{
 async fn successor(others: &Locks, name: &str) -> Guard {
     let (client, path) = (client(zookeeper()).await, format!("/{name}"));
     wait_for_queue(&client, &path, 0).await;
-    client.delete(&path, None).await.unwrap();
+    // The server also deletes empty containers.
+    let deleted = client.delete(&path, None).await;
+    assert!(matches!(deleted, Ok(()) | Err(Error::NoNode)), "{deleted:?}");
     let guard = others.mutex(name).acquire().await.unwrap();
     assert_eq!(children(&client, &path).await, ["lock-0000000000"]);
     guard

@@ -174,7 +174,7 @@ fn spawn_server(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path
     user::drop_privileges(&mut command, directory);
     command.env("AZURITE_ACCOUNTS", format!("{ACCOUNT}:{KEY}"));
     let program = program.canonicalize()?;
-    command.arg("--require").arg(write_no_gc_script(&program, directory)?).arg(&program);
+    command.arg("--require").arg(write_preload_script(&program, directory)?).arg(&program);
     command.args(["--blobHost", "127.0.0.1", "--blobPort", &port.to_string(), "--inMemoryPersistence"]);
     command.args(["--disableTelemetry", "--disableProductStyleUrl", "--silent", "--skipApiVersionCheck"]);
     if mode == Mode::Tokens {
@@ -187,17 +187,19 @@ fn spawn_server(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path
     Ok(process)
 }
 
-/// Writes a preload script that disables Azurite's garbage collection. Every ten minutes, Azurite searches for
-/// unreferenced data, and doesn't respond meanwhile. After many tests, one search took over a minute. No test runs
-/// long enough to need garbage collection.
-fn write_no_gc_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
+/// Writes a script that changes two settings for which Azurite has no working option.
+///
+/// - Every ten minutes, Azurite collects garbage, and doesn't respond for up to a minute. No test needs that.
+/// - It closes a connection after five idle seconds. On a busy machine, it does so with a request already waiting.
+fn write_preload_script(program: &Path, directory: &Path) -> io::Result<std::path::PathBuf> {
     let constants = program.with_file_name("utils").join("constants.js");
     if !constants.exists() {
         return Err(io::Error::other(format!("{} is missing: unsupported Azurite version", constants.display())));
     }
-    let script = directory.join("without-collection.js");
+    let script = directory.join("settings.js");
     // The `Debug` form of these paths is a valid JavaScript string. The interval is the longest that Node.js allows.
-    std::fs::write(&script, format!("require({constants:?}).DEFAULT_GC_INTERVAL_MS = 2147483647;\n"))?;
+    let settings = "{ DEFAULT_GC_INTERVAL_MS: 2147483647, DEFAULT_BLOB_KEEP_ALIVE_TIMEOUT: 600 }";
+    std::fs::write(&script, format!("Object.assign(require({constants:?}), {settings});\n"))?;
     Ok(script)
 }
 

@@ -235,6 +235,8 @@ async fn waiters_do_not_run_out_of_subscriptions() {
     let mut guards = Vec::new();
     for nth in 0..NAMES {
         guards.push(holder.mutex(format!("m{nth}")).acquire().await.unwrap());
+        // A node that lags behind the quorum would grant the lock to the waiter, and not queue it.
+        quorum.granted_by_all(&guards[nth]).await;
     }
     let waits: Vec<_> = (0..NAMES).map(|nth| waiter(&other.mutex(format!("m{nth}")))).collect();
     for nth in 0..NAMES {

@@ -243,7 +243,7 @@ impl Setup {
         let mut command = Command::new(&self.java.program);
         user::drop_privileges(&mut command, &self.directory);
         command.args([
-            "-Xmx96m",
+            "-Xmx256m",
             "-Xss256k",
             "-XX:+UseSerialGC",
             "-XX:TieredStopAtLevel=1",
