@@ -517,7 +517,8 @@ fn hold_that_expires_during_its_hand_off_is_not_handed_over() {
     let mutex = world.locks.mutex("a").lease(LEASE);
     let waiter = world.spawn(async move { mutex.acquire().await });
     world.faults.fail(Operation::Renew, outage());
-    world.advance(LEASE - SECOND);
+    // No renewal may fail before the hand-off, which a hold at risk wouldn't get.
+    world.clock.advance(LEASE - SECOND);
     world.faults.delay_replies(Operation::Mint, SECOND);
     drop(guard);
     world.advance(2 * SECOND);

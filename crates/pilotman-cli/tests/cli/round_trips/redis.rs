@@ -10,7 +10,8 @@ fn one_server_in_real_time() {
     // The login, the setup, the acquire and the release. The driver sends nothing before the login's answer, and
     // commands behind a failed login or `SELECT` would run as another user or in another database.
     // A job adds three steps that each need the one before: it reads its last run while it holds the lock, records its
-    // start before the command runs, and records its end before the next holder can read it.
+    // start before the command runs, and records its end. The release can't share that round trip: a write that fails is
+    // repeated under the lock, or else a waiter with `retry_failed` would run a successful job again.
     let bounds = Bounds { run: 4, job: 7, all: 7 };
     Servers::at(&format!("redis://127.0.0.1:{}", node.port())).assert_round_trips(bounds, bounds);
 }
