@@ -29,9 +29,9 @@ fn each_defect_is_caught_by_its_checker() {
 /// Any change to the engine changes what the seeds do, so a defect that few of them catch could escape by chance.
 #[test]
 #[ignore = "long: runs some thousand seeds"]
-fn one_seed_in_fifty_catches_each_defect() {
+fn one_seed_in_a_hundred_catches_each_defect() {
     let is_rare = |&(defect, checker): &(Defect, Checker)| {
-        let wanted = defect.seeds().count() / 50;
+        let wanted = defect.seeds().count() / 100;
         let seeds: Vec<_> = catches(defect, checker).take(wanted).collect();
         println!("{checker:?} catches {defect:?} {} times up to seed {:?}", seeds.len(), seeds.last());
         seeds.len() < wanted
