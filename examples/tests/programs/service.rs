@@ -37,6 +37,8 @@ fn service_starts_its_own_servers() {
     for (arguments, backend) in [(&[][..], "postgres"), (&["redis"][..], "redis")] {
         let (temp_dir, mut command) = (tempfile::tempdir().unwrap(), service_command());
         command.args(arguments).env_remove("DATABASE_URL").env_remove("PILOTMAN_BACKEND");
+        // `cargo xtask test` would point it to the shared servers.
+        command.env_remove("PILOTMAN_TEST_SERVER_POSTGRES").env_remove("PILOTMAN_TEST_SERVER_REDIS");
         let mut process = Process::spawn("service", command, &temp_dir.path().join("log")).unwrap();
         let address = address_of(&mut process);
         assert_eq!(post(address, "ada").unwrap(), (201, "invoice 1 for ada\n".to_owned()));

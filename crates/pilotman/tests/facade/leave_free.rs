@@ -76,7 +76,7 @@ async fn assert_poller_gets_its_share(url: &str, mut lock: PlainLock) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: half a minute of contention"]
-async fn poller_gets_its_share_of_a_file() {
+async fn poller_gets_its_share_of_a_file_in_real_time() {
     let directory = tempfile::tempdir().unwrap();
     let url = format!("file://{}?retry=250ms", directory.path().display());
     let locks = Locks::connect(&url).await.unwrap();
@@ -87,7 +87,7 @@ async fn poller_gets_its_share_of_a_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: half a minute of contention"]
-async fn poller_gets_its_share_on_a_quorum() {
+async fn poller_gets_its_share_on_a_quorum_in_real_time() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -99,7 +99,7 @@ async fn poller_gets_its_share_on_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: half a minute of contention"]
-async fn poller_gets_its_share_on_redis() {
+async fn poller_gets_its_share_on_redis_in_real_time() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
