@@ -1,8 +1,8 @@
 //! Tells other holders from the pool's own unfinished grants.
 //!
-//! A session holds a lock from the grant until the reply arrives, and while it creates the fencing token. If either
-//! hangs, the server tells the pool's other sessions that the lock is taken, although nobody has a hold. That is an
-//! outage, and must not be reported as contention.
+//! A session holds a lock from the grant until the reply arrives, while it creates the fencing token, and while an
+//! attempt is being abandoned. If one of these hangs, the server tells the pool's other sessions that the lock is
+//! taken, although nobody has a hold. That is an outage, and must not be reported as contention.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -67,8 +67,25 @@ impl<S: Session> PendingGrants<S> {
         request: &S::Request,
         environment: &Environment,
     ) -> PendingGrant<S> {
-        let (clock, timeout) = (&environment.clock, environment.operation_timeout());
         let statement = if request.needs_token() { Statement::WithToken } else { Statement::LockOnly };
+        self.add(id, request, statement, environment)
+    }
+
+    /// Records that an attempt is being abandoned, if it may have a grant that its caller never took.
+    pub(crate) fn abandon(self: &Arc<Self>, attempt: &Attempt, environment: &Environment) -> Option<PendingGrant<S>> {
+        let request = attempt.spec.prepared.downcast_ref().filter(|_| !attempt.waits)?;
+        // The attempt's statement may still be running under the attempt's own id.
+        Some(self.add(AttemptId(!attempt.id.0), request, Statement::LockOnly, environment))
+    }
+
+    fn add(
+        self: &Arc<Self>,
+        id: AttemptId,
+        request: &S::Request,
+        statement: Statement,
+        environment: &Environment,
+    ) -> PendingGrant<S> {
+        let (clock, timeout) = (&environment.clock, environment.operation_timeout());
         let (began, mut entries) = (clock.now(), self.entries());
         // Keep a failure for as long as an attempt that overlapped it may still be waiting for its answer.
         entries.retain(|entry| entry.held_until.is_none_or(|until| began < until.after(timeout)));

@@ -289,16 +289,20 @@ impl<D: Driver> Sessions<D> {
         for attempt in attempts {
             let handle = self.0.registry.attempts().get(&attempt.id).map(|sent| sent.handle.clone());
             let (id, (reply, answer)) = (attempt.id, oneshot::channel());
+            let grant = || self.0.pending_grants.abandon(attempt, self.0.environment.get().ok()?);
             answers.push(
                 handle
                     .filter(|handle| handle.send(Command::Abandon { id, reply }))
-                    .map(|handle| (answer, handle.callers.join())),
+                    .map(|handle| (answer, grant(), handle.callers.join())),
             );
         }
         for (attempt, answer) in attempts.iter().zip(answers) {
-            if let Some((answer, _caller)) = answer {
-                // If the session ended without a reply, its holds ended too.
-                let _ = answer.await;
+            // If the session ends without a reply, its holds end too, but the server may need a moment to notice.
+            if let Some((answer, grant, _caller)) = answer
+                && answer.await.is_ok()
+                && let Some(grant) = grant
+            {
+                grant.finish(false, true);
             }
             self.0.registry.attempts().remove(&attempt.id);
         }

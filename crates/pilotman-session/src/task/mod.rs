@@ -203,7 +203,9 @@ impl<S: Session> Task<S> {
             Command::Release { ids, reply } => self.release_each((ids, reply), state, backlog).await,
             Command::Abandon { id, reply } => {
                 let released = self.release(&[id], state).await;
-                let _ = reply.send(());
+                if released.is_ok() {
+                    let _ = reply.send(());
+                }
                 released.err()
             }
             Command::Mint { id, reply } => {
@@ -457,7 +459,7 @@ fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
         Command::Release { ids, reply } => {
             drop(reply.send(ids.iter().map(|_| Ok(Released::Gone(LossReason::SessionEnded))).collect()));
         }
-        Command::Abandon { reply, .. } => drop(reply.send(())),
+        Command::Abandon { reply, .. } => drop(reply),
         Command::Mint { reply, .. } => drop(reply.send(Err(Error::lost(LossReason::SessionEnded)))),
         Command::Upgrade { reply, .. } => drop(reply.send(Err(Error::lost(LossReason::SessionEnded)))),
         Command::Visit(visit) => drop(visit),

@@ -109,13 +109,19 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
     // A session that hangs is given up after a heartbeat, which ends its releases and so counts as progress.
     let heartbeat = if calls.guarantees.lease.is_none() { calls.guarantees.loss_notice / 2 } else { Duration::ZERO };
     let allowed = CLOSE_LIMIT + heartbeat + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
-    // `close` goes on while a server answers some of its requests.
+    // `close` goes on while a server answers some of its requests, if only with a lost race.
     let prolongs_close = |kind| matches!(kind, Fault::Paused | Fault::Message);
+    let mut last_races = BTreeMap::new();
     for entry in &calls.history.entries {
-        if let (&Event::Closed(took), Some(process)) = (&entry.event, entry.process)
-            && entry.at > calls.deadline(process, entry.at - took, allowed, prolongs_close)
-        {
-            found.push(format!("p{process} took {took:?} to close"));
+        match (&entry.event, entry.process) {
+            (Event::LostRace(_), Some(process)) => _ = last_races.insert(process, entry.at),
+            (&Event::Closed(took), Some(process)) => {
+                let from = (entry.at - took).max(last_races.get(&process).copied().unwrap_or_default());
+                if entry.at > calls.deadline(process, from, allowed, prolongs_close) {
+                    found.push(format!("p{process} took {took:?} to close"));
+                }
+            }
+            _ => {}
         }
     }
     found

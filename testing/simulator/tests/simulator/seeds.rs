@@ -43,4 +43,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([5_002_291, 6_024_213].map(Run::new));
     // A wait took its own grant for contention, which had expired during a pause and was still in the store.
     assert_clean([9_021_255, 11_013_714].map(Run::new));
+    // A blocked caller took its abandoned grant on a silent session for contention, so a tick was skipped.
+    assert_clean([1_798_353_087_770, 1_798_353_127_320].map(Run::new));
 }
