@@ -12,6 +12,8 @@ use common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
 };
+use pilotman_core::clock::ManualClock;
+use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
 use pilotman_core::{Locks, Primitive};
 
@@ -239,10 +241,11 @@ async fn failed_abandon_is_counted() {
 #[tokio::test]
 async fn renewal_margin_ignores_the_hold_limit() {
     const MARGIN: &str = "pilotman_renewal_margin_seconds{backend=memory,primitive=upgradeable_read} last";
-    let (sums, test, seconds) = (Sums::get(), TestLocks::new(), Duration::from_secs);
-    let lock = test.locks().lock("a", Primitive::UpgradeableRead).lease(seconds(30)).hold_at_most(seconds(11));
+    let (sums, clock, seconds) = (Sums::get(), ManualClock::new(), Duration::from_secs);
+    let locks = Locks::builder(MemoryBackend::new()).clock(clock.clone()).build();
+    let lock = locks.lock("a", Primitive::UpgradeableRead).lease(seconds(30)).hold_at_most(seconds(11));
     let _guard = lock.acquire().await.unwrap();
-    test.advance(seconds(10));
+    clock.advance(seconds(10));
     eventually("the lease should be renewed", async || sums.sum(MARGIN) > 0.0).await;
     assert_eq!(sums.sum(MARGIN).round(), 20.0);
 }

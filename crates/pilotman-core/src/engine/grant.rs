@@ -53,7 +53,9 @@ impl LockQueue {
             engine.deadlines.watch(hold.id(), weak_hold, deadline);
             let is_shortened = Some(lease) < self.spec.lease;
             let delay = if is_shortened { SHORTENED_LEASE_DELAY.min(lease / 3) } else { lease / 3 };
-            engine.renewer.schedule(hold, lease_start.after(delay));
+            // The leases of `TestLocks` never run out, but a test may wait for their renewals.
+            let from = if deadline == Time::NEVER { sent } else { lease_start };
+            engine.renewer.schedule(hold, from.after(delay));
         }
         ownership.start_hold_limit();
         Ok(ownership)

@@ -76,7 +76,7 @@ impl LeaseState {
     pub(super) fn extend(&self, now: Time, deadline: Time) -> bool {
         let is_extended = now < self.deadline()
             && self.deadline.fetch_max(deadline.as_nanos(), Ordering::AcqRel) < deadline.as_nanos();
-        if is_extended {
+        if is_extended || self.deadline() == Time::NEVER {
             self.renewals.fetch_add(1, Ordering::Relaxed);
         }
         is_extended

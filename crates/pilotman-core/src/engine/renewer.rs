@@ -191,7 +191,7 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
     let metrics = hold.lock_queue().metrics;
     match answer {
         Ok(Renewal::Renewed { valid_from }) => {
-            metrics.renewal("renewed", Some(hold.lease.deadline().since(engine.clock.now())));
+            metrics.renewal("renewed", Some(hold.lease.deadline().since(engine.clock.now()).min(lease)));
             let from = valid_from.unwrap_or(sent);
             hold.extend(from);
             engine.renewer.schedule(hold, from.after(lease / 3));

@@ -207,9 +207,9 @@ impl Entry<'_> {
         self.state.holders.len() < before
     }
 
-    pub(super) fn renew(&mut self, attempt: &Attempt, now: Time) -> bool {
+    pub(super) fn renew(&mut self, attempt: &Attempt) -> bool {
         let Some(holder) = self.state.holder(attempt.id) else { return false };
-        holder.expires = attempt.spec.lease.map_or(Time::NEVER, |lease| now.after(lease));
+        holder.expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.lease_start.after(lease));
         true
     }
 

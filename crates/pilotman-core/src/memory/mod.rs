@@ -227,7 +227,7 @@ impl Backend for MemoryBackend {
             let renew = |hold: &Arc<Holding>| {
                 let attempt = &hold.attempt;
                 let key = Key::for_target(&attempt.spec.target);
-                Ok(match self.space.with(&key, now, |entry| entry.renew(attempt, now)) {
+                Ok(match self.space.with(&key, now, |entry| entry.renew(attempt)) {
                     true => Renewal::Renewed { valid_from: None },
                     false => Renewal::Gone(LossReason::Gone),
                 })

@@ -82,3 +82,13 @@ async fn provider_holds_elections() {
     assert_eq!(test.locks().election("a").observe().next().await.unwrap().unwrap().value(), "web-1");
     leadership.resign().await.unwrap();
 }
+
+#[tokio::test]
+async fn renewals_are_counted_and_never_come_too_late() {
+    let test = TestLocks::new();
+    let guard = test.locks().mutex("a").lease(Duration::from_secs(30)).acquire().await.unwrap();
+    test.advance(Duration::from_secs(10));
+    crate::common::eventually("the lease should be renewed", async || guard.renewals() == 1).await;
+    test.advance(Duration::from_secs(3600));
+    guard.finish().await.unwrap();
+}
