@@ -30,7 +30,7 @@ pub fn tls_error(server: &impl Display, cause: &rustls::Error) -> Error {
     match cause {
         InvalidCertificate(why) => refused(": the certificate is not trusted", certificate_advice(why)),
         NoCertificatesPresented => refused("", "give the server a certificate"),
-        InvalidMessage(_) => refused("", "check that the port speaks TLS"),
+        InvalidMessage(_) => refused("", "check that the port speaks TLS 1.2 or newer"),
         // A proxy sends `InternalError` while it has no certificate or no memory.
         AlertReceived(Alert::InternalError | Alert::BadRecordMac) => transient(),
         // With TLS 1.2, a server also sends `HandshakeFailure` for a missing client certificate.
