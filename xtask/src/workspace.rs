@@ -129,6 +129,7 @@ mod tests {
         let this = metadata.packages.iter().find(|package| package.name == "xtask").unwrap();
         assert_eq!(this.directory(), root().join("xtask"));
         assert!(this.dependency_names(None).any(|name| name == "syn"));
-        assert!(this.dependency_names(Some("dev")).any(|name| name == "tempfile"));
+        let store = metadata.packages.iter().find(|package| package.name == "pilotman-store").unwrap();
+        assert!(store.dependency_names(Some("dev")).any(|name| name == "pilotman-conformance"));
     }
 }

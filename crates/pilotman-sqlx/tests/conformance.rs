@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use pilotman::backend::Backend;
+use pilotman::postgres::tokio_postgres;
 use pilotman_conformance::UnderTest;
 use pilotman_testkit::servers::{is_skipped, shared};
 use sqlx::pool::PoolOptions;
-use sqlx::{AssertSqlSafe, Connection, Executor, MySqlConnection, PgConnection};
+use sqlx::{AssertSqlSafe, Connection, Executor, MySqlConnection};
 use tokio::runtime::{Builder, Runtime};
 
 /// The runtime of the pools.
@@ -46,14 +47,17 @@ fn fixture(name: &str, server: &'static str, connect: fn(&str, &str) -> Arc<dyn 
 
 fn drop_table(namespace: &str) {
     let (url, table) = namespace.split_once('#').unwrap();
-    let sql = AssertSqlSafe(format!("DROP TABLE IF EXISTS {table}"));
-    let dropped = RUNTIME.block_on(async {
-        match url.starts_with("mysql") {
-            true => MySqlConnection::connect(url).await?.execute(sql).await.map(drop),
-            false => PgConnection::connect(url).await?.execute(sql).await.map(drop),
+    let sql = format!("DROP TABLE IF EXISTS {table}");
+    RUNTIME.block_on(async {
+        if url.starts_with("mysql") {
+            MySqlConnection::connect(url).await.unwrap().execute(AssertSqlSafe(sql)).await.unwrap();
+        } else {
+            // sqlx sets a time zone, and the oldest test server comes without any.
+            let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await.unwrap();
+            tokio::spawn(connection);
+            client.batch_execute(&sql).await.unwrap();
         }
     });
-    dropped.unwrap();
 }
 
 fn postgres(url: &str, table: &str) -> Arc<dyn Backend> {

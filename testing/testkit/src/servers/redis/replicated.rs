@@ -46,6 +46,13 @@ impl Replicated {
             .collect::<io::Result<Vec<_>>>()?;
         let this = Self { primary, replicas, _temp_dir: temp_dir };
         this.wait_synced()?;
+        // After the first sync, the primary can hold back its writes for another second.
+        this.primary.cli(&["PUBLISH", "replication", "started"])?;
+        for replica in &this.replicas {
+            eventually("the replica receives writes", || {
+                Ok(replica.info("master_repl_offset")? == this.primary.info("master_repl_offset")?)
+            })?;
+        }
         Ok(this)
     }
 
