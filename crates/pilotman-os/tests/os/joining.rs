@@ -37,8 +37,8 @@ fn table_whose_processes_were_all_killed_is_usable() {
 }
 
 #[test]
-fn processes_of_a_restarted_container_do_not_refuse_each_other() {
-    const TEST: &str = "joining::processes_of_a_restarted_container_do_not_refuse_each_other";
+fn processes_of_a_restarted_container_do_not_refuse_each_other_in_real_time() {
+    const TEST: &str = "joining::processes_of_a_restarted_container_do_not_refuse_each_other_in_real_time";
     if let Some((name, directory)) = role() {
         std::fs::write(directory.join(&name), "").unwrap();
         // A process waits for a reset only briefly, so none may open the table while others are still starting.
