@@ -69,7 +69,10 @@ impl LockQueue {
         // taken, so a non-waiting call retries after the strays are gone. Check for strays both before and after the
         // request: a stray can block the request and disappear before the reply arrives.
         let has_strays = wait == Wait::No && self.open_attempts() > 0;
+        let last_abandoned = self.last_abandoned();
         let mut answer = self.acquire_without_metrics(wait).await;
+        // After a pause, this call's own first attempt can come and go as a stray.
+        let has_strays = has_strays || self.last_abandoned() != last_abandoned;
         if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
             let retry = async {
                 within(&self.engine.clock, self.spec.operation_timeout(), self.attempts_settled()).await;

@@ -52,8 +52,13 @@ impl LockQueue {
     /// waiters, whose reply is late or lost. That is an outage.
     pub(super) fn may_have_blocked_itself(&self, sent: Time) -> bool {
         self.contention.unanswered_requests.load(Ordering::Acquire) > 0
-            || self.contention.last_abandoned.load(Ordering::Acquire) > sent.as_nanos()
+            || self.last_abandoned() > sent
             || lock(&self.contention.queue_request).as_ref().is_some_and(|request| !request.is_answered)
+    }
+
+    /// Returns when an unanswered request last finished being abandoned.
+    pub(super) fn last_abandoned(&self) -> Time {
+        Time::from_nanos(self.contention.last_abandoned.load(Ordering::Acquire))
     }
 
     pub(super) fn hold_began(&self) {

@@ -45,4 +45,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([9_021_255, 11_013_714].map(Run::new));
     // A blocked caller took its abandoned grant on a silent session for contention, so a tick was skipped.
     assert_clean([1_798_353_087_770, 1_798_353_127_320].map(Run::new));
+    // After a pause, a single attempt overtook the abandon of its first request, so a tick was skipped.
+    assert_clean([1_798_357_136_908, 1_798_357_184_876].map(Run::new));
 }
