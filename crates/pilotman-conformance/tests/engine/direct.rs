@@ -255,6 +255,26 @@ fn acquire_survives_a_suspended_process() {
 }
 
 #[test]
+fn single_attempt_waits_for_the_cleanup_of_its_expired_grant() {
+    let backend = Faulty::new(MemoryBackend::new()).waiting(Waiting::Queue).made_by_callers();
+    let (faults, clock) = (backend.faults(), Arc::new(SuspendableClock(ManualClock::new(), AtomicU64::new(0))));
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let locks = Locks::builder(backend).clock(clock.clone()).runtime(runtime.handle().clone()).build();
+    let world = World { runtime, clock: clock.0.clone(), locks, faults };
+    world.faults.delay_replies(Operation::TryAcquire, MILLI);
+    world.faults.hang(Operation::Release);
+    let mutex = world.locks.mutex("a").lease(LEASE);
+    let attempt = world.spawn(async move { mutex.try_acquire().await });
+    // The lease is over for the holder, but not yet for the backend.
+    clock.1.store((LEASE - DRIFT).as_nanos() as u64, Ordering::SeqCst);
+    world.faults.heal_one(Operation::TryAcquire);
+    world.advance(MILLI);
+    assert_eq!((world.calls(Operation::TryAcquire), world.calls(Operation::Release)), (2, 1));
+    world.faults.heal();
+    assert!(world.run(attempt).unwrap().unwrap().is_some(), "nobody else has the lock");
+}
+
+#[test]
 fn a_release_that_is_polled_late_is_not_a_loss() {
     let world = world_with_inline_calls();
     let guard = world.take("a");

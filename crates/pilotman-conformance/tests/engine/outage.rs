@@ -203,6 +203,22 @@ fn own_grant_that_expired_on_its_way_is_not_contention() {
     world.assert_no_locks_left();
 }
 
+/// The waiter leaves the queue with its failed attempt, just before the grant of its probe arrives.
+#[test]
+fn own_grant_that_nobody_took_is_not_contention() {
+    let world = world();
+    world.faults.hang(Operation::Enqueue);
+    world.faults.hang(Operation::Abandon);
+    world.faults.delay_replies(Operation::TryAcquire, 100 * MILLI);
+    let mutex = world.locks.mutex("a");
+    let wait = world.spawn(async move { mutex.try_acquire_for(SECOND).await });
+    world.advance(300 * MILLI);
+    world.faults.fail(Operation::Enqueue, outage());
+    world.advance(SECOND);
+    let error = world.run(wait).unwrap().expect_err("nobody else has the lock");
+    assert_eq!((error.kind(), world.calls(Operation::Release)), (ErrorKind::Unavailable, 1), "{error}");
+}
+
 /// A server on which every attempt finds the lock taken. It answers an attempt in its queue only if `answers_queue`.
 #[derive(Debug)]
 struct AlwaysTaken {

@@ -275,13 +275,8 @@ impl LockQueue {
             // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
             let lock_queue = self.clone();
             self.engine.spawn(async move {
-                while !waiter.answer.is_closed() {
-                    match acquire_task::attempt_behind_waiters(&lock_queue, Some(&mut waiter)).await {
-                        // An earlier waiter got the grant, but a shared lock may have room for this caller too.
-                        Ok(None) if !lock_queue.is_contended_since(waiter.since) => {}
-                        answer => return waiter.send(answer),
-                    }
-                }
+                let answer = acquire_task::attempt_behind_waiters(&lock_queue, Some(&mut waiter)).await;
+                waiter.send(answer);
             })?;
         }
         receiver.await.unwrap_or_else(|_| Err(self.add_context(runtime_ended())))

@@ -51,45 +51,48 @@ pub(super) async fn attempt_once(mut attempt_guard: AttemptGuard, mut waiter: Wa
     waiter.send(answer);
 }
 
-/// Makes one extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. The
+/// Makes an extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. The
 /// `caller`, if there is one, gets the grant in two cases: all waiters arrived after the caller, or the lock is being
 /// left free for non-waiting attempts (a *free turn*).
 pub(super) async fn attempt_behind_waiters(
     lock_queue: &Arc<LockQueue>,
-    caller: Option<&mut Waiter>,
+    mut caller: Option<&mut Waiter>,
 ) -> Result<Option<Ownership>> {
     let arrived_at = caller.as_ref().map_or(Time::NEVER, |caller| caller.since);
-    let mut attempt = AttemptGuard::new(lock_queue, false);
-    let (grant, sent) = match attempt.try_once(caller).await {
-        Ok(None) => return Ok(None),
-        Ok(Some((Outcome::Granted(grant), sent))) => (grant, sent),
-        Ok(Some((Outcome::Contended { .. }, _))) => {
-            attempt.disarm();
+    loop {
+        let mut attempt = AttemptGuard::new(lock_queue, false);
+        let (grant, sent) = match attempt.try_once(caller.as_deref_mut()).await {
+            Ok(None) => return Ok(None),
+            Ok(Some((Outcome::Granted(grant), sent))) => (grant, sent),
+            Ok(Some((Outcome::Contended { .. }, _))) => {
+                attempt.disarm();
+                return Ok(None);
+            }
+            Err(error) => {
+                attempt.abandon(&error).await;
+                return Err(error);
+            }
+        };
+        let attempt = attempt.granted()?;
+        let is_first = lock_queue.queue().first_waiter().is_some_and(|waiter| waiter.since > arrived_at);
+        let waiter = match is_first || lock_queue.engine.backend.is_left_free(&lock_queue.spec) {
+            true => {
+                lock_queue.queue().grant_ahead_of_waiters();
+                None
+            }
+            false => lock_queue.queue().grant_ticketed(),
+        };
+        // The acquire task may no longer be needed.
+        lock_queue.changed.notify_one();
+        let ownership = lock_queue.grant(attempt, grant, sent);
+        let Some(waiter) = waiter else { return ownership.map(Some) };
+        let failure = ownership.as_ref().err().filter(|_| caller.is_some()).cloned();
+        send_grant(lock_queue, waiter, ownership, sent);
+        failure.map_or(Ok(()), Err)?;
+        // An earlier waiter got the grant, but a shared lock may have room for the caller too.
+        if caller.is_none() || lock_queue.is_held_here() {
             return Ok(None);
         }
-        Err(error) => {
-            attempt.abandon(&error).await;
-            return Err(error);
-        }
-    };
-    let attempt = attempt.granted()?;
-    let is_first = lock_queue.queue().first_waiter().is_some_and(|waiter| waiter.since > arrived_at);
-    let waiter = match is_first || lock_queue.engine.backend.is_left_free(&lock_queue.spec) {
-        true => {
-            lock_queue.queue().grant_ahead_of_waiters();
-            None
-        }
-        false => lock_queue.queue().grant_ticketed(),
-    };
-    // The acquire task may no longer be needed.
-    lock_queue.changed.notify_one();
-    let ownership = lock_queue.grant(attempt, grant, sent);
-    match waiter {
-        Some(waiter) => {
-            send_grant(lock_queue, waiter, ownership, sent);
-            Ok(None)
-        }
-        None => ownership.map(Some),
     }
 }
 

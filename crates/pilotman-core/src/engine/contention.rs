@@ -65,9 +65,9 @@ impl LockQueue {
         self.contention.live_holds.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Must be called once per hold, when it is lost or released.
-    pub(super) fn hold_ended(&self) {
-        if self.engine.adapter.has_outages && self.is_at_hold_limit() {
+    /// Must be called once per hold, when it is lost or released. A grant that no caller took has kept nobody out.
+    pub(super) fn hold_ended(&self, had_holder: bool) {
+        if had_holder && self.engine.adapter.has_outages && self.is_at_hold_limit() {
             // Until now, this process's own holds kept its waiters out, so those waits count as contended.
             self.note_contended();
         }

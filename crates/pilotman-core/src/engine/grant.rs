@@ -29,7 +29,8 @@ impl LockQueue {
         let holding = Holding { attempt, state: grant.state };
         if lease.is_some() && engine.clock.now() >= deadline {
             // No caller has held the lock, so this is neither a loss nor a reason to call a wait contended.
-            engine.releaser.clean_up(Arc::new(holding), Some(AbandonedRequest(self.begin_request())));
+            let stray = (AbandonedRequest(self.begin_request()), self.begin_attempt());
+            engine.releaser.clean_up(Arc::new(holding), Some(stray));
             self.update(Queue::returned);
             engine.close_backend_if_unused();
             let error = Error::unavailable("the lease ran out before the backend's grant arrived");

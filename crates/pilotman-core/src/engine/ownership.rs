@@ -162,7 +162,7 @@ impl Ownership {
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
         if !matches!(step, ReleaseStep::Next(_)) {
-            lock_queue.hold_ended();
+            lock_queue.hold_ended(self.is_received || self.is_handed_off);
         }
         // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
         drop(wakers);

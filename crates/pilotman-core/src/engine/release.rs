@@ -78,7 +78,7 @@ impl LockQueue {
         }
         // Make `close` and the exit wait. Otherwise the woken holder could exit before the release has started.
         let _pending = (self.engine.releaser.begin(), self.engine.delay_exit());
-        self.hold_ended();
+        self.hold_ended(true);
         wake_holder();
         if *reason == LossReason::HoldLimit {
             return drop(self.release(hold, false));

@@ -48,7 +48,9 @@ struct Jobs {
     is_flush_scheduled: bool,
 }
 
-type CleanUp = (Arc<Holding>, (Option<AbandonedRequest>, Pending, Option<ExitDelay>));
+type CleanUp = (Arc<Holding>, (Option<StrayGrant>, Pending, Option<ExitDelay>));
+/// Makes a lock queue count a grant that no caller got as an open attempt, like a [`Stray`].
+type StrayGrant = (AbandonedRequest, Pending);
 
 impl Jobs {
     fn len(&self) -> usize {
@@ -98,9 +100,9 @@ impl Releaser {
         self.push(|jobs| jobs.releases.push(job));
     }
 
-    /// Removes what is left of a hold. `request` is set if no caller got that hold.
-    pub(super) fn clean_up(&self, holding: Arc<Holding>, request: Option<AbandonedRequest>) {
-        let job = (holding, (request, self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
+    /// Removes what is left of a hold.
+    pub(super) fn clean_up(&self, holding: Arc<Holding>, stray: Option<StrayGrant>) {
+        let job = (holding, (stray, self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
         self.push(|jobs| jobs.clean_ups.push(job));
     }
 

@@ -47,4 +47,10 @@ fn seeds_that_found_faults_pass() {
     assert_clean([1_798_353_087_770, 1_798_353_127_320].map(Run::new));
     // After a pause, a single attempt overtook the abandon of its first request, so a tick was skipped.
     assert_clean([1_798_357_136_908, 1_798_357_184_876].map(Run::new));
+    // It overtook the cleanup of a grant that had expired during the pause, too.
+    assert_clean([Run::new(1_798_357_274_254)]);
+    // A probe's grant that no waiter took counted as a holder in this process.
+    assert_clean([1_798_357_168_173, 1_798_357_259_589, 1_798_357_133_955].map(Run::new));
+    // A reader's single attempt ended with the lost races of an earlier reader.
+    assert_clean([Run::new(1_798_357_261_434)]);
 }
