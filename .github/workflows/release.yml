@@ -21,6 +21,8 @@ jobs:
       - uses: actions/checkout@v4
       - name: The tag is the version
         run: grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: The repository is set, which cargo binstall needs
+        run: grep -qxF "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
       - run: |
           rustup toolchain install 1.95 --profile minimal --target "$(uname -m)-unknown-linux-musl"
           rustup default 1.95

@@ -324,6 +324,8 @@ macro_rules! acquire_methods {
 
         /// Waits up to `limit` for the lock. Returns `None` on timeout. [`Duration::MAX`] means no limit.
         ///
+        /// Check the result, and keep the guard: `try_acquire_for(limit)?; work();` works without the lock.
+        ///
         /// # Errors
         ///
         /// Any error of the `async` method, or `Cancelled` if the cancel token is cancelled.
