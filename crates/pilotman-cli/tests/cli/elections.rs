@@ -239,7 +239,7 @@ fn election_survives_faults_on_redis_in_real_time() {
 
 #[test]
 #[ignore = "long: waits for several leases"]
-fn election_survives_faults_on_quorum() {
+fn election_survives_faults_on_quorum_in_real_time() {
     let nodes: Vec<_> = (0..3).map(|_| Node::start(&[]).unwrap()).collect();
     let ports: Vec<_> = nodes.iter().map(Node::port).collect();
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -255,13 +255,13 @@ fn election_survives_faults_on_quorum() {
 
 #[test]
 #[ignore = "long: waits for several heartbeats"]
-fn election_survives_faults_on_postgres() {
+fn election_survives_faults_on_postgres_in_real_time() {
     run_on_server("postgres", "heartbeat=1500ms", Duration::ZERO, 3);
 }
 
 #[test]
 #[ignore = "long: waits for several sessions to expire"]
-fn election_survives_faults_on_zookeeper() {
+fn election_survives_faults_on_zookeeper_in_real_time() {
     // Sessions expire up to two ticks late, and a tick of the test server is 200 ms.
     run_on_server("zookeeper", "session-timeout=3s", LOSS_DETECTION_TIME + Duration::from_millis(400), 4);
 }

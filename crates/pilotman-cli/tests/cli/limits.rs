@@ -159,35 +159,30 @@ fn wait_ends_at_its_limit_if_server_hangs_after_hand_off_in_real_time() {
     }
     let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let locks = pilotman::blocking::Locks::connect(&server.url()).unwrap();
-    let is_released_after_timeout = |name: &str| {
-        let proxy = Proxy::in_front_of(server.port()).unwrap();
-        let guard = locks.mutex(name).acquire().unwrap();
-        let url = format!("redis://127.0.0.1:{}", proxy.port());
-        let mut waiter = pilotman_command(&["--backend", &url, "run", "-w", "1.5s", "--grace", "12s", name, "echo"]);
-        let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let is_queued = || locks.inspect(name, pilotman::Primitive::Mutex).unwrap().waiters == Some(1);
-        until("the waiter is queued", || is_queued() || waiter.try_wait().unwrap().is_some());
-        // The server can still push the grant, but it gets no renewal.
-        proxy.requests(Flow::Hold);
-        guard.release().unwrap();
-        let (output, took) = time_of(|| waiter.wait_with_output().unwrap());
-        assert!(took < Duration::from_millis(1_500) + SLACK, "{took:?}: {output:?}");
-        assert_eq!(out(&output), "", "the job must not start");
-        if !err(&output).contains("first renewal") {
-            return false;
-        }
-        assert_eq!(code(&output), 69, "{output:?}");
-        proxy.pass().unwrap();
-        locks.mutex(name).try_acquire_for(Duration::from_secs(3)).unwrap().is_some()
-    };
-    // On a busy machine, the limit can pass before the hand-off, or the process can exit before it sends the release.
-    assert!(["a", "b", "c", "d", "e"].into_iter().any(is_released_after_timeout));
+    let name = "a";
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let guard = locks.mutex(name).acquire().unwrap();
+    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    let mut waiter = pilotman_command(&["--backend", &url, "run", "-w", "1.5s", "--grace", "12s", name, "echo"]);
+    let mut waiter = waiter.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let is_queued = || locks.inspect(name, pilotman::Primitive::Mutex).unwrap().waiters == Some(1);
+    until("the waiter is queued", || is_queued() || waiter.try_wait().unwrap().is_some());
+    // The server can still push the grant, but it gets no renewal.
+    proxy.requests(Flow::Hold);
+    guard.release().unwrap();
+    let (output, took) = time_of(|| waiter.wait_with_output().unwrap());
+    assert!(took < Duration::from_millis(1_500) + SLACK, "{took:?}: {output:?}");
+    assert_eq!(out(&output), "", "the job must not start");
+    assert!(err(&output).contains("first renewal"), "{output:?}");
+    assert_eq!(code(&output), 69, "{output:?}");
+    proxy.pass().unwrap();
+    assert!(locks.mutex(name).try_acquire_for(Duration::from_secs(3)).unwrap().is_some());
 }
 
 /// The second lock is granted after 3.1 s, and the wait ends before the first lock's renewal is due after 4 s.
 #[cfg(feature = "redis")]
 #[test]
-fn several_locks_with_full_leases_do_not_wait_for_a_renewal() {
+fn several_locks_with_full_leases_do_not_wait_for_a_renewal_in_real_time() {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
@@ -196,8 +191,7 @@ fn several_locks_with_full_leases_do_not_wait_for_a_renewal() {
     let url = format!("{}?lease=12s", server.url());
     let arguments = ["--backend", &url, "run", "-w", "3.6s", "--grace", "6s", "--all", "a,b", "--", "true"];
     let output = pilotman_command(&arguments).output().unwrap();
-    // On a busy machine, the limit can pass before the second grant.
-    assert!([0, 75].contains(&code(&output)), "{output:?}");
+    assert_eq!(code(&output), 0, "{output:?}");
 }
 
 /// The first lock has 2.9 s of its hold limit left, which is less than one and a half grace periods.

@@ -38,10 +38,22 @@ impl Drop for Load {
     }
 }
 
+/// The checks mostly wait, so they share one load.
 #[test]
 #[ignore = "long: fifty rounds while all processors are busy"]
-fn time_limits_are_kept_under_load() {
+fn limits_are_kept_under_load_in_real_time() {
     let _load = Load::new();
+    std::thread::scope(|scope| {
+        scope.spawn(time_limits_are_kept);
+        scope.spawn(full_stderr_does_not_delay_time_limit);
+        scope.spawn(killed_wrapper_ends_whole_tree);
+        scope.spawn(full_stderr_does_not_delay_loss);
+        scope.spawn(outage_is_not_contention);
+        scope.spawn(frozen_server_does_not_delay_exit);
+    });
+}
+
+fn time_limits_are_kept() {
     let server = SilentServer::new();
     for round in 0..ROUNDS {
         let (output, took) = time_of(|| server.pilotman(&["run", "-w", "300ms", "x", "--", "true"]).output().unwrap());
@@ -57,10 +69,7 @@ fn time_limits_are_kept_under_load() {
     }
 }
 
-#[test]
-#[ignore = "long: fifty rounds while all processors are busy"]
-fn full_stderr_does_not_delay_time_limit_under_load() {
-    let _load = Load::new();
+fn full_stderr_does_not_delay_time_limit() {
     let scratch = Scratch::new();
     let (_reader, writer) = full_pipe();
     for round in 0..ROUNDS {
@@ -72,34 +81,22 @@ fn full_stderr_does_not_delay_time_limit_under_load() {
     }
 }
 
-#[test]
-#[ignore = "long: fifty rounds while all processors are busy"]
-fn killed_wrapper_ends_whole_tree_under_load() {
-    let _load = Load::new();
+fn killed_wrapper_ends_whole_tree() {
     for _ in 0..ROUNDS {
         crate::guardian::killed_wrapper_ends_whole_tree_before_next_holder();
         crate::guardian::killed_wrapper_ends_whole_tree_before_its_lease_ends_in_real_time();
     }
 }
 
-#[test]
-#[ignore = "long: fifty rounds while all processors are busy"]
-fn full_stderr_does_not_delay_loss_under_load() {
-    let _load = Load::new();
+fn full_stderr_does_not_delay_loss() {
     (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss_in_real_time());
 }
 
-#[test]
-#[ignore = "long: fifty rounds while all processors are busy"]
-fn outage_is_not_contention_under_load() {
-    let _load = Load::new();
+fn outage_is_not_contention() {
     (0..ROUNDS).for_each(|_| crate::limits::check_outages(MAX_OVERRUN));
 }
 
-#[test]
-#[ignore = "long: fifty rounds while all processors are busy"]
-fn frozen_server_does_not_delay_exit_under_load() {
-    let _load = Load::new();
+fn frozen_server_does_not_delay_exit() {
     for _ in 0..ROUNDS {
         crate::limits::check_exit_after_job("run", MAX_EXIT_DELAY);
         crate::limits::check_wait_behind_holder(Duration::from_millis(250));
@@ -109,6 +106,6 @@ fn frozen_server_does_not_delay_exit_under_load() {
 /// An exiting leader makes two requests: it withdraws its value, then releases the lock.
 #[test]
 #[ignore = "long: freezes its own server"]
-fn frozen_server_does_not_delay_exit_of_leader() {
+fn frozen_server_does_not_delay_exit_of_leader_in_real_time() {
     crate::limits::check_exit_after_job("elect", MAX_EXIT_DELAY);
 }

@@ -202,29 +202,25 @@ fn nested_job_gets_one_sigterm_at_outer_limit() {
 
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[test]
-fn nested_lease_is_released_when_the_outer_job_is_killed() {
+fn nested_lease_is_released_when_the_outer_job_is_killed_in_real_time() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let url = format!("{}?lease=10m&prefix=killed-{}:", server.url(), std::process::id());
     let at_limit = ["--at-most", "2s", "--grace", "1s"];
     // The outer wrapper is killed; the outer command dies of TERM; the outer command ignores TERM.
     for (case, options, trap) in [(0, &[][..], ""), (1, &at_limit, ""), (2, &at_limit, "trap '' TERM;")] {
-        let is_released = |round: u32| {
-            let (scratch, name) = (Scratch::new(), format!("{case}-{round}"));
-            let job = "trap '' TERM; echo held; exec sleep 600";
-            let script = format!("{trap} {ME} --backend '{url}' run {name} sh -c \"{job}\"; true");
-            let mut outer = scratch.pilotman(&[&["run"], options, &["x", "sh", "-c", &script]].concat());
-            let mut outer = outer.stdout(std::process::Stdio::piped()).spawn().unwrap();
-            let mut lines = std::io::BufRead::lines(std::io::BufReader::new(outer.stdout.take().unwrap()));
-            let has_started = lines.next().is_some();
-            if options.is_empty() {
-                outer.kill().unwrap();
-            }
-            assert!(lines.next().is_none(), "the output ends with the last process");
-            outer.wait().unwrap();
-            has_started && code(&scratch.run(&["--backend", &url, "run", "-n", &name, "true"])) == 0
-        };
-        // On a busy machine, the nested guardian can miss its time.
-        assert!((0..10).any(is_released), "case {case}");
+        let (scratch, name) = (Scratch::new(), case.to_string());
+        let job = "trap '' TERM; echo held; exec sleep 600";
+        let script = format!("{trap} {ME} --backend '{url}' run {name} sh -c \"{job}\"; true");
+        let mut outer = scratch.pilotman(&[&["run"], options, &["x", "sh", "-c", &script]].concat());
+        let mut outer = outer.stdout(std::process::Stdio::piped()).spawn().unwrap();
+        let mut lines = std::io::BufRead::lines(std::io::BufReader::new(outer.stdout.take().unwrap()));
+        assert!(lines.next().is_some(), "case {case}: the job starts");
+        if options.is_empty() {
+            outer.kill().unwrap();
+        }
+        assert!(lines.next().is_none(), "the output ends with the last process");
+        outer.wait().unwrap();
+        assert_eq!(code(&scratch.run(&["--backend", &url, "run", "-n", &name, "true"])), 0, "case {case}");
     }
 }
 

@@ -48,17 +48,14 @@ fn unconfirmed_rollback_is_reported() {
 }
 
 #[test]
-fn rollback_on_a_distant_zookeeper_frees_the_lock() {
+fn rollback_on_a_distant_zookeeper_frees_the_lock_in_real_time() {
     let (server, delay) = (shared("zookeeper").unwrap(), Duration::from_millis(75));
-    let frees_lock = |name: &str| terminate_waiter(server.url(), name, |proxy| proxy.delay(delay, delay)).1;
-    // On a busy machine, the read that precedes the deletion can take too long.
-    assert!(["distant1", "distant2", "distant3", "distant4", "distant5"].into_iter().any(frees_lock));
+    let (message, is_free) = terminate_waiter(server.url(), "distant", |proxy| proxy.delay(delay, delay));
+    assert!(is_free, "{message:?}");
 }
 
 #[test]
-fn confirmed_rollback_is_not_reported() {
+fn confirmed_rollback_is_not_reported_in_real_time() {
     let server = shared("zookeeper").unwrap();
-    let is_silent = |name: &str| terminate_waiter(server.url(), name, |_| {}) == (None, true);
-    // On a busy machine, the confirmation can come too late.
-    assert!(["near1", "near2", "near3", "near4", "near5"].into_iter().any(is_silent));
+    assert_eq!(terminate_waiter(server.url(), "near", |_| {}), (None, true));
 }

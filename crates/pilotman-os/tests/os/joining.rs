@@ -41,8 +41,7 @@ fn processes_of_a_restarted_container_do_not_refuse_each_other_in_real_time() {
     const TEST: &str = "joining::processes_of_a_restarted_container_do_not_refuse_each_other_in_real_time";
     if let Some((name, directory)) = role() {
         std::fs::write(directory.join(&name), "").unwrap();
-        // A process waits for a reset only briefly, so none may open the table while others are still starting.
-        eventually("all processes have started", || directory.join("started").exists());
+        File::open(directory.join("gate")).unwrap().lock_shared().unwrap();
         return assert!(locks(&directory).mutex(&name).try_acquire().unwrap().is_some());
     }
     for _ in 0..10 {
@@ -51,13 +50,12 @@ fn processes_of_a_restarted_container_do_not_refuse_each_other_in_real_time() {
         // Change the header's `pid_namespace` field.
         table.write_all_at(&[1; 8], 16).unwrap();
         // Hold the processes back, so that they open the table together.
-        table.lock().unwrap();
+        let gate = File::create(directory.path().join("gate")).unwrap();
+        gate.lock().unwrap();
         let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let children = names.map(|name| child(TEST, name, directory.path()));
         eventually("the processes start", || names.iter().all(|name| directory.path().join(name).exists()));
-        std::fs::write(directory.path().join("started"), "").unwrap();
-        std::thread::sleep(Duration::from_millis(50));
-        table.unlock().unwrap();
+        gate.unlock().unwrap();
         assert_eq!(children.map(|mut child| child.wait().unwrap().success()), [true; 8]);
     }
 }

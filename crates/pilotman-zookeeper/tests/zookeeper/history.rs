@@ -75,7 +75,7 @@ async fn inject_faults(proxies: &[Proxy], end: Instant) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 20 s; faults::expiry_is_reported_before_next_grant shows the same for one cut"]
-async fn holds_never_overlap_on_faulty_network() {
+async fn holds_never_overlap_on_faulty_network_in_real_time() {
     keep_defaults();
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("history"));

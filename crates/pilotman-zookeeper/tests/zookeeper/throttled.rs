@@ -76,7 +76,7 @@ async fn throttled_check_of_rights_is_no_problem() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it waits for a lease to end"]
-async fn throttled_read_does_not_count_as_a_renewal() {
+async fn throttled_read_does_not_count_as_a_renewal_in_real_time() {
     keep_defaults();
     let (port, name) = (zookeeper(), unique("throttled"));
     let ours = throttled_locks(|request| request[4..8] == GET_DATA || request[4..8] == MULTI_READ).await;

@@ -329,7 +329,7 @@ async fn waiters_do_not_poll_in_real_time() {
 /// A late reply to one renewal was taken as the reply to the next.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
-async fn old_renewal_does_not_count_for_a_new_one() {
+async fn old_renewal_does_not_count_for_a_new_one_in_real_time() {
     const LEASE: Duration = Duration::from_secs(3);
     keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;

@@ -91,27 +91,21 @@ async fn trial(nth: u64) -> Option<String> {
 }
 
 async fn trials(all: std::ops::Range<u64>) {
-    let stalls = Stalls::watch();
-    let mut lost: Vec<_> = join_all(all.clone().map(trial)).await.into_iter().flatten().collect();
-    if stalls.longest() > MAX_STALL {
-        // The machine stalled, and no lease survives that.
-        println!("repeating, because this process stalled for {:?}: {lost:?}", stalls.longest());
-        lost = join_all(all.map(trial)).await.into_iter().flatten().collect();
-    }
+    let lost: Vec<_> = join_all(all.map(trial)).await.into_iter().flatten().collect();
     assert!(lost.is_empty(), "holds were lost although a majority had them:\n{}", lost.join("\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hold_survives_when_a_minority_fails_at_any_moment() {
+async fn hold_survives_when_a_minority_fails_at_any_moment_in_real_time() {
     keep_defaults();
     trials(0..4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 200 trials with five nodes each"]
-async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials() {
+async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_in_real_time() {
     keep_defaults();
-    if !run_isolated(module_path!(), "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials") {
+    if !run_isolated(module_path!(), "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_in_real_time") {
         return;
     }
     for batch in 0..40 {

@@ -40,7 +40,7 @@ async fn cut_off_holder_learns_of_its_loss_before_the_next_grant() {
 /// All nodes hang for longer than the lease, and then resume.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: several leases have to pass"]
-async fn hold_stays_lost_after_hung_nodes_resume() {
+async fn hold_stays_lost_after_hung_nodes_resume_in_real_time() {
     const LEASE: Duration = Duration::from_secs(2);
     keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;

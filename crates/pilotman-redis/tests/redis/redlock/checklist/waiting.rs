@@ -196,7 +196,7 @@ async fn a_dead_waiter_is_passed_over_at_once() {
 /// All nodes grant the lock to a hung waiter. That blocks other waiters until the grant's initial lease ends.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: a lease has to pass"]
-async fn hung_waiter_blocks_for_its_initial_lease_and_ignores_the_expired_grant() {
+async fn hung_waiter_blocks_for_its_initial_lease_and_ignores_the_expired_grant_in_real_time() {
     const LEASE: Duration = Duration::from_secs(3);
     keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
