@@ -119,8 +119,8 @@ fn run_tests(
     let mut environment = servers.environment()?;
     // Tests that need a server in `skipped` are skipped. Any other missing server is a failure.
     environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // The tests mostly wait, and the slow ones of the full tier most of all.
-    let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 4) } else { (&[], 3) };
+    // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
+    let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
     let arguments = &|program: &str| if options.has_only_stores() { store_tests(program) } else { Some(arguments) };
     run::run(built_programs, &Settings { concurrency, arguments, environment: &environment, interrupt })
 }
