@@ -80,11 +80,12 @@ fn command_with_status_fd(scratch: &Scratch, status: &File, arguments: &str) -> 
     shell
 }
 
-/// Runs a job with `--status-fd`, in a process that can't start threads.
+/// Runs a script with `--status-fd`, in a process that can't start threads.
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
-fn run_without_threads(status: &File) {
+fn run_without_threads(status: &File, script: &str) {
     let scratch = Scratch::new();
-    let mut command = command_with_status_fd(&scratch, status, "x -- sh -c 'cat /proc/$PPID/task/*/comm >threads'");
+    let arguments = format!("x -- sh -c '{script}; cat /proc/$PPID/task/*/comm >threads'");
+    let mut command = command_with_status_fd(&scratch, status, &arguments);
     // No address space has room for such a stack.
     let mut wrapper = command.env("RUST_MIN_STACK", (1_u64 << 60).to_string()).spawn().unwrap();
     until("the end of the command", || wrapper.try_wait().unwrap().is_some());
@@ -95,15 +96,18 @@ fn run_without_threads(status: &File) {
 #[test]
 fn status_events_are_written_if_no_thread_can_start() {
     let status = tempfile::NamedTempFile::new().unwrap();
-    run_without_threads(status.as_file());
-    assert_eq!(kinds(&events(&std::fs::read_to_string(&status).unwrap())), ["acquired", "released", "exit"]);
+    // Only a job that lasts a while needs a thread to watch its lock, so wait for that warning.
+    let script = format!("while grep -q polling {}; [ $? = 1 ]; do sleep 0.1; done", status.path().display());
+    run_without_threads(status.as_file(), &script);
+    let events = events(&std::fs::read_to_string(&status).unwrap());
+    assert_eq!(kinds(&events), ["acquired", "warning", "released", "exit"]);
 }
 
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 #[test]
 fn stalled_status_reader_does_not_block_if_no_thread_can_start() {
     let (_reader, writer) = full_pipe();
-    run_without_threads(&writer);
+    run_without_threads(&writer, "true");
 }
 
 #[test]

@@ -185,7 +185,7 @@ async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: the old primary keeps serving for ten seconds"]
-async fn a_planned_failover_with_confirmed_locks_has_no_overlap() {
+async fn a_planned_failover_with_confirmed_locks_has_no_overlap_in_real_time() {
     for confirmed in [true, false] {
         let Outcome { kept, taken, overlaps } =
             fail_over(ServerVersion::Debian, Trigger::Planned, LOCKS, confirmed, LEASES[1]).await;
