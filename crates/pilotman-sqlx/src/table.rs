@@ -9,7 +9,8 @@ use sqlx::error::DatabaseError;
 use sqlx::pool::PoolConnection;
 use sqlx::{Database, Pool, Row};
 
-/// sqlx retries a connect for 30 s by default, which is as long as a lease.
+/// The wait for a connection, unless the operation timeout is longer. sqlx retries a connect for 30 s by default, which
+/// is as long as a lease.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTIONS: u32 = 4;
 
@@ -41,7 +42,8 @@ impl<D: SqlxDriver> Connections for UserPool<D> {
     }
 
     async fn take(&self, environment: &Environment) -> Result<UserConnection<D>> {
-        match within(&environment.clock, ACQUIRE_TIMEOUT, self.0.acquire()).await {
+        let limit = ACQUIRE_TIMEOUT.max(environment.operation_timeout());
+        match within(&environment.clock, limit, self.0.acquire()).await {
             Some(Ok(connection)) => Ok(UserConnection(connection)),
             None | Some(Err(sqlx::Error::PoolTimedOut)) => Err(Error::unavailable("the sqlx pool has no connection")
                 .with_advice("check that the server is running, and that the program leaves a connection free")),

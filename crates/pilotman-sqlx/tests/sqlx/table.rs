@@ -71,6 +71,19 @@ async fn driver_and_pool_exclude_each_other_but_not_sessions() {
     assert_error(&refused.unwrap_err(), ErrorKind::Misconfigured, "doesn't exclude");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn operation_timeout_extends_the_wait_for_a_busy_pool() {
+    let pool: PgPool = pool_of_two(&url_of("postgres"));
+    let connections = (pool.acquire().await.unwrap(), pool.acquire().await.unwrap());
+    let locks = with_backend(postgres::table_backend(pool));
+    let (checked, ()) = tokio::join!(locks.check(), async move {
+        // Longer than the default wait.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        drop(connections);
+    });
+    checked.unwrap();
+}
+
 /// Holds 1 000 locks until each was renewed, and runs `query` all the while.
 async fn hold_many(locks: Locks, mut query: impl AsyncFnMut()) {
     let (prefix, mut guards) = (unique("many"), Vec::new());
