@@ -99,7 +99,7 @@ impl Exclusive {
     pub(crate) fn prepare_name(self, ctx: &Ctx, name: &str) {
         ctx.track(self.kind(name), name);
         if self == Self::Semaphore5 {
-            let other = ctx.client().semaphore(name, 5);
+            let other = ctx.long_lease_client().semaphore(name, 5);
             (0..4).for_each(|_| ctx.keep(other.take()));
         }
     }

@@ -22,6 +22,9 @@ pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The operation timeout of a client whose requests a case may leave unanswered.
 pub(crate) const FAULTY_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A lease that needs no renewal within a case.
+const LONG_LEASE: Duration = Duration::from_secs(15 * 60);
+
 /// Runtimes for the clients' background work that no case uses now. They never stop, because a dropped client closes in
 /// the background.
 static IDLE_RUNTIMES: Mutex<Vec<Runtime>> = Mutex::new(Vec::new());
@@ -114,6 +117,13 @@ impl Ctx {
     pub(crate) fn short_lease_client(&self) -> Client {
         let mut options = LockOptions::default();
         options.lease = self.capabilities.lease.map(|_| self.lease());
+        self.client_with(options)
+    }
+
+    /// Returns a client for hundreds of holds. A busy server can't renew that many within the default lease.
+    pub(crate) fn long_lease_client(&self) -> Client {
+        let mut options = LockOptions::default();
+        options.lease = self.capabilities.lease.map(|bounds| LONG_LEASE.clamp(bounds.min, bounds.max));
         self.client_with(options)
     }
 

@@ -160,8 +160,9 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
 
 /// Cases with many locks or callers. They run one at a time, because several would exceed the limit of open files or
 /// overload a slow server.
-const HEAVY_CASES: [&str; 6] = [
+const HEAVY_CASES: [&str; 7] = [
     "a_prefix_is_another_name",
+    "increase_over_a_thousand_hand_offs",
     "many_names_at_once",
     "many_waiters_on_one_name",
     "odd_names_are_different_locks",

@@ -43,7 +43,7 @@ fn connect(namespace: &str, access: Access, rule: NameRule) -> AzureBackend {
         Access::Sas => azure.sas(account_sas("rwdlc", SAS_VALIDITY)).expect("a valid SAS"),
     };
     let azure = azure.names(rule).create_container(true).lease(AzureBackend::LONGEST_LEASE).expect("a valid lease");
-    AzureBackend::new(azure).expect("valid options")
+    AzureBackend::new(azure.connect_timeout(Duration::from_secs(30))).expect("valid options")
 }
 
 /// A direct SDK client for setup and checks.

@@ -59,7 +59,7 @@ fn ten_thousand_characters(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, base) = (ctx.client(), ctx.client(), ctx.name());
+    let (one, other, base) = (ctx.long_lease_client(), ctx.client(), ctx.name());
     const UNUSUAL_PARTS: &[&str] = &[
         "",
         " ",

@@ -165,7 +165,7 @@ fn many_waiters_on_one_name(ctx: &Ctx) {
 }
 
 fn many_names_at_once(ctx: &Ctx) {
-    let (count, client, base) = (ctx.under_test.names, ctx.client(), ctx.name());
+    let (count, client, base) = (ctx.under_test.names, ctx.long_lease_client(), ctx.name());
     if let Some(reason) = raise_file_limit(count) {
         return ctx.skip(reason);
     }
