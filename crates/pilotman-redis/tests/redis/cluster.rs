@@ -13,6 +13,7 @@ use pilotman_core::{ErrorKind, Guard, LockOptions, Locks, Name, Primitive, Relea
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Cluster, Reply};
+use pilotman_testkit::timing::mostly_within;
 
 use crate::common::{
     LONG, SHORT_TIMEOUT, assert_error, at, cluster_at, eventually, granted, locks, ms, run_isolated, waiter, within,
@@ -120,7 +121,7 @@ async fn locks_and_notifications_survive_slot_migration_in_real_time() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let guard = granted("the waiter is served on the new node", SHORT_TIMEOUT, next).await;
     // Check that notifications work again, by requiring a hand-off that is too fast for polling.
-    let mut fastest = Duration::MAX;
+    let mut times = Vec::new();
     let mut guard = guard;
     for turn in 0..4 {
         let locks = if turn % 2 == 0 { &ours } else { &others };
@@ -129,9 +130,9 @@ async fn locks_and_notifications_survive_slot_migration_in_real_time() {
         let start = Instant::now();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         guard = granted("the lock is handed off", SHORT_TIMEOUT, next).await;
-        fastest = fastest.min(start.elapsed());
+        times.push(start.elapsed());
     }
-    assert!(fastest < ms(500), "pushes don't follow the slot: the fastest of four hand-offs took {fastest:?}");
+    mostly_within("a hand-off after the migration", ms(500), &times);
     drop(guard);
     nothing_left(&cluster).await;
 }

@@ -12,7 +12,7 @@ use pilotman_core::{Guard, Held, Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::servers::redis::{SERVICE, Sentinels, ServerVersion};
 
-use crate::common::{LONG, considers_held, eventually, granted, locks, ms, retrying_waiter, run_isolated, within};
+use crate::common::{LONG, at, considers_held, eventually, granted, locks, ms, retrying_waiter, run_isolated, within};
 
 const LOCKS: usize = 100;
 /// The number of rival tasks, which divide the locks among them. The small tests use one lock per task.
@@ -22,7 +22,10 @@ const LEASES: [Duration; 2] = [Duration::from_secs(8), Duration::from_millis(120
 
 fn node(set: &Sentinels, confirmed: bool) -> RedisNode {
     let hosts = set.sentinels.iter().map(|sentinel| format!("127.0.0.1:{}", sentinel.port()));
-    let node = RedisNode::sentinel(hosts, SERVICE).unwrap();
+    with_confirmation(RedisNode::sentinel(hosts, SERVICE).unwrap(), confirmed)
+}
+
+fn with_confirmation(node: RedisNode, confirmed: bool) -> RedisNode {
     if confirmed { node.wait_replicas(1, ms(500)) } else { node }
 }
 
@@ -62,6 +65,8 @@ enum Trigger {
     Killed,
     /// The Sentinels promote the replica on request. The old primary keeps accepting writes for several seconds.
     Planned,
+    /// Like `Planned`, but the holder doesn't hear of it, and goes on renewing on the old primary.
+    Unnoticed,
 }
 
 struct Outcome {
@@ -80,7 +85,10 @@ async fn fail_over(
     lease: Duration,
 ) -> Outcome {
     let mut set = Sentinels::start_version(version, &[]).unwrap();
-    let ours = locks(node(&set, confirmed));
+    let ours = locks(match trigger {
+        Trigger::Killed | Trigger::Planned => node(&set, confirmed),
+        Trigger::Unnoticed => with_confirmation(at(set.primary_port().unwrap()), confirmed),
+    });
     let mutexes: Vec<_> = (0..count).map(|nth| ours.mutex(format!("m{nth}")).lease(lease)).collect();
     // A slow replica fails an acquire.
     let held = join_all(mutexes.iter().map(|mutex| granted("the lock is free", LONG, retrying_waiter(mutex)))).await;
@@ -105,7 +113,7 @@ async fn fail_over(
             // The Sentinels would do this eventually, but until then no write could be confirmed.
             old_primary.cli(&["REPLICAOF", "127.0.0.1", &new.to_string()]).unwrap();
         }
-        Trigger::Planned => {
+        Trigger::Planned | Trigger::Unnoticed => {
             set.failover().unwrap();
             set.wait_ready().unwrap();
         }
@@ -186,10 +194,11 @@ async fn a_failover_of_the_newest_servers_with_confirmed_locks_has_no_overlap() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "long: the old primary keeps serving for ten seconds"]
 async fn a_planned_failover_with_confirmed_locks_has_no_overlap_in_real_time() {
-    for confirmed in [true, false] {
+    // A holder that follows the Sentinels overlaps only if it loses a race, so it is no use as the control.
+    for (trigger, confirmed) in [(Trigger::Planned, true), (Trigger::Unnoticed, true), (Trigger::Unnoticed, false)] {
         let Outcome { kept, taken, overlaps } =
-            fail_over(ServerVersion::Debian, Trigger::Planned, LOCKS, confirmed, LEASES[1]).await;
-        println!("planned failover, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
+            fail_over(ServerVersion::Debian, trigger, LOCKS, confirmed, LEASES[1]).await;
+        println!("{trigger:?}, WAIT 1: {confirmed}: kept {kept}, taken {taken}, overlaps: {overlaps} of {LOCKS}");
         if confirmed {
             assert_eq!(overlaps, 0);
             assert!(kept + taken <= LOCKS, "{kept} kept and {taken} taken");

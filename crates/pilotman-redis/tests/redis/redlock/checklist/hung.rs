@@ -15,15 +15,6 @@ use pilotman_testkit::timing::mostly_within;
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, at, eventually, granted, waiter, within};
 use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, quorum_locks, redlock, scripts_run};
 
-/// Returns the shortest time of several runs. A hung node would delay all of them, and a busy machine only some.
-async fn fastest_of<F: Future<Output = Duration>>(times: usize, mut work: impl FnMut() -> F) -> Duration {
-    let mut best = Duration::MAX;
-    for _ in 0..times {
-        best = best.min(work().await);
-    }
-    best
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_node_does_not_delay_acquire_or_release_in_real_time() {
     keep_defaults();
@@ -120,14 +111,14 @@ async fn one_hung_node_costs_a_new_client_nothing_in_real_time() {
     keep_defaults();
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[2].freeze().unwrap();
-    let took = fastest_of(3, || async {
+    let mut times = Vec::new();
+    for _ in 0..5 {
         let start = Instant::now();
         let guard = quorum.locks().mutex("m").acquire().await.unwrap();
         guard.release().await.unwrap();
-        start.elapsed()
-    })
-    .await;
-    assert!(took < FAST_LIMIT, "{took:?}");
+        times.push(start.elapsed());
+    }
+    mostly_within("an acquire and its release", FAST_LIMIT, &times);
 }
 
 /// Two of five nodes hang, leaving a bare quorum.
@@ -213,14 +204,14 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released_in_real_time() 
     let locks = quorum_locks(redlock(nodes.map(at)));
     locks.check().await.unwrap();
     slow.delay(FAST_LIMIT, FAST_LIMIT);
-    let took = fastest_of(3, || async {
+    let mut times = Vec::new();
+    for _ in 0..5 {
         let start = Instant::now();
         let guard = locks.mutex("m").acquire().await.unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
-        start.elapsed()
-    })
-    .await;
-    assert!(took < FAST_LIMIT, "{took:?}");
+        times.push(start.elapsed());
+    }
+    mostly_within("an acquire and its release", FAST_LIMIT, &times);
     slow.delay(Duration::ZERO, Duration::ZERO);
     // The delayed acquire arrives before the delayed release.
     tokio::time::sleep(FAST_LIMIT * 2).await;
