@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, Environment, within};
+use pilotman_core::backend::{BoxFuture, Environment, before_timeout, within};
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::table::{Connection, Connections, Dialect, Failure, Rows};
 use sqlx::error::DatabaseError;
@@ -42,7 +42,7 @@ impl<D: SqlxDriver> Connections for UserPool<D> {
     }
 
     async fn take(&self, environment: &Environment) -> Result<UserConnection<D>> {
-        let limit = ACQUIRE_TIMEOUT.max(environment.operation_timeout());
+        let limit = ACQUIRE_TIMEOUT.max(before_timeout(environment.operation_timeout()));
         match within(&environment.clock, limit, self.0.acquire()).await {
             Some(Ok(connection)) => Ok(UserConnection(connection)),
             None | Some(Err(sqlx::Error::PoolTimedOut)) => Err(Error::unavailable("the sqlx pool has no connection")
