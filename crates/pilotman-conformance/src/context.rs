@@ -22,7 +22,7 @@ pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The operation timeout of a client whose requests a case may leave unanswered.
 pub(crate) const FAULTY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A lease that needs no renewal within a case.
+/// A lease that needs no renewal within a case, where the backend allows one so long.
 const LONG_LEASE: Duration = Duration::from_secs(15 * 60);
 
 /// Runtimes for the clients' background work that no case uses now. They never stop, because a dropped client closes in
