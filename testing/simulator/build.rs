@@ -23,7 +23,7 @@ const SWITCHES: [(&str, &str, &str, &str); 9] = [
         look",
     ),
     ("ClientClock", "lock", "object.written.map(stamp)", "Some(requests.now().as_nanos() / 1000)"),
-    ("AbandonOnlyReads", "holds", "Decision::Write(())", "write_if(removed > 0, ())"),
+    ("AbandonOnlyReads", "holds", "!was_overwritten", "false"),
     ("TokenNotWritten", "holds", "draft.record.next_token(draft.store_time)", "draft.record.token + 1"),
     ("TokenNotWritten", "holds", "minted.is_some()", "false"),
     ("TokenIgnoresClock", "record", "self.token.saturating_add(1).max(now)", "self.token + 1"),

@@ -63,13 +63,19 @@ impl<S: Store> Lock<S> {
         Ok(were_held?.into_iter().map(released).collect())
     }
 
-    /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails.
+    /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails. A
+    /// rival's write does that too, so there is no need to win a race while this process's other changes wait.
     pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
         if ids.iter().any(|id| locked(&self.writers).contains(id)) {
+            let mut first_nonce = None;
             let abandoned = self.update(|draft| {
                 let removed = ids.iter().filter(|id| draft.record.remove(&id.to_string())).count();
                 tracing::trace!(key = self.key, removed, "abandoning attempts");
-                Decision::Write(())
+                // Only a read is sure to be as new as the version that the attempt expected.
+                let was_overwritten = draft.is_current
+                    && draft.version.is_some()
+                    && *first_nonce.get_or_insert_with(|| draft.record.nonce.clone()) != draft.record.nonce;
+                write_if(removed > 0 || !was_overwritten, ())
             });
             abandoned.await?;
             self.settle(ids);

@@ -200,8 +200,8 @@ async fn a_distant_tight_loop_pauses_for_several_round_trips() {
 #[tokio::test]
 async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_time() {
     let store = Memory::default();
-    // Each time, another process has taken and released the lock.
-    store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
+    // Each time, another process has taken and released the lock. The nonce stays, so that the cleanup goes on.
+    store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"rival","token":{n}}"#);
     let wait = async |primitive| {
         let locks = store.locks_at(Duration::from_millis(200));
         for wait in ["first", "second"] {
@@ -210,6 +210,25 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
         }
     };
     tokio::join!(wait(Primitive::Mutex), wait(Primitive::Read), wait(Primitive::Permit(2.try_into().unwrap())));
+}
+
+#[tokio::test]
+async fn the_cleanup_of_a_cancelled_wait_need_not_win_a_race() {
+    let store = Memory::default();
+    store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"{n}","token":{n}}"#);
+    let locks = store.locks_at(Duration::from_millis(5));
+    let mutex = locks.mutex("x");
+    let has_written = async {
+        while !requests(&store).contains(&"put") {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        guard = mutex.acquire() => panic!("the wait should lose every race: {guard:?}"),
+        () = has_written => {}
+    }
+    let unconfirmed = tokio::time::timeout(LIMIT, locks.close_and_report(LIMIT)).await.unwrap();
+    assert!(unconfirmed.is_empty(), "{unconfirmed:?}");
 }
 
 #[tokio::test]

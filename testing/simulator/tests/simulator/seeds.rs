@@ -53,4 +53,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([1_798_357_168_173, 1_798_357_259_589, 1_798_357_133_955].map(Run::new));
     // A reader's single attempt ended with the lost races of an earlier reader.
     assert_clean([Run::new(1_798_357_261_434)]);
+    // Single attempts timed out behind a cleanup that kept losing races, and had nothing to remove.
+    assert_clean([Run::new(1_798_398_021_150)]);
 }
