@@ -46,11 +46,14 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
     for proxy in &proxies.0 {
         proxy.requests(Flow::Hold);
     }
-    let next = within("the lease ends", LONG, others.mutex("m").acquire()).await.unwrap();
+    let next = within("the lease ends", LONG, others.mutex("m").lease(SAFE_LEASE).acquire()).await.unwrap();
     assert_eq!(guard.state(), HoldState::Lost);
     for proxy in &proxies.0 {
         proxy.pass().unwrap();
     }
+    // Neither the requests that the proxies held back nor the successor's follow-up renewals may count as retries.
+    ours.check().await.unwrap();
+    quorum.granted_by_all(&next).await;
     quorum.held_on("m", 3).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
     let start = Instant::now();
