@@ -87,10 +87,13 @@ async fn operation_timeout_extends_the_wait_for_a_busy_pool() {
 #[tokio::test]
 async fn exhausted_pool_is_named_before_the_operation_timeout_ends() {
     let pool: PgPool = pool_of_two(&url_of("postgres"));
-    let _connections = (pool.acquire().await.unwrap(), pool.acquire().await.unwrap());
-    let builder = Locks::builder().use_backend(postgres::table_backend(pool));
+    let builder = Locks::builder().use_backend(postgres::table_backend(pool.clone()));
     let locks = builder.operation_timeout(Duration::from_secs(12)).build().unwrap();
-    assert_error(&locks.check().await.unwrap_err(), ErrorKind::Unavailable, "the sqlx pool has no connection");
+    // The setup has a time limit of its own.
+    locks.check().await.unwrap();
+    let _connections = (pool.acquire().await.unwrap(), pool.acquire().await.unwrap());
+    let error = locks.mutex(unique("exhausted")).try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, "the sqlx pool has no connection");
 }
 
 /// Holds 1 000 locks until each was renewed, and runs `query` all the while.
