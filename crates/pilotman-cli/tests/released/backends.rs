@@ -1,10 +1,12 @@
 //! Runs the cross-version checks on each backend.
 
-use pilotman_testkit::servers::{Shared, is_skipped, shared};
+use pilotman_testkit::harness::skip;
+use pilotman_testkit::servers::kubernetes::Cluster;
+use pilotman_testkit::servers::{Shared, is_skipped, minio, shared};
 use pilotman_testkit_mssql::StandIn as MsSql;
 use pilotman_testkit_oracle::StandIn as Oracle;
 
-use crate::checks::{InspectionSupport, check};
+use crate::checks::{InspectionSupport, check, is_released};
 
 /// Checks a backend on a testkit server, unless that server is skipped.
 fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl FnOnce(&Shared) -> String) {
@@ -13,6 +15,19 @@ fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl 
     }
     let server = shared(server).unwrap();
     check(kind, &url(&server), inspection);
+}
+
+/// Checks a store, unless the release is older than 0.1.2. The lease is long, as in [`with_long_lease`].
+fn on_store(server: &str, kind: &str, url: impl FnOnce(&Shared) -> String) {
+    if !is_released(kind) {
+        return skip("the release has no stores");
+    }
+    on_server(server, kind, InspectionSupport::All, |server| format!("{}&lease=5m", url(server)));
+}
+
+/// `backends` doesn't list the table. It came with S3, and has all of its capabilities.
+fn on_table(server: &str) {
+    on_store(server, "s3", |server| format!("{}?scope=lease", server.url()));
 }
 
 fn default_url(server: &Shared) -> String {
@@ -73,6 +88,34 @@ fn mariadb() {
 #[test]
 fn mysql() {
     on_server("mysql", "mysql", InspectionSupport::All, default_url);
+}
+
+#[test]
+fn postgres_table() {
+    on_table("postgres");
+}
+
+#[test]
+fn mariadb_table() {
+    on_table("mariadb");
+}
+
+#[test]
+fn mysql_table() {
+    on_table("mysql");
+}
+
+#[test]
+fn kubernetes() {
+    on_store("kubernetes", "kubernetes", |server| {
+        let cluster = Cluster::of(server).unwrap();
+        cluster.url(&cluster.create_namespace().unwrap())
+    });
+}
+
+#[test]
+fn s3() {
+    on_store("minio", "s3", |server| minio::url(minio::port_of(server.url()).unwrap(), "released"));
 }
 
 #[test]

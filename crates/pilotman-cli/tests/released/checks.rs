@@ -12,10 +12,10 @@ use crate::{records, tokens};
 struct Capabilities(Value);
 
 impl Capabilities {
-    fn for_backend(kind: &str, version: &Version) -> Self {
+    fn for_backend(kind: &str, version: &Version) -> Option<Self> {
         let all = version.json("memory://", &["backends", "--json"]);
         let found = all.as_array().unwrap().iter().find(|backend| backend["kind"] == kind);
-        Self(found.unwrap_or_else(|| panic!("no backend {kind}"))["capabilities"].clone())
+        Some(Self(found?["capabilities"].clone()))
     }
 
     fn has(&self, capability: &str) -> bool {
@@ -40,13 +40,19 @@ pub(crate) enum InspectionSupport {
     Nothing,
 }
 
+/// Returns whether the release under test has a backend.
+pub(crate) fn is_released(kind: &str) -> bool {
+    let [released, _] = both_versions();
+    Capabilities::for_backend(kind, &released).is_some()
+}
+
 /// Runs all checks on a backend, with each version in turn as the holder.
 pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     let [released, current] = both_versions();
-    let capabilities = Capabilities::for_backend(kind, &released);
+    let capabilities = Capabilities::for_backend(kind, &released).unwrap_or_else(|| panic!("no backend {kind}"));
     let name = |what: &str| format!("released-{}-{what}", std::process::id());
     for (first, second) in [(&released, &current), (&current, &released)] {
-        eprintln!("{kind}: the {} version holds the lock, and the {} version waits", first.name, second.name);
+        eprintln!("the {} version holds the lock, and the {} version waits", first.name, second.name);
         check_hand_off(first, second, url, &[&name("mutex")], &[&name("mutex")]);
         nested_call_is_refused(first, second, url, &name("nested"));
         if capabilities.has("rw_lock") {

@@ -20,3 +20,6 @@ mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
 mod registry;
+#[cfg(feature = "kubernetes")]
+#[path = "../../../../testing/compat/clients/kubernetes.rs"]
+mod released_kubernetes;

@@ -3,3 +3,4 @@
 pub mod inference;
 pub mod macros;
 pub mod v0_1_1;
+pub mod v0_1_2;

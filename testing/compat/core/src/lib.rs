@@ -7,4 +7,5 @@ pub mod environment;
 pub mod forwarding;
 pub mod locks;
 pub mod v0_1_1;
+pub mod v0_1_2;
 pub mod values;

@@ -14,9 +14,16 @@ const SECRET: &str = "c2VjcmV0";
 const SIGNATURE: &str = "sv=1&sp=rwd&sig=x";
 const CONNECTION_STRING: &str = "AccountName=contoso;AccountKey=c2VjcmV0";
 
-/// The variables that the addresses name.
-const VARIABLES: [(&str, &str); 3] =
-    [("COMPAT_SECRET", SECRET), ("COMPAT_SAS", SIGNATURE), ("AZURE_STORAGE_CONNECTION_STRING", CONNECTION_STRING)];
+/// The variables that the addresses name, or that complete them.
+const VARIABLES: [(&str, &str); 7] = [
+    ("COMPAT_SECRET", SECRET),
+    ("COMPAT_SAS", SIGNATURE),
+    ("AZURE_STORAGE_CONNECTION_STRING", CONNECTION_STRING),
+    ("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1"),
+    ("AWS_ACCESS_KEY_ID", "a"),
+    ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ("KUBECONFIG", "/compat/config"),
+];
 
 const TNSNAMES: &str = "ALIAS = (DESCRIPTION = (ADDRESS = (PROTOCOL = tcp)(HOST = h)(PORT = 1521))\
                         (CONNECT_DATA = (SERVICE_NAME = S)))\n";

@@ -1,4 +1,4 @@
-//! The command, used as scripts have used it since 0.1.0 and 0.1.1.
+//! The command, used as scripts have used it in each release.
 //!
 //! `PILOTMAN_COMMAND` names the program under test. These tests hold what users rely on, so they are never edited to suit a
 //! change of the command: a new flag, field or event passes, a missing or different one fails.
@@ -22,3 +22,4 @@ mod options;
 mod page;
 mod schema;
 mod v0_1_1;
+mod v0_1_2;

@@ -8,3 +8,4 @@ mod primitives;
 mod provider;
 mod setup;
 mod v0_1_1;
+mod v0_1_2;
