@@ -41,6 +41,10 @@ impl<D: SqlxDriver> Connections for UserPool<D> {
         (self.0.options().get_max_connections() / 2).clamp(1, MAX_CONNECTIONS) as usize
     }
 
+    fn max_shared(&self) -> usize {
+        self.0.options().get_max_connections() as usize
+    }
+
     async fn take(&self, environment: &Environment) -> Result<UserConnection<D>> {
         let limit = ACQUIRE_TIMEOUT.max(before_timeout(environment.operation_timeout()));
         match within(&environment.clock, limit, self.0.acquire()).await {

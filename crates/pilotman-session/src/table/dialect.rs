@@ -20,7 +20,11 @@ pub struct Dialect {
     /// Settings for a connection that the backend opens itself.
     setup: &'static str,
     /// Settings that each request starts with.
-    pub(super) prefix: &'static str,
+    prefix: &'static str,
+    /// Fails if a transaction was open before the request, so that the server skips the rest. Returns no row.
+    transaction_check: &'static str,
+    /// The codes with which `prefix` and `transaction_check` fail inside a transaction.
+    in_transaction: &'static [&'static str],
     /// The start of the statement, in microseconds since 1970.
     now: &'static str,
     /// An expression for [`check_state`].
@@ -54,6 +58,11 @@ pub const POSTGRES: Dialect = Dialect {
     // has gone, so without `lock_timeout`, retries would use up its connections.
     prefix: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL synchronous_commit=on;\
              SET LOCAL lock_timeout=2000;",
+    // The times are equal only in a transaction's first request. Plain SQL can't raise an error, but a query that
+    // changes the isolation level always fails with 25001.
+    transaction_check: "SELECT pg_catalog.set_config('transaction_isolation','serializable',true) \
+                        WHERE pg_catalog.statement_timestamp()<>pg_catalog.transaction_timestamp();",
+    in_transaction: &["25001", "25P02"],
     now: "(pg_catalog.date_part('epoch',pg_catalog.statement_timestamp())*1000000)::int8",
     state: "pg_catalog.current_setting('transaction_read_only')",
     missing_table: "42P01",
@@ -79,6 +88,10 @@ pub const MYSQL: Dialect = Dialect {
     is_postgres: false,
     setup: "SET SESSION autocommit=1,lock_wait_timeout=2,innodb_lock_wait_timeout=2;",
     prefix: "",
+    // Only MariaDB has `@@in_transaction`, but both refuse `SET TRANSACTION` inside one. The rollback has nothing to
+    // undo. It keeps that setting from reaching the next transaction.
+    transaction_check: "SET TRANSACTION READ WRITE;ROLLBACK AND NO CHAIN NO RELEASE;",
+    in_transaction: &["1568"],
     now: "TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6))",
     // Newer versions of MariaDB show `read_only` as a word.
     state: "CASE WHEN CONCAT(@@global.read_only) NOT IN ('0','OFF') OR @@global.innodb_read_only THEN 'on' \
@@ -94,6 +107,8 @@ pub const MYSQL: Dialect = Dialect {
 /// What a server's error means.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Refusal {
+    /// The connection is inside a transaction of the program, so the statement didn't run.
+    InTransaction,
     MissingTable,
     Duplicate,
     ReadOnly,
@@ -105,6 +120,7 @@ pub(super) enum Refusal {
 impl Dialect {
     pub(super) fn classify(&self, code: &str) -> Refusal {
         match code {
+            _ if self.in_transaction.contains(&code) => Refusal::InTransaction,
             _ if code == self.missing_table => Refusal::MissingTable,
             _ if self.duplicate.contains(&code) => Refusal::Duplicate,
             _ if self.read_only.contains(&code) => Refusal::ReadOnly,
@@ -114,14 +130,19 @@ impl Dialect {
         }
     }
 
+    /// Returns the request that runs `sql`. `is_shared` means that the program also uses the connection.
+    pub(super) fn request(&self, sql: &str, is_shared: bool) -> String {
+        format!("{}{}{sql}", self.prefix, if is_shared { self.transaction_check } else { "" })
+    }
+
     /// Reads the time and the state. Every reply with rows starts with these two columns.
     pub(super) fn status(&self) -> String {
-        format!("{}SELECT {},{}", self.prefix, self.now, self.state)
+        format!("SELECT {},{}", self.now, self.state)
     }
 
     /// Sets up a new connection, and reads its [status](Self::status).
     pub(super) fn first_request(&self) -> String {
-        format!("{}{}", self.setup, self.status())
+        format!("{}{}", self.setup, self.request(&self.status(), false))
     }
 }
 
@@ -185,10 +206,10 @@ impl Statements {
 
     /// Makes a write return a row if it has changed one.
     fn write(&self, statement: &str) -> String {
-        let Dialect { prefix, now, state, .. } = self.dialect;
+        let Dialect { now, state, .. } = self.dialect;
         match self.dialect.is_postgres {
             // A server that has accepted the write isn't read-only.
-            true => format!("{prefix}{statement} RETURNING written,'off'"),
+            true => format!("{statement} RETURNING written,'off'"),
             // `read_only` doesn't stop an administrator's write, so the state is needed here too.
             false => format!("{statement};SELECT {now},{state} FROM DUAL WHERE ROW_COUNT()>0"),
         }
@@ -212,6 +233,8 @@ impl Statements {
 pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create: &str) -> Error {
     let with_cause = |summary: &str| format!("{summary}: {} ({code})", printable(message, 200));
     let error = match refusal {
+        Refusal::InTransaction => Error::unavailable("the pool returns only connections that are inside a transaction")
+            .with_advice("end each transaction before its connection returns, or give the locks a pool of their own"),
         Refusal::ReadOnly => Error::unavailable(with_cause("the server is read-only")).with_advice(STANDBY_ADVICE),
         // MySQL also denies access to a table that doesn't exist, so one advice covers both cases.
         Refusal::Denied => Error::misconfigured(with_cause("the user lacks a permission for the lock table"))

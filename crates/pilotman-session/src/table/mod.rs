@@ -2,6 +2,10 @@
 //!
 //! Each operation is one request of plain SQL text, which commits by itself. It needs no prepared statement and leaves
 //! no state in the session, so it works behind a pooler in transaction mode.
+//!
+//! A program's pool can return a connection inside a transaction, as sqlx does after a cancelled `begin`. There, a read
+//! may be outdated, a write doesn't commit, and MySQL's `CREATE TABLE` commits the program's work. So each request on
+//! such a pool starts with a check. If that fails, the store closes the connection and takes another.
 
 mod dialect;
 mod key;
@@ -59,6 +63,11 @@ pub trait Connections: fmt::Debug + Send + Sync + 'static {
     /// Returns how many connections may be in use at once.
     fn limit(&self) -> usize;
 
+    /// Returns how many connections the program can have left inside a transaction. Zero turns the check off.
+    fn max_shared(&self) -> usize {
+        self.limit()
+    }
+
     /// Names the database without a secret, if that is possible.
     fn identity(&self) -> Option<String> {
         None
@@ -72,7 +81,7 @@ pub trait Connections: fmt::Debug + Send + Sync + 'static {
     /// Returns a connection, or fails within a time limit of its own.
     fn take(&self, environment: &Environment) -> impl Future<Output = Result<Self::Connection>> + Send;
 
-    /// Takes a connection back. An unusable one is closed, so that a new one can find the primary.
+    /// Takes a connection back. An unusable one must be closed: it may lead to a replica, or be in a transaction.
     fn put_back(&self, environment: &Environment, connection: Self::Connection, is_usable: bool);
 
     /// Closes the connections, unless they belong to the program.

@@ -148,6 +148,10 @@ impl<C: Connect> Connections for ConnectionPool<C> {
         self.limit
     }
 
+    fn max_shared(&self) -> usize {
+        0
+    }
+
     fn identity(&self) -> Option<String> {
         let mut hosts: Vec<_> = self.inner.connector.hosts().0.iter().map(Host::to_string).collect();
         hosts.sort();

@@ -85,14 +85,30 @@ impl<C: Connections> Table<C> {
     fn leaves_connection_usable(answer: &Result<Rows, Failure>) -> bool {
         match answer {
             Ok(rows) => rows.first().is_none_or(|row| check_state(row, "").is_ok()),
-            Err(Failure::Refused { code, .. }) => {
-                !matches!(C::Connection::DIALECT.classify(code), Refusal::ReadOnly | Refusal::Transient)
-            }
+            Err(Failure::Refused { code, .. }) => !matches!(
+                C::Connection::DIALECT.classify(code),
+                Refusal::InTransaction | Refusal::ReadOnly | Refusal::Transient
+            ),
             Err(Failure::Broken(_)) => false,
         }
     }
 
+    /// Runs a statement outside the program's transactions. At worst, that replaces every connection of the pool.
     async fn run(&self, sql: String) -> Result<Rows, RequestError> {
+        let max_shared = self.connections.max_shared();
+        let request = self.statements.dialect.request(&sql, max_shared > 0);
+        for _ in 0..max_shared {
+            match self.run_once(request.clone()).await {
+                Err((Some(Refusal::InTransaction), _)) => {
+                    tracing::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
+                }
+                answer => return answer,
+            }
+        }
+        self.run_once(request).await
+    }
+
+    async fn run_once(&self, sql: String) -> Result<Rows, RequestError> {
         match self.request(Some(sql)).await.map_err(|error| (None, error))? {
             Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
                 Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
@@ -128,8 +144,7 @@ impl<C: Connections> Table<C> {
     async fn write(&self, sql: String, may_create_table: bool) -> Result<Option<Vec<String>>> {
         let mut written = self.run(sql.clone()).await;
         if may_create_table && matches!(written, Err((Some(Refusal::MissingTable), _))) {
-            let create = format!("{}{}", self.statements.dialect.prefix, self.statements.create());
-            written = match self.run(create).await {
+            written = match self.run(self.statements.create()).await {
                 Ok(_) | Err((Some(Refusal::Duplicate), _)) => self.run(sql).await,
                 Err((_, error)) => return Err(error.no_effect(true)),
             };

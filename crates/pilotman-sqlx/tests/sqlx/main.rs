@@ -2,6 +2,9 @@
 
 mod fence;
 mod lock;
+mod open_transaction;
+#[path = "../../../../testing/compat/clients/sqlx.rs"]
+mod released;
 mod table;
 
 use std::process::Command;

@@ -21,7 +21,7 @@ fn with_driver(url: &str) -> Locks {
     open(&format!("{url}?scope=lease"))
 }
 
-fn with_backend(backend: impl Backend) -> Locks {
+pub(crate) fn with_backend(backend: impl Backend) -> Locks {
     Locks::builder().use_backend(backend).operation_timeout(TIMEOUT).build().unwrap()
 }
 
@@ -36,11 +36,11 @@ fn with_pool(url: &str) -> Locks {
     }
 }
 
-async fn take(locks: &Locks, name: &str) -> Guard {
+pub(crate) async fn take(locks: &Locks, name: &str) -> Guard {
     locks.mutex(name).try_acquire().await.unwrap().expect("the lock is free")
 }
 
-async fn is_contended(locks: &Locks, name: &str) -> bool {
+pub(crate) async fn is_contended(locks: &Locks, name: &str) -> bool {
     locks.mutex(name).try_acquire().await.unwrap().is_none()
 }
 
