@@ -131,6 +131,9 @@ pub struct Capabilities {
     /// Concurrent attempts share their round trips, so many of them take hardly longer than one.
     #[doc(hidden)]
     pub pipelines_attempts: bool,
+    /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
+    #[doc(hidden)]
+    pub default_timeout: Option<Duration>,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }
@@ -144,6 +147,12 @@ impl Capabilities {
             Primitive::UpgradeableRead => self.upgradeable,
             Primitive::Permit(_) => self.semaphore,
         }
+    }
+
+    /// Returns the backend's own default for the operation timeout of a lock whose options set this lease.
+    #[doc(hidden)]
+    pub fn timeout_for(&self, lease: Option<Duration>) -> Option<Duration> {
+        self.default_timeout.map(|timeout| lease.map_or(timeout, |lease| timeout.min(lease / 3)))
     }
 
     /// Returns each capability with its name, and whether the backend claims it. The conformance suite uses this list.

@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::LossReason;
 use crate::votes::{Vote, Votes};
+use crate::{LossReason, redact};
 
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -95,6 +96,7 @@ struct Inner {
     backend: Option<&'static str>,
     advice: Option<Cow<'static, str>>,
     retryable: bool,
+    retry_after: Option<Duration>,
     no_effect: bool,
     loss: Option<LossReason>,
     votes: Option<Arc<Votes>>,
@@ -111,12 +113,16 @@ impl Error {
         use ErrorKind::*;
         Self(Arc::new(Inner {
             kind,
-            message: message.into(),
+            message: match message.into() {
+                Cow::Owned(text) => redact::message(text).into(),
+                literal @ Cow::Borrowed(_) => literal,
+            },
             lock: None,
             backend: None,
             advice: None,
             retryable: matches!(kind, TimedOut | Unavailable | NoQuorum | Deadlock),
             no_effect: !matches!(kind, Unavailable | NoQuorum | Lost | Internal),
+            retry_after: None,
             loss: None,
             votes: None,
             source: None,
@@ -158,7 +164,7 @@ impl Error {
     #[must_use]
     pub fn with_part(mut self, part: &str) -> Self {
         let message = format!("{part}: {}", self.0.message);
-        self.inner_mut().message = message.into();
+        self.inner_mut().message = redact::message(message).into();
         self
     }
 
@@ -187,7 +193,8 @@ impl Error {
         self
     }
 
-    /// Adds the cause. It must not contain a secret.
+    /// Adds the cause. If it shows a URL with credentials, a masked copy of its text takes its place. It must not
+    /// contain any other secret.
     ///
     /// If the cause is a lack of file descriptors, a `Misconfigured` error becomes a retryable `Unavailable` one: the
     /// file that couldn't be opened may be fine.
@@ -197,7 +204,7 @@ impl Error {
         if inner.kind == ErrorKind::Misconfigured && is_out_of_descriptors(&source) {
             (inner.kind, inner.retryable) = (ErrorKind::Unavailable, true);
         }
-        inner.source = Some(Arc::new(source));
+        inner.source = Some(redact::source(source));
         self
     }
 
@@ -213,6 +220,20 @@ impl Error {
     pub fn retryable(mut self, retryable: bool) -> Self {
         self.inner_mut().retryable = retryable;
         self
+    }
+
+    /// Lets a [`Backoff`](crate::retry::Backoff) repeat the request after at least this pause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_retry_after(mut self, pause: Option<Duration>) -> Self {
+        self.inner_mut().retry_after = pause;
+        self
+    }
+
+    /// Returns the shortest pause before the request may be repeated within its call, or `None` if it may not.
+    #[doc(hidden)]
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.0.retry_after
     }
 
     /// Sets whether the failed operation is known to have changed nothing at the backend. `false` means that it may

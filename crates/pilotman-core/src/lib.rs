@@ -48,6 +48,9 @@ mod name;
 mod primitives;
 mod provider;
 pub mod random;
+mod redact;
+#[doc(hidden)]
+pub mod retry;
 mod sync;
 mod target;
 pub mod testing;
@@ -60,6 +63,8 @@ pub use labels::Labels;
 pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
 pub use name::{Name, NameRule};
+#[doc(hidden)]
+pub use primitives::JobClaim;
 pub use primitives::{
     Candidate, Election, Fenced, FencedGuard, Guard, Held, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart,
     LastRun, Leader, LeaderStatus, Leadership, Lock, Lost, MultiGuard, Mutex, Observer, Release, RwLock, Semaphore,

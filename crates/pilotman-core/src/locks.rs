@@ -494,7 +494,7 @@ impl Locks {
     /// Version 0.1.1 of the command calls this.
     #[doc(hidden)]
     pub fn unconfirmed_releases(&self) -> usize {
-        self.engine.unconfirmed.names(self.engine.clock.now()).len()
+        self.engine.ledger.unconfirmed(self.engine.clock.now()).len()
     }
 }
 

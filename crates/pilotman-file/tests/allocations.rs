@@ -34,7 +34,7 @@ fn file_backend_allocates_little() {
 #[test]
 fn direct_backend_allocates_little() {
     // Two of these are the time budgets of the acquire and the release.
-    assert_pair_allocates_at_most(&Locks::new(Direct(MemoryBackend::new())), 15, 2304);
+    assert_pair_allocates_at_most(&Locks::new(Direct(MemoryBackend::new())), 14, 2304);
 }
 
 /// The limits on bytes leave some room, because the sizes of futures depend on the compiler and on features.

@@ -58,15 +58,24 @@ impl ControlConnection {
     /// Kills the session's current statement. Once this returns `Ok`, the `KILL` has run and can't hit a later
     /// statement.
     pub(crate) async fn end_statement(self, identity: &Identity) -> Result<()> {
-        if self.kill("QUERY", identity).await? {
+        if self.kill_query(identity).await? {
             return Ok(());
         }
         Err(Error::unavailable("the session doesn't exist: another server may have answered under the same name"))
     }
 
-    /// Ends a session if it still exists.
-    async fn end_session(self, identity: &Identity) -> Result<()> {
-        self.kill("CONNECTION", identity).await.map(drop)
+    /// Ends a session if it still exists, and waits until it has gone.
+    async fn end_session(mut self, identity: &Identity) -> Result<()> {
+        let connector = self.connector.clone();
+        let work = async move {
+            let mut statement = format!("KILL CONNECTION {}", identity.id);
+            while self.exists(identity).await? {
+                self.rows(&std::mem::replace(&mut statement, "DO SLEEP(0.02)".into())).await?;
+            }
+            log_out(self.conn).await;
+            Ok(())
+        };
+        connector.environment.request(work).await
     }
 
     /// Returns the client address and current command of each of this user's sessions, by connection id.
@@ -98,14 +107,14 @@ impl ControlConnection {
         Ok(client.contains(':') || !self.rows(&uptime_query).await?.is_empty())
     }
 
-    /// Sends `KILL QUERY` or `KILL CONNECTION` for a session. Returns whether the session existed.
-    async fn kill(mut self, kill_kind: &str, identity: &Identity) -> Result<bool> {
+    /// Sends `KILL QUERY` for a session. Returns whether the session existed.
+    async fn kill_query(mut self, identity: &Identity) -> Result<bool> {
         let connector = self.connector.clone();
         let id = identity.id;
         let work = async move {
             let exists = self.exists(identity).await?;
             if exists {
-                self.rows(&format!("KILL {kill_kind} {id}")).await?;
+                self.rows(&format!("KILL QUERY {id}")).await?;
             }
             log_out(self.conn).await;
             Ok(exists)
@@ -179,25 +188,25 @@ async fn recent_command(
     Ok(session.filter(|(client, _)| *client == identity.client).map(|(_, command)| command.clone()))
 }
 
-/// Ends the server's side of a session whose state is unknown.
-pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, identity: Identity) {
+/// Ends the server's side of a session whose state is unknown. Returns whether it is gone.
+pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, identity: Identity) -> bool {
     if identity.is_shared {
         // The session may hold the locks of other clients.
-        return;
+        return false;
     }
-    let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return };
+    let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else { return false };
     let weak_connector = Arc::downgrade(&connector);
     let mut strong_connector = Some(connector);
     let mut pause = Duration::from_millis(250);
     for nth in 1..=MAX_KILL_TRIES {
-        let Some(connector) = strong_connector.clone().or_else(|| weak_connector.upgrade()) else { return };
+        let Some(connector) = strong_connector.clone().or_else(|| weak_connector.upgrade()) else { return false };
         let ended = async { ControlConnection::open(&connector, &server).await?.end_session(&identity).await };
         match ended.await {
-            Ok(()) => return,
+            Ok(()) => return true,
             // Retrying a refused login could make the server lock the account.
             Err(error) if is_final(&connector, &error) => {
                 tracing::warn!(lock.backend = "mysql", connection = identity.id, %error, "can't end a session");
-                return;
+                return false;
             }
             Err(error) => tracing::debug!(%error, "can't end a session"),
         }
@@ -214,4 +223,5 @@ pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, ident
         Sleep::new(clock.clone(), pause).await;
         pause = (pause * 2).min(MAX_RETRY_INTERVAL);
     }
+    false
 }

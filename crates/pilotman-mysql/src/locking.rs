@@ -229,6 +229,11 @@ impl Session for MySqlSession {
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        let terminated = self.terminate();
+        Box::pin(async { _ = terminated.await })
+    }
+
+    fn terminate(&self) -> BoxFuture<'static, bool> {
         Box::pin(control::end_session(self.connector.clone(), self.server.clone(), self.identity.clone()))
     }
 

@@ -116,12 +116,14 @@ fn with_prefix(session: &MySqlSession, key: RecordKey) -> Result<RecordKey> {
 
 impl RecordStore for MySqlBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let (lock, key) = (self.job_lock(key), key.clone());
+        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, None));
+        let key = key.clone();
         Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| Box::pin(read(session, is_checked, key))))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let (lock, key, record) = (self.job_lock(key), key.clone(), record.clone());
+        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, Some(record)));
+        let (key, record) = (key.clone(), record.clone());
         Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| {
             Box::pin(async move { write(session, is_checked, key, &record).await })
         }))

@@ -316,22 +316,27 @@ impl Session for PostgresSession {
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
+        let terminated = self.terminate();
+        Box::pin(async { _ = terminated.await })
+    }
+
+    fn terminate(&self) -> BoxFuture<'static, bool> {
         let Identity { process, started, .. } = &self.identity;
         let (connector, process, started) = (self.connector.clone(), *process, started.clone());
         if self.identity.is_pooled() {
             // The server process may be serving other clients by now, so don't end it. The pooler cleans up after a
             // client disconnects.
-            return Box::pin(async {});
+            return Box::pin(async { false });
         }
         Box::pin(async move {
             let mut pause = Duration::from_millis(250);
             for _ in 0..TERMINATE_TRIES {
                 if let Ok(other) = Self::open(&connector).await
-                    && other.terminate_session(process, &started).await.is_ok()
+                    && other.terminate_session(process, &started).await.unwrap_or(false)
                 {
-                    return;
+                    return true;
                 }
-                let Ok(environment) = connector.environment.get() else { return };
+                let Ok(environment) = connector.environment.get() else { return false };
                 Sleep::new(environment.clock.clone(), pause).await;
                 pause *= 2;
             }
@@ -340,6 +345,7 @@ impl Session for PostgresSession {
                 process,
                 "can't end a session; its locks stay until the server notices that the connection is gone"
             );
+            false
         })
     }
 

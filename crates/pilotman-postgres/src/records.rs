@@ -98,7 +98,8 @@ impl PostgresSession {
 
 impl RecordStore for PostgresBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let (lock, key) = (self.job_lock(key), key.clone());
+        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, None));
+        let key = key.clone();
         Box::pin(
             self.sessions
                 .visit_holder(lock, move |session, _| Box::pin(async move { session.read_record(&key).await })),
@@ -106,7 +107,8 @@ impl RecordStore for PostgresBackend {
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let (lock, key, record) = (self.job_lock(key), key.clone(), record.clone());
+        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, Some(record)));
+        let (key, record) = (key.clone(), record.clone());
         Box::pin(
             self.sessions.visit_holder(lock, move |session, _| {
                 Box::pin(async move { session.write_record(&key, &record).await })

@@ -272,13 +272,20 @@ impl PostgresSession {
         drop(task);
     }
 
-    /// Ends another session of this lock backend, given its process id and start time.
-    pub(crate) async fn terminate_session(&self, process: i32, started: &str) -> Result<(), tokio_postgres::Error> {
+    /// Ends another session of this lock backend, given its process id and start time. Returns whether it has gone.
+    pub(crate) async fn terminate_session(&self, process: i32, started: &str) -> Result<bool, tokio_postgres::Error> {
         let started = started.replace('\'', "''");
         let sql = format!(
             "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_activity \
              where pid={process} and backend_start::text='{started}'"
         );
-        self.query(&sql).await.map(drop)
+        // The function only sends a signal.
+        for _ in 0..10 {
+            if self.query_value(&sql).await?.is_none() {
+                return Ok(true);
+            }
+            self.query("select pg_catalog.pg_sleep(0.02)").await?;
+        }
+        Ok(false)
     }
 }

@@ -288,8 +288,19 @@ pub trait Session: Send + 'static {
     }
 
     /// Terminates this session on the server, using another connection. Called when the session was closed in the
-    /// middle of a statement. The driver must enforce its own timeout and log failures.
+    /// middle of a statement, or broke while it had locks. The driver must enforce its own timeout and log failures.
     fn end_remotely(&self) -> BoxFuture<'static, ()>;
+
+    /// Like [`Self::end_remotely`], but returns whether the server has confirmed that the session and its locks are
+    /// gone. Without that, a refusal of one of those locks counts as an outage for two heartbeats. The default calls
+    /// `end_remotely` and confirms nothing.
+    fn terminate(&self) -> BoxFuture<'static, bool> {
+        let ended = self.end_remotely();
+        Box::pin(async {
+            ended.await;
+            false
+        })
+    }
 
     /// Logs out and closes the connection. Dropping the session only closes the connection.
     ///

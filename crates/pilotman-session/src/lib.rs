@@ -40,7 +40,6 @@
 
 mod backend;
 mod connect_gate;
-mod contention;
 mod driver;
 mod environment;
 pub mod fence;

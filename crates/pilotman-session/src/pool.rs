@@ -18,7 +18,6 @@ use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::connect_gate::ConnectGate;
-use crate::contention::PendingGrants;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::registry::{Registry, SessionDropGuard};
@@ -61,7 +60,6 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) options: SessionOptions,
     pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
-    pub(crate) pending_grants: Arc<PendingGrants<D::Session>>,
     /// Limits how many sessions wait for locks at the same time.
     pub(crate) waiting: Semaphore,
     pub(crate) connect_gate: ConnectGate,
@@ -111,7 +109,6 @@ impl<D: Driver> Pool<D> {
         Self {
             waiting: Semaphore::new(options.max_waiting.min(options.max_sessions).min(Semaphore::MAX_PERMITS)),
             registry: Arc::new(Registry::new(options.warm)),
-            pending_grants: Arc::new(PendingGrants::new()),
             driver,
             options,
             environment: EnvironmentCell::default(),
@@ -326,8 +323,8 @@ impl<D: Driver> Pool<D> {
                 handle.clone(),
                 Arc::downgrade(&self.registry),
                 self.environment.get()?.clone(),
+                self.options.heartbeat,
             ),
-            pending_grants: self.pending_grants.clone(),
             heartbeat: self.options.heartbeat,
             idle: self.options.idle,
         };

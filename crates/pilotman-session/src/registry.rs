@@ -1,10 +1,11 @@
 //! The list of open sessions, shared by the pool and the session tasks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Environment};
-use pilotman_core::{LossReason, Primitive};
+use pilotman_core::{LossReason, Name, Primitive};
 use tokio::sync::Notify;
 
 use crate::driver::Session;
@@ -13,6 +14,7 @@ use crate::session_handle::{SessionHandle, State};
 /// An attempt that might hold a lock.
 pub(crate) struct SentAttempt<S: Session> {
     pub(crate) handle: Arc<SessionHandle<S>>,
+    pub(crate) name: Name,
     pub(crate) primitive: Primitive,
     /// The caller hasn't read the answer and never will, so the engine is going to abandon the attempt.
     pub(crate) is_dropped: bool,
@@ -93,11 +95,33 @@ pub(crate) struct SessionDropGuard<S: Session> {
     pub(crate) handle: Arc<SessionHandle<S>>,
     pub(crate) registry: Weak<Registry<S>>,
     pub(crate) environment: Environment,
+    heartbeat: Duration,
+    /// The engine's ids for the locks that the server may keep for this session. Set when the session breaks.
+    unsettled: OnceLock<Vec<AttemptId>>,
 }
 
 impl<S: Session> SessionDropGuard<S> {
-    pub(crate) fn new(handle: Arc<SessionHandle<S>>, registry: Weak<Registry<S>>, environment: Environment) -> Self {
-        Self { handle, registry, environment }
+    pub(crate) fn new(
+        handle: Arc<SessionHandle<S>>,
+        registry: Weak<Registry<S>>,
+        environment: Environment,
+        heartbeat: Duration,
+    ) -> Self {
+        Self { handle, registry, environment, heartbeat, unsettled: OnceLock::new() }
+    }
+
+    /// Stops a broken session from accepting commands, and reports its locks as unsettled: the server's end may outlive
+    /// this one. Call it before any caller learns of the failure. Returns the engine's ids for those locks.
+    pub(crate) fn mark_broken(&self) -> &[AttemptId] {
+        self.unsettled.get_or_init(|| {
+            let Some(registry) = self.registry.upgrade() else { return Vec::new() };
+            let own = |sent: &SentAttempt<S>| Arc::ptr_eq(&sent.handle, &self.handle).then(|| sent.name.clone());
+            let names: Vec<_> = registry.attempts().values().filter_map(own).collect();
+            let report = |name| self.environment.events.unsettled(name, self.heartbeat.saturating_mul(2));
+            let unsettled = names.iter().filter_map(report).collect();
+            self.state().close();
+            unsettled
+        })
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State<S>> {

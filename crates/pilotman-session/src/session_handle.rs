@@ -144,9 +144,7 @@ impl<S: Session> SessionHandle<S> {
 impl<S: Session> State<S> {
     /// Returns how well the session suits an attempt that doesn't wait, or `None` if the session is unsuitable.
     pub(crate) fn placement(&self, request: &S::Request, shares_sessions: bool, now: Time) -> Option<Placement> {
-        let may_be_hung =
-            self.command_started_at.is_some_and(|command_started_at| now >= command_started_at.after(HANG_THRESHOLD));
-        if self.is_over || self.reserved || may_be_hung {
+        if self.is_over || self.reserved || self.may_be_hung(now) {
             return None;
         }
         let is_empty = self.holds.is_empty() && self.pending.is_empty();
@@ -226,6 +224,10 @@ impl<S: Session> State<S> {
 
     pub(crate) fn has_holds(&self) -> bool {
         !self.holds.is_empty()
+    }
+
+    pub(crate) fn may_be_hung(&self, now: Time) -> bool {
+        self.command_started_at.is_some_and(|started_at| now >= started_at.after(HANG_THRESHOLD))
     }
 
     /// Returns whether the session holds this lock, and has no other hold or attempt.

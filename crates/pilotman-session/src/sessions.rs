@@ -16,7 +16,7 @@ use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
 
 use crate::SessionOptions;
-use crate::driver::{Attempted, Driver, Granted, Request, Session};
+use crate::driver::{Attempted, Driver, Granted, Session};
 use crate::pool::Pool;
 use crate::registry::{AttemptDropGuard, SentAttempt};
 use crate::session_handle::{Command, SessionHandle};
@@ -164,7 +164,7 @@ impl<D: Driver> Sessions<D> {
                     let is_blocked =
                         excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty());
                     if self.0.is_full() && is_blocked {
-                        self.0.confirm_contention(attempt, request.key(), clock.now()).await?;
+                        self.0.environment.get()?.events.contended(attempt.id);
                         return Ok(Outcome::Contended { retry_after: None });
                     }
                     // A release in the meantime may have made a session suitable.
@@ -230,6 +230,9 @@ impl<D: Driver> Sessions<D> {
         let (reply, answer) = oneshot::channel();
         let (id, begun) = (attempt.id, self.0.environment.now());
         let shares_sessions = self.0.driver.shares_sessions();
+        // The engine sees the requests of an attempt that doesn't wait.
+        let events = self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events);
+        events.inspect(|events| events.asking(id));
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
         let reply = self
             .send_command(handle, attempt, answer, |handle| handle.offer((id, request.clone()), shares_sessions, reply))
@@ -244,10 +247,10 @@ impl<D: Driver> Sessions<D> {
         if !matches!(reply, SessionReply::Answer(Ok(Attempted::Granted(_)))) {
             self.0.registry.attempts().remove(&id);
         }
-        if let SessionReply::Answer(Ok(Attempted::Contended)) = &reply
-            && let Err(error) = self.0.confirm_contention(attempt, request.key(), begun).await
-        {
-            return SessionReply::Answer(Err(error));
+        match (&reply, events) {
+            (SessionReply::Answer(Ok(Attempted::Granted(_))), _) | (_, None) => {}
+            (SessionReply::Answer(Ok(Attempted::Contended)), Some(events)) => events.contended(id),
+            (_, Some(events)) => events.request_failed(id),
         }
         reply
     }
@@ -261,7 +264,8 @@ impl<D: Driver> Sessions<D> {
         answer: oneshot::Receiver<Result<T>>,
         send: impl FnOnce(&SessionHandle<D::Session>) -> bool,
     ) -> SessionReply<T> {
-        let sent = SentAttempt { handle: handle.clone(), primitive: attempt.spec.target.primitive, is_dropped: false };
+        let (name, primitive) = (attempt.spec.target.name.clone(), attempt.spec.target.primitive);
+        let sent = SentAttempt { handle: handle.clone(), name, primitive, is_dropped: false };
         self.0.registry.attempts().insert(attempt.id, sent);
         let _caller = handle.callers.join();
         if !send(handle) {
@@ -289,20 +293,16 @@ impl<D: Driver> Sessions<D> {
         for attempt in attempts {
             let handle = self.0.registry.attempts().get(&attempt.id).map(|sent| sent.handle.clone());
             let (id, (reply, answer)) = (attempt.id, oneshot::channel());
-            let grant = || self.0.pending_grants.abandon(attempt, self.0.environment.get().ok()?);
             answers.push(
                 handle
                     .filter(|handle| handle.send(Command::Abandon { id, reply }))
-                    .map(|handle| (answer, grant(), handle.callers.join())),
+                    .map(|handle| (answer, handle.callers.join())),
             );
         }
         for (attempt, answer) in attempts.iter().zip(answers) {
-            // If the session ends without a reply, its holds end too, but the server may need a moment to notice.
-            if let Some((answer, grant, _caller)) = answer
-                && answer.await.is_ok()
-                && let Some(grant) = grant
-            {
-                grant.finish(false, true);
+            if let Some((answer, _caller)) = answer {
+                // A session that breaks instead of replying reports its locks as unsettled.
+                let _ = answer.await;
             }
             self.0.registry.attempts().remove(&attempt.id);
         }
@@ -362,7 +362,10 @@ impl<D: Driver> Sessions<D> {
             }
         }
         let mut attempts = self.0.registry.attempts();
-        holds.iter().for_each(|hold| drop(attempts.remove(&hold.attempt.id)));
+        // A session that hasn't answered may still have the lock when it breaks.
+        for (hold, _) in holds.iter().zip(&results).filter(|(_, result)| !matches!(result, Some(Err(_)))) {
+            attempts.remove(&hold.attempt.id);
+        }
         results.into_iter().map(|released| released.unwrap_or_else(gone)).collect()
     }
 

@@ -4,17 +4,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{ErrorKind, Result};
 use tokio::sync::{SemaphorePermit, oneshot};
 
-use crate::contention::{Statement, token_error};
-use crate::driver::{Attempted, Driver, Request, Session};
+use crate::driver::{Driver, Session};
 use crate::pool::{RETRY_INTERVAL, is_full_error};
 use crate::session_handle::Command;
 use crate::sessions::{SessionReply, Sessions, grant, is_session_failure};
-
-/// A wait that lasted at least this long shows that the server was working, even if the wait then failed.
-const STABLE_WAIT: Duration = Duration::from_secs(1);
+use crate::task::HungToken;
 
 /// A wait fails once this many of its token requests have hung. The first one may only have had a silent connection.
 const MAX_HUNG_TOKENS: u32 = 2;
@@ -27,13 +24,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 enum QueueResult<'a> {
     Permit(SemaphorePermit<'a>),
     Granted(Grant),
-}
-
-/// Why a wait failed.
-struct WaitFailure {
-    error: Error,
-    /// Whether the server accepted the wait, or at least had an open session that could run it.
-    reached_server: bool,
 }
 
 impl<D: Driver> Sessions<D> {
@@ -54,39 +44,9 @@ impl<D: Driver> Sessions<D> {
         if !self.0.driver.shares_sessions() {
             return self.poll(attempt, request).await;
         }
-        if let Some(grant) = self.try_before_wait(attempt, request).await? {
-            return Ok(grant);
-        }
-        let clock = self.0.environment.get()?.clock.clone();
-        // When the first of a series of failures happened.
-        let mut failing_since = None;
-        let mut hung_tokens = 0;
-        loop {
-            let begun = clock.now();
-            let failure = match self.wait(attempt, request, &mut hung_tokens).await {
-                Ok(grant) => return Ok(grant),
-                Err(failure) => failure,
-            };
-            let now = clock.now();
-            let was_stable = now >= begun.after(STABLE_WAIT);
-            if failure.reached_server && (was_stable || failing_since.is_none()) {
-                failing_since = Some(now);
-            }
-            // The server may have cancelled the wait, or be restarting. Keep retrying for one heartbeat interval.
-            let should_retry = hung_tokens < MAX_HUNG_TOKENS
-                && failing_since.is_some_and(|since| now < since.after(self.0.options.heartbeat));
-            if !should_retry || failure.error.kind() != ErrorKind::Unavailable || !failure.error.is_retryable() {
-                return Err(failure.error);
-            }
-            tracing::debug!(error = %failure.error, "the server ended a wait; retrying");
-            if !was_stable {
-                self.0.pause()?.await;
-            } else if let Some(grant) = self.try_on_open_session(attempt, request).await? {
-                // The wait might have acquired the lock and then failed, for example on a locked token table. In that
-                // case this attempt fails too and returns the error. Without this attempt, the wait would be retried
-                // forever, as if the lock were contended.
-                return Ok(grant);
-            }
+        match self.try_before_wait(attempt, request).await? {
+            Some(grant) => Ok(grant),
+            None => self.wait(attempt, request).await,
         }
     }
 
@@ -119,20 +79,6 @@ impl<D: Driver> Sessions<D> {
             let may_get_session = error.kind() == ErrorKind::Unavailable && self.0.has_session_without_holds();
             if has_connect_failed && !may_get_session { Err(error) } else { Ok(None) }
         })
-    }
-
-    /// Makes one attempt. Returns `None` if the lock is held, or if no open session can make the attempt.
-    async fn try_on_open_session(
-        &self,
-        attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-    ) -> Result<Option<Grant>> {
-        let Some(handle) = self.0.choose(request, &[]) else { return Ok(None) };
-        match self.try_on(&handle, attempt, request).await {
-            SessionReply::Answer(Ok(Attempted::Granted(granted))) => Ok(Some(grant(&handle, granted))),
-            SessionReply::Answer(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
-            SessionReply::Answer(_) | SessionReply::Gone => Ok(None),
-        }
     }
 
     /// Makes an attempt, on a new session if no open one suits. If the pool is full too, sleeps until a session can
@@ -173,38 +119,31 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Waits on the server once, and replaces sessions that break. `hung_tokens` counts those that hang after a grant.
-    async fn wait(
-        &self,
-        attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-        hung_tokens: &mut u32,
-    ) -> Result<Grant, WaitFailure> {
-        let (mut broken_sessions, mut reached_server) = (0, false);
+    /// Waits on the server, and replaces sessions that break. After any other error, the engine decides how to go on.
+    async fn wait(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant> {
+        let (mut broken_sessions, mut hung_tokens) = (0, 0);
+        let patience_ends = self.0.environment.now().after(self.0.options.heartbeat);
         loop {
-            let _permit = match self
-                .acquire_wait_permit(attempt, request)
-                .await
-                .map_err(|error| WaitFailure { error, reached_server })?
-            {
+            let _permit = match self.acquire_wait_permit(attempt, request).await? {
                 QueueResult::Permit(permit) => permit,
                 QueueResult::Granted(grant) => return Ok(grant),
             };
-            let pause = self.0.pause().map_err(|error| WaitFailure { error, reached_server })?;
-            let reserved = match self.0.reserve(pause).await {
-                Ok(reserved) => reserved,
+            let reserved = match self.0.reserve(self.0.pause()?).await {
                 // All sessions have holds, so none can run a wait. Poll instead.
-                Err(error) if is_full_error(&error) => match self.try_on_any_session(attempt, request).await {
-                    Ok(Some(grant)) => return Ok(grant),
-                    Ok(None) => continue,
-                    Err(error) => return Err(WaitFailure { error, reached_server }),
+                Err(error) if is_full_error(&error) => match self.try_on_any_session(attempt, request).await? {
+                    Some(grant) => return Ok(grant),
+                    None => continue,
                 },
-                Err(error) => {
-                    // The server may refuse a new connection while an open session is merely busy. The open session
-                    // shows that the server is up, so the wait is worth retrying.
-                    let reached_server = reached_server || self.0.has_session_without_holds();
-                    return Err(WaitFailure { error, reached_server });
+                // The server may refuse a new connection while an open session is merely busy.
+                Err(error)
+                    if error.is_retryable()
+                        && self.0.has_session_without_holds()
+                        && self.0.environment.now() < patience_ends =>
+                {
+                    self.0.pause()?.await;
+                    continue;
                 }
+                reserved => reserved?,
             };
             let (reply, answer) = oneshot::channel();
             let id = attempt.id;
@@ -222,18 +161,13 @@ impl<D: Driver> Sessions<D> {
                 SessionReply::Answer(Ok(granted)) => return Ok(grant(&handle, granted)),
                 SessionReply::Answer(Err(error)) => {
                     self.0.registry.attempts().remove(&id);
-                    reached_server = true;
-                    let has_ended = is_session_failure(&error, &handle);
-                    let failed = self.0.pending_grants.failed(request.key(), self.0.environment.now());
-                    if has_ended && failed == Some(Statement::WithToken) {
-                        *hung_tokens += 1;
-                        if *hung_tokens >= MAX_HUNG_TOKENS {
-                            return Err(WaitFailure { error: token_error(), reached_server });
-                        }
-                    }
+                    self.0.environment.get()?.events.request_failed(id);
+                    hung_tokens +=
+                        u32::from(std::error::Error::source(&error).is_some_and(|cause| cause.is::<HungToken>()));
                     // The session may have broken while it was idle. If so, wait on another one.
-                    if !has_ended || broken_sessions >= self.0.max_tries() {
-                        return Err(WaitFailure { error, reached_server });
+                    let is_last_try = broken_sessions >= self.0.max_tries() || hung_tokens >= MAX_HUNG_TOKENS;
+                    if is_last_try || !is_session_failure(&error, &handle) {
+                        return Err(error);
                     }
                     broken_sessions += 1;
                 }

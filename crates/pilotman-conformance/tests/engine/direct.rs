@@ -148,6 +148,7 @@ fn a_wait_survives_an_outage_during_its_first_attempt() {
     let mutex = world.locks.mutex("a");
     assert!(world.run(mutex.try_acquire()).is_err());
     drop(world.run(mutex.acquire()).unwrap());
+    world.advance(MILLI);
     world.faults.fail(Operation::Enqueue, outage());
     assert!(world.run(mutex.acquire()).is_err());
 }
@@ -195,7 +196,7 @@ fn a_caller_without_a_reply_keeps_its_queue_position() {
     };
     let callers = [acquire("first"), acquire("second")];
     world.faults.heal();
-    world.faults.delay(Operation::Enqueue, MILLI);
+    world.faults.delay(Operation::Abandon, MILLI);
     world.advance(OPERATION_TIMEOUT + SECOND);
     for caller in callers {
         world.run(caller).unwrap();

@@ -7,6 +7,7 @@ mod direct;
 mod leases;
 mod limits;
 mod outage;
+mod unsettled;
 mod waiting;
 mod work;
 mod world;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::AttemptId;
-use crate::LossReason;
 use crate::clock::Time;
 use crate::engine::ExitDelay;
+use crate::{LossReason, Name};
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
 /// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a
@@ -22,13 +22,22 @@ pub struct Events {
     pub(super) operation_timeout: Option<Duration>,
 }
 
+/// What has become of an attempt's request.
+#[derive(Clone, Copy)]
+pub(crate) enum Report {
+    Asking,
+    Refused,
+    RivalShown,
+    Failed,
+}
+
 pub(crate) trait Sink: Send + Sync {
     fn lost(&self, id: AttemptId, reason: LossReason);
     fn at_risk(&self, id: AttemptId);
     fn extended(&self, id: AttemptId, valid_from: Time);
-    fn asking(&self, id: AttemptId);
-    fn contended(&self, id: AttemptId);
-    fn contended_by_rival(&self, id: AttemptId);
+    fn report(&self, id: AttemptId, report: Report);
+    fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId;
+    fn settled(&self, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
     fn reconnected(&self);
 }
@@ -71,9 +80,7 @@ impl Events {
     /// granted. If the reply is lost, the engine then doesn't take that grant for another holder's. A backend that
     /// calls this must call [`contended`](Self::contended) whenever the server refuses such a request.
     pub fn asking(&self, id: AttemptId) {
-        if let Some(sink) = self.sink.upgrade() {
-            sink.asking(id);
-        }
+        self.report(id, Report::Asking);
     }
 
     /// Reports that an attempt in [`Backend::enqueue`](super::Backend::enqueue) found the lock taken. The engine needs
@@ -81,17 +88,39 @@ impl Events {
     /// `Unavailable`, unless one of the engine's own attempts found the lock taken. The call is cheap, so make it
     /// whenever the server reports contention.
     pub fn contended(&self, id: AttemptId) {
-        if let Some(sink) = self.sink.upgrade() {
-            sink.contended(id);
-        }
+        self.report(id, Report::Refused);
     }
 
     /// Like [`contended`](Self::contended), if the backend knows that no unfinished attempt of its own is the cause.
-    /// The report then counts even while such attempts have no answer.
+    /// The report then counts even while such attempts have no answer. It also applies to attempts that don't wait.
     #[doc(hidden)]
     pub fn contended_by_rival(&self, id: AttemptId) {
+        self.report(id, Report::RivalShown);
+    }
+
+    /// Reports that the request announced by [`asking`](Self::asking) has failed, and that the wait goes on.
+    #[doc(hidden)]
+    pub fn request_failed(&self, id: AttemptId) {
+        self.report(id, Report::Failed);
+    }
+
+    fn report(&self, id: AttemptId, report: Report) {
         if let Some(sink) = self.sink.upgrade() {
-            sink.contended_by_rival(id);
+            sink.report(id, report);
+        }
+    }
+
+    /// Reports that something of this client, such as a broken session, may keep a lock for up to `at_most`. Refusals
+    /// prove no rival until then, or until the returned id is passed to [`settled`](Self::settled).
+    #[doc(hidden)]
+    pub fn unsettled(&self, name: &Name, at_most: Duration) -> Option<AttemptId> {
+        self.sink.upgrade().map(|sink| sink.unsettled(name, at_most))
+    }
+
+    #[doc(hidden)]
+    pub fn settled(&self, id: AttemptId) {
+        if let Some(sink) = self.sink.upgrade() {
+            sink.settled(id);
         }
     }
 

@@ -46,7 +46,7 @@ pub use crate::engine::Budget;
 pub use crate::engine::select::within;
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;
-pub(crate) use events::Sink;
+pub(crate) use events::{Report, Sink};
 pub use free_turns::FreeTurns;
 pub use holder::Holder;
 pub use host::{host_name, parent_namespace_uid};
@@ -322,7 +322,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Undoes attempts: removes them from the queue and releases any grant, even one that arrives later. Returns one
-    /// result per attempt.
+    /// result per attempt. `Ok` settles an attempt: the engine takes any later refusal for a rival's doing. So return a
+    /// retryable error while one of its requests can still take effect.
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>>;
 
     /// Renews leases. Returns one result for each hold.

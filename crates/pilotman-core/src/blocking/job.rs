@@ -50,9 +50,14 @@ impl Job {
     {
         // This thread will be busy running the work, so only the timer thread can enforce `at_most`.
         self.inner.check_timer()?;
-        // Only the wait can be cancelled: a start that is recorded without a run would make every machine skip the job.
-        let guard = wait(self.cancel.as_ref(), self.inner.acquire())?;
-        let (guard, run) = match block_on(self.inner.begin(guard))? {
+        let cancellation = async {
+            match &self.cancel {
+                Some(cancel) => cancel.cancelled().await,
+                None => std::future::pending().await,
+            }
+            cancelled()
+        };
+        let (guard, run) = match block_on(self.inner.begin(cancellation))? {
             BeginOutcome::Skipped(outcome) => return Ok(outcome),
             BeginOutcome::Running(guard, run) => (guard, run),
         };

@@ -16,8 +16,9 @@ use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::request::Answer;
 use super::select::within;
+use super::single_attempt::Step;
 use super::time_limit::{Evidence, GRACE, TimeLimit};
-use super::{LockQueue, Ownership, acquire_task, closed_during_wait};
+use super::{LockQueue, Ownership, closed_during_wait};
 use crate::backend::{DirectBackend, LocalBackend, Outcome};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
@@ -26,7 +27,7 @@ use crate::{Error, ErrorKind, Result, Verdict};
 /// How long an acquire waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Exactly one attempt.
+    /// One attempt, which is repeated only if a stray may have kept it out.
     No,
     /// At most this long.
     For(Duration),
@@ -47,17 +48,16 @@ impl From<Duration> for Wait {
 /// The result of the attempt that the caller makes before joining the queue.
 enum FirstAttempt {
     Acquired(Ownership),
-    /// The lock is taken, or other tasks are ahead. Carries the caller's ticket, if any, which keeps its position in
-    /// the lock queue.
-    Contended(Option<u64>),
-    /// The caller has no usable answer, so the I/O thread must ask the backend. This happens, for example, if the
-    /// caller can't reach the backend directly, or another task is already acquiring. Carries the ticket, if any.
-    Undecided(Option<u64>),
-    /// The attempt timed out, and is being abandoned. Carries the ticket, if any.
-    Unanswered(Option<u64>),
+    /// The caller has no hold. Carries its ticket, if any, which keeps its position in the lock queue. Unless the lock
+    /// is known to be taken, the I/O thread must ask the backend.
+    Missed(Option<u64>, Evidence),
+    /// The caller doesn't wait, and a request of this client may be why it was refused.
+    Doubtful(Option<AttemptGuard>),
     /// The attempt failed. If the `AttemptGuard` is present, the backend may still have granted the lock.
     Failed(Error, Option<AttemptGuard>),
 }
+
+const UNDECIDED: FirstAttempt = FirstAttempt::Missed(None, Evidence::Nothing);
 
 type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
 
@@ -65,21 +65,7 @@ impl LockQueue {
     /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
     pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        // A *stray* is an earlier attempt of this process that is still being abandoned. It can make a free lock look
-        // taken, so a non-waiting call retries after the strays are gone. Check for strays both before and after the
-        // request: a stray can block the request and disappear before the reply arrives.
-        let has_strays = wait == Wait::No && self.open_attempts() > 0;
-        let last_abandoned = self.last_abandoned();
-        let mut answer = self.acquire_without_metrics(wait).await;
-        // After a pause, this call's own first attempt can come and go as a stray.
-        let has_strays = has_strays || self.last_abandoned() != last_abandoned;
-        if wait == Wait::No && matches!(answer, Ok(None)) && self.may_be_blocked_by_stray(has_strays) {
-            let retry = async {
-                within(&self.engine.clock, self.spec.operation_timeout(), self.attempts_settled()).await;
-                self.acquire_without_metrics(wait).await
-            };
-            answer = Box::pin(retry).await;
-        }
+        let answer = self.acquire_without_metrics(wait).await;
         call.ended_with(&answer);
         answer
     }
@@ -89,25 +75,30 @@ impl LockQueue {
         engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
         self.engine.random.check().map_err(|error| self.add_context(error))?;
-        let started = if matches!(wait, Wait::For(_)) { self.engine.clock.now() } else { Time::ZERO };
+        // Reading the clock would be much of the cost of an acquire on a local backend.
+        let is_timed = matches!(wait, Wait::For(_)) || engine.adapter.has_outages;
+        let started = if is_timed { engine.clock.now() } else { Time::ZERO };
         // Box the optional paths to keep this future small: it is moved several times.
         let first = match engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
             Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started)).await?,
             Route::IoThread => {
                 engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-                FirstAttempt::Undecided(None)
+                UNDECIDED
             }
         };
+        let mut step = None;
         let (reserved_ticket, evidence) = match first {
             FirstAttempt::Acquired(mut ownership) => {
                 ownership.mark_received();
                 return Ok(Some(ownership));
             }
-            FirstAttempt::Contended(_) if wait == Wait::No => return Ok(None),
-            FirstAttempt::Contended(reserved_ticket) => (reserved_ticket, Evidence::Contended),
-            FirstAttempt::Undecided(reserved_ticket) => (reserved_ticket, Evidence::Nothing),
-            FirstAttempt::Unanswered(reserved_ticket) => (reserved_ticket, Evidence::Asked),
+            FirstAttempt::Missed(_, Evidence::Contended) if wait == Wait::No => return Ok(None),
+            FirstAttempt::Missed(reserved_ticket, evidence) => (reserved_ticket, evidence),
+            FirstAttempt::Doubtful(attempt_guard) => {
+                step = Some(Box::new(Step::Refused(attempt_guard)));
+                (None, Evidence::Asked)
+            }
             // Join the queue and let the acquire task decide how long to tolerate the outage. With a local backend,
             // that task would just repeat the failed system call, so queue only if the options ask for retries.
             FirstAttempt::Failed(error, attempt_guard)
@@ -141,8 +132,9 @@ impl LockQueue {
             lock.primitive = self.spec.target.primitive.as_str(),
         );
         let waited = async {
+            let started = if is_timed { started } else { engine.clock.now() };
             let mut acquired = match wait {
-                Wait::No => self.attempt_on_io_thread().await?,
+                Wait::No => self.attempt_on_io_thread(step, started).await?,
                 Wait::For(_) | Wait::Forever => {
                     QueuedWait::new(self, wait, started, reserved_ticket, evidence)?.await?
                 }
@@ -168,6 +160,15 @@ impl LockQueue {
         if self.spec.lease.is_some() || self.spec.options.hold_at_most.is_some() {
             engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         }
+        // A system call overlaps no other request, so only an older stray can explain its refusal.
+        let has_stray = wait == Wait::No && !engine.ledger.is_empty() && self.has_stray(engine.clock.now());
+        let refusal = |reserved_ticket| {
+            if has_stray && !self.is_held_here() {
+                return Ok(FirstAttempt::Doubtful(None));
+            }
+            self.note_rival(Time::NEVER);
+            Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Contended))
+        };
         let is_yielding = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
         let mut reserved_ticket = if is_yielding { None } else { self.queue().reserve() };
         if reserved_ticket.is_none() && wait == Wait::No && engine.backend.is_left_free(&self.spec) {
@@ -176,11 +177,7 @@ impl LockQueue {
         if reserved_ticket.is_none() {
             // Other tasks are ahead, which normally means that the lock is taken. But if the backend is failing, the
             // lock might be free, and those tasks might just be waiting for the backend to recover.
-            if self.is_failing() {
-                return Ok(FirstAttempt::Undecided(None));
-            }
-            self.note_contended();
-            return Ok(FirstAttempt::Contended(None));
+            return if self.is_failing() { Ok(UNDECIDED) } else { refusal(None) };
         }
         let sent_at = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
         let attempt = engine.new_attempt(self, false);
@@ -191,9 +188,8 @@ impl LockQueue {
         match outcome {
             Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent_at).map(FirstAttempt::Acquired),
             Ok(Outcome::Contended { .. }) => {
-                self.note_contended();
                 self.update(Queue::unreserve);
-                Ok(FirstAttempt::Contended(reserved_ticket))
+                refusal(reserved_ticket)
             }
             Err(error) => {
                 let attempt_guard = AttemptGuard::from_attempt(self, attempt, reserved_ticket);
@@ -213,10 +209,10 @@ impl LockQueue {
         engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         loop {
             if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
-                return Ok(FirstAttempt::Undecided(None));
+                return Ok(UNDECIDED);
             }
-            let Some(mut attempt_guard) = AttemptGuard::reserve(self) else { return Ok(FirstAttempt::Undecided(None)) };
-            attempt_guard.begin_request();
+            let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(UNDECIDED) };
+            attempt_guard.begin_request(wait != Wait::No);
             let (attempt, sent_at, reserved_ticket) =
                 (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
             let ends = match wait {
@@ -233,18 +229,23 @@ impl LockQueue {
             return match answer {
                 Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
                     call.measure();
-                    match self.grant(attempt_guard.granted()?, grant, sent_at) {
+                    match self.grant(attempt_guard.granted(), grant, sent_at) {
                         // The lease has already run out. The backend replied in time, so this process must have
                         // stalled. Try again instead of reporting an outage.
-                        Err(error) if error.is_retryable() => Ok(FirstAttempt::Undecided(reserved_ticket)),
+                        Err(error) if error.is_retryable() => {
+                            Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Nothing))
+                        }
                         granted => granted.map(FirstAttempt::Acquired),
                     }
                 }
-                Answer::Received(attempt_guard, Ok(Some(Outcome::Contended { .. }))) => {
-                    self.note_contended();
-                    Ok(FirstAttempt::Contended(attempt_guard.disarm()))
+                Answer::Received(mut attempt_guard, Ok(outcome)) => {
+                    attempt_guard.refused();
+                    Ok(match outcome.map(|_| self.judge_refusal(Some(attempt.id), started)) {
+                        Some(Some(true)) => FirstAttempt::Missed(reserved_ticket, Evidence::Contended),
+                        Some(_) if wait == Wait::No => FirstAttempt::Doubtful(Some(attempt_guard)),
+                        _ => FirstAttempt::Missed(reserved_ticket, Evidence::Nothing),
+                    })
                 }
-                Answer::Received(attempt_guard, Ok(None)) => Ok(FirstAttempt::Undecided(attempt_guard.disarm())),
                 Answer::Received(attempt_guard, Err(error)) => {
                     Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
                 }
@@ -255,30 +256,32 @@ impl LockQueue {
                     Ok(FirstAttempt::Failed(self.add_context(no_answer(call.timeout)), None))
                 }
                 // Join the queue: the acquire task may find a working connection.
-                Answer::TimedOut => Ok(FirstAttempt::Unanswered(reserved_ticket)),
+                Answer::TimedOut => Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Asked)),
                 // The future was polled too late, and its attempt has already been abandoned.
                 Answer::PolledLate if matches!(engine.route(), Route::Direct(_)) => continue,
-                Answer::PolledLate => Ok(FirstAttempt::Undecided(None)),
+                Answer::PolledLate => Ok(UNDECIDED),
             };
         }
     }
 
-    /// Makes one attempt on the I/O thread.
-    async fn attempt_on_io_thread(self: &Arc<Self>) -> Result<Option<Ownership>> {
-        let (answer, receiver) = oneshot::channel();
-        let mut waiter = Waiter::new(answer, self.engine.clock.now());
-        if let Some(attempt_guard) = AttemptGuard::reserve(self) {
-            self.engine.spawn(acquire_task::attempt_once(attempt_guard, waiter))?;
-        } else if self.is_held_here() {
-            return Ok(None);
-        } else {
+    /// Starts or continues, on the I/O thread, a call that doesn't wait.
+    async fn attempt_on_io_thread(
+        self: &Arc<Self>,
+        step: Option<Box<Step>>,
+        started: Time,
+    ) -> Result<Option<Ownership>> {
+        let step = match step.map(|step| *step).or_else(|| AttemptGuard::reserve(self).map(Step::Ask)) {
+            Some(step) => step,
+            None if self.is_held_here() => return Ok(None),
             // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
-            let lock_queue = self.clone();
-            self.engine.spawn(async move {
-                let answer = acquire_task::attempt_behind_waiters(&lock_queue, Some(&mut waiter)).await;
-                waiter.send(answer);
-            })?;
-        }
+            None => Step::Ask(AttemptGuard::new(self, false)),
+        };
+        let (answer, receiver) = oneshot::channel();
+        let (lock_queue, mut waiter) = (self.clone(), Waiter::new(answer, started));
+        self.engine.spawn(async move {
+            let answer = lock_queue.conclude(step, Some(&mut waiter)).await;
+            waiter.send(answer);
+        })?;
         receiver.await.unwrap_or_else(|_| Err(self.add_context(runtime_ended())))
     }
 
@@ -340,7 +343,7 @@ impl QueuedWait {
         let limit = TimeLimit::new(lock_queue, wait, started, evidence);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
-        let waiter = Waiter::new(answer, engine.clock.now());
+        let waiter = Waiter::new(answer, started);
         let (ticket, length, task, has_reason) = {
             let mut queue = lock_queue.queue();
             // Log the wait now only if there is a known reason for it. Otherwise it is logged when the backend reports

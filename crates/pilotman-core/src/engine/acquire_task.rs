@@ -9,90 +9,49 @@ use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind};
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
+use super::queue::{Queue, TaskAction, Ticketed};
 use super::select::{Either, either};
+use super::single_attempt::Step;
 use super::wait_group::Pending;
-use super::{LockQueue, Ownership};
+use super::{LockQueue, closed_during_wait};
 use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
 
 /// The default of [`Capabilities::min_poll_interval`](crate::Capabilities::min_poll_interval).
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A wait counts as established once it has run this long and has found the lock taken.
-const ESTABLISHED_AFTER: Duration = Duration::from_millis(100);
+/// A wait that fails again this soon after an outage is taken as rejected by the server.
+const REJECTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Spawns the acquire task after the queue has returned `TaskAction::Start`.
-pub(super) fn start(lock_queue: &Arc<LockQueue>) {
-    let task =
-        AcquireTask { _pending: lock_queue.engine.releaser.begin(), lock_queue: lock_queue.clone(), ended: false };
-    if let Err(error) = lock_queue.engine.spawn(task.run()) {
-        lock_queue.queue().task_died();
-        lock_queue.fail_all_waiters(&error);
+impl LockQueue {
+    /// Changes the queue, then starts the acquire task if the change calls for one.
+    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>) -> TaskAction) {
+        let action = change(&mut self.queue());
+        self.apply(action);
     }
-}
 
-/// Makes one attempt on the I/O thread for a caller that does not wait.
-pub(super) async fn attempt_once(mut attempt_guard: AttemptGuard, mut waiter: Waiter) {
-    let lock_queue = attempt_guard.lock_queue().clone();
-    let answer = match attempt_guard.try_once(Some(&mut waiter)).await {
-        Ok(None) => return,
-        Ok(Some((Outcome::Granted(grant), sent))) => {
-            attempt_guard.granted().and_then(|attempt| lock_queue.grant(attempt, grant, sent).map(Some))
+    /// Performs the action returned by a queue update. The caller must not hold the queue's mutex.
+    pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
+        if action == TaskAction::Start {
+            let task = AcquireTask { _pending: self.engine.releaser.begin(), lock_queue: self.clone(), ended: false };
+            if let Err(error) = self.engine.spawn(task.run()) {
+                self.queue().task_died();
+                self.fail_all_waiters(&error);
+            }
         }
-        Ok(Some((Outcome::Contended { .. }, _))) => {
-            attempt_guard.disarm();
-            Ok(None)
-        }
-        Err(error) => {
-            attempt_guard.abandon(&error).await;
-            Err(error)
-        }
-    };
-    waiter.send(answer);
-}
+    }
 
-/// Makes an extra attempt while other tasks are already waiting. A grant normally goes to the first waiter. The
-/// `caller`, if there is one, gets the grant in two cases: all waiters arrived after the caller, or the lock is being
-/// left free for non-waiting attempts (a *free turn*).
-pub(super) async fn attempt_behind_waiters(
-    lock_queue: &Arc<LockQueue>,
-    mut caller: Option<&mut Waiter>,
-) -> Result<Option<Ownership>> {
-    let arrived_at = caller.as_ref().map_or(Time::NEVER, |caller| caller.since);
-    loop {
-        let mut attempt = AttemptGuard::new(lock_queue, false);
-        let (grant, sent) = match attempt.try_once(caller.as_deref_mut()).await {
-            Ok(None) => return Ok(None),
-            Ok(Some((Outcome::Granted(grant), sent))) => (grant, sent),
-            Ok(Some((Outcome::Contended { .. }, _))) => {
-                attempt.disarm();
-                return Ok(None);
-            }
-            Err(error) => {
-                attempt.abandon(&error).await;
-                return Err(error);
-            }
-        };
-        let attempt = attempt.granted()?;
-        let is_first = lock_queue.queue().first_waiter().is_some_and(|waiter| waiter.since > arrived_at);
-        let waiter = match is_first || lock_queue.engine.backend.is_left_free(&lock_queue.spec) {
-            true => {
-                lock_queue.queue().grant_ahead_of_waiters();
-                None
-            }
-            false => lock_queue.queue().grant_ticketed(),
-        };
-        // The acquire task may no longer be needed.
-        lock_queue.changed.notify_one();
-        let ownership = lock_queue.grant(attempt, grant, sent);
-        let Some(waiter) = waiter else { return ownership.map(Some) };
-        let failure = ownership.as_ref().err().filter(|_| caller.is_some()).cloned();
-        send_grant(lock_queue, waiter, ownership, sent);
-        failure.map_or(Ok(()), Err)?;
-        // An earlier waiter got the grant, but a shared lock may have room for the caller too.
-        if caller.is_none() || lock_queue.is_held_here() {
-            return Ok(None);
+    /// Returns a waiter to its position in the queue, after the hold that was meant for it has failed.
+    pub(super) fn requeue(self: &Arc<Self>, waiter: Ticketed<Waiter>) {
+        // Check under the mutex: a waiter that leaves, and `close`, set their flags before they change the queue.
+        let mut queue = self.queue();
+        if waiter.1.answer.is_closed() || self.engine.is_closed() {
+            drop(queue);
+            return waiter.1.send(Err(self.add_context(closed_during_wait())));
         }
+        let action = queue.put_back(waiter);
+        drop(queue);
+        self.apply(action);
     }
 }
 
@@ -114,17 +73,11 @@ enum Round {
 impl AcquireTask {
     async fn run(mut self) {
         let clock = self.lock_queue.engine.clock.clone();
-        let began = clock.now();
-        // The wait may be established already, behind a holder of this process whose hold the outage has just ended.
-        let waits_since = self.lock_queue.queue().first_waiter().map_or(began, |waiter| waiter.since);
-        let is_established =
-            began.since(waits_since) >= ESTABLISHED_AFTER && self.lock_queue.was_contended_since(waits_since);
-        let mut retry_until = if is_established { began.after(SHORT_OUTAGE) } else { Time::ZERO };
-        let mut pause = self.min_poll_interval();
+        let (mut retry_until, mut resumed) = (Time::ZERO, None);
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
-                return;
+                return self.lock_queue.engine.ledger.changed.notify_waiters();
             }
             if let Some(until) = self.lock_queue.yields_until(&*clock) {
                 // The waiters may leave during the pause, so check again whether the task is needed.
@@ -139,51 +92,59 @@ impl AcquireTask {
                 Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|error| {
                     attempt.restart_timeout();
                     if !error.has_no_effect() {
-                        attempt.begin_request();
+                        attempt.begin_request(true);
                     }
                 }),
                 Waiting::Watch | Waiting::Poll => self.watch_or_poll(&mut attempt).await,
             };
             match round {
-                Ok(Round::Granted(grant, sent)) => match attempt.granted() {
-                    Ok(attempt) => self.deliver(attempt, grant, sent),
-                    Err(error) => self.lock_queue.fail_all_waiters(&error),
-                },
+                Ok(Round::Granted(grant, sent)) => self.deliver(attempt.granted(), grant, sent),
                 Ok(Round::Unwanted) => {}
-                Err(error) => {
-                    let now = clock.now();
-                    // An established wait survives a short outage. Outages include a wait that the server cancelled, a
-                    // killed session and a server shutdown.
-                    if now.since(round_began) >= ESTABLISHED_AFTER && self.lock_queue.is_contended_since(began) {
-                        retry_until = now.after(SHORT_OUTAGE);
-                    }
-                    let until = if self.lock_queue.should_retry(&error) { Time::NEVER } else { retry_until };
-                    match error.is_outage() && now < until {
-                        true => {
-                            self.lock_queue.note_failure(error.clone());
-                            attempt.abandon_in_background(&error);
-                            self.wait_out_outage(until, &mut pause).await;
-                        }
-                        false => self.fail(attempt, &error, round_began).await,
-                    }
+                Err(error) if self.outlasts(&error, &mut retry_until) => {
+                    let is_rejected = resumed.is_some_and(|resumed| clock.now().since(resumed) < REJECTED_WITHIN);
+                    attempt.abandon_in_background(&error);
+                    self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut retry_until).await;
+                    resumed = Some(clock.now());
                 }
+                Err(error) => self.fail(attempt, &error, round_began).await,
             }
         }
     }
 
-    /// Retries until the backend replies, so that the wait can resume. Fails all waiters once `until` has passed.
-    async fn wait_out_outage(&self, until: Time, pause: &mut Duration) {
+    /// Records an error, and returns whether the wait goes on. A wait that has seen a rival survives a short outage.
+    /// Outages include a wait that the server cancelled or rejected, a killed session and a server shutdown.
+    fn outlasts(&self, error: &Error, retry_until: &mut Time) -> bool {
+        let (lock_queue, now) = (&self.lock_queue, self.lock_queue.engine.clock.now());
+        let waits_since = lock_queue.queue().first_waiter().map_or(now, |waiter| waiter.since);
+        if lock_queue.was_contended_since(waits_since) {
+            *retry_until = now.after(SHORT_OUTAGE);
+        }
+        lock_queue.note_outage(error.clone());
+        lock_queue.should_retry(error) || error.is_outage() && now < *retry_until
+    }
+
+    /// Makes attempts for at least `period`, and until the backend answers, so that the wait can resume.
+    async fn poll(&self, period: Duration, retry_until: &mut Time) {
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
+        let (began, mut pause) = (clock.now(), self.min_poll_interval());
         loop {
-            *pause = self.next_pause(*pause);
-            either(pin!(Sleep::new(clock.clone(), *pause)), pin!(lock_queue.changed.notified())).await;
+            pause = self.next_pause(pause);
+            either(pin!(Sleep::new(clock.clone(), pause)), pin!(lock_queue.changed.notified())).await;
             if !self.needs_grant() {
                 return;
             }
-            match attempt_behind_waiters(lock_queue, None).await {
-                // The call returns a hold only if no waiter took the grant. Drop such a hold to release it.
-                Ok(unwanted) => return drop(unwanted),
-                Err(error) if error.is_outage() && clock.now() < until => lock_queue.note_failure(error),
+            match lock_queue.ask(AttemptGuard::new(lock_queue, false), None).await {
+                Ok(Step::Refused(attempt)) => {
+                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true) {
+                        lock_queue.probe_in_background();
+                    }
+                    if clock.now() >= began.after(period) {
+                        return;
+                    }
+                }
+                // A grant that no waiter took is dropped, which releases it.
+                Ok(_) => return,
+                Err(error) if self.outlasts(&error, retry_until) => {}
                 Err(error) => return lock_queue.fail_all_waiters(&error),
             }
         }
@@ -225,18 +186,22 @@ impl AcquireTask {
         let call = Call::new(&engine.pace, CallKind::Unlimited, attempt.spec.operation_timeout());
         let _reports = engine.report_contention_to(lock_queue, attempt.id, &call);
         let sent = engine.clock.now();
-        let mut granted = pin!(call.scope(engine.backend.enqueue(attempt)));
+        let granted = self.while_needed(call.scope(engine.backend.enqueue(attempt))).await;
+        let Some(grant) = granted.transpose()? else { return Ok(Round::Unwanted) };
+        if !lock_queue.was_contended_since(sent) {
+            call.measure();
+        }
+        Ok(Round::Granted(grant, sent))
+    }
+
+    /// Runs `work` until no grant is needed any more.
+    async fn while_needed<F: Future>(&self, work: F) -> Option<F::Output> {
+        let mut work = pin!(work);
         loop {
-            match either(granted.as_mut(), pin!(lock_queue.changed.notified())).await {
-                Either::First(granted) => {
-                    let grant = granted?;
-                    if !lock_queue.was_contended_since(sent) {
-                        call.measure();
-                    }
-                    return Ok(Round::Granted(grant, sent));
-                }
+            match either(work.as_mut(), pin!(self.lock_queue.changed.notified())).await {
+                Either::First(done) => return Some(done),
                 Either::Second(()) if self.needs_grant() => {}
-                Either::Second(()) => return Ok(Round::Unwanted),
+                Either::Second(()) => return None,
             }
         }
     }
@@ -253,9 +218,10 @@ impl AcquireTask {
         loop {
             let retry_after = match attempt.try_once(None).await? {
                 None => return Ok(Round::Unwanted),
-                Some((Outcome::Granted(grant), sent)) => return Ok(Round::Granted(grant, sent)),
-                Some((Outcome::Contended { retry_after }, _)) => retry_after,
+                Some(Outcome::Granted(grant)) => return Ok(Round::Granted(grant, attempt.sent())),
+                Some(Outcome::Contended { retry_after }) => retry_after,
             };
+            lock_queue.judge_refusal(Some(attempt.id()), Time::ZERO);
             lock_queue.log_first_waiter();
             // A new watch misses earlier changes, so try again right after creating it.
             if can_watch && watch.is_none() {
@@ -269,24 +235,14 @@ impl AcquireTask {
                     engine.clock.now().after(retry_after.map_or(pause, |after| pause.min(after)))
                 }
             };
-            let mut timer = pin!(Sleep::until(engine.clock.clone(), until));
-            loop {
-                let changed = async {
-                    match &mut watch {
-                        Some(watch) => watch.changed().await,
-                        None => std::future::pending().await,
-                    }
-                };
-                let woken = pin!(async {
-                    either(pin!(changed), timer.as_mut()).await;
-                });
-                match either(woken, pin!(lock_queue.changed.notified())).await {
-                    Either::First(()) => break,
-                    Either::Second(()) if self.needs_grant() => {}
-                    Either::Second(()) => return Ok(Round::Unwanted),
+            let changed = async {
+                match &mut watch {
+                    Some(watch) => watch.changed().await,
+                    None => std::future::pending().await,
                 }
-            }
-            if !self.needs_grant() {
+            };
+            let timer = Sleep::until(engine.clock.clone(), until);
+            if self.while_needed(either(pin!(changed), pin!(timer))).await.is_none() || !self.needs_grant() {
                 return Ok(Round::Unwanted);
             }
         }

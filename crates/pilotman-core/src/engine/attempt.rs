@@ -7,29 +7,27 @@ use std::time::Duration;
 
 use super::LockQueue;
 use super::budget::{Call, CallKind};
-use super::contention::{AbandonedRequest, UnansweredRequest};
 use super::lock_queue::Waiter;
 use super::queue::Queue;
-use super::releaser::Stray;
 use super::select::{Either, either};
 use super::wait_group::Pending;
-use crate::backend::{Attempt, Outcome};
+use crate::backend::{Attempt, AttemptId, Outcome};
 use crate::clock::Time;
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// An attempt whose outcome is not known yet. Dropping this value abandons the attempt in the background.
 pub(super) struct AttemptGuard {
     lock_queue: Arc<LockQueue>,
-    attempt: Option<Attempt>,
+    attempt: Attempt,
+    /// Whether the attempt may have left something at the backend.
+    is_armed: bool,
+    /// Whether that may be a hold. The exit doesn't wait for a mere queue entry, which does no lasting harm.
+    may_be_granted: bool,
     /// When the operation timeout started: at the last request, or at the last call of [`Self::restart_timeout`].
     sent: Time,
     /// Set if the attempt has a *reservation*: the lock queue has set room aside for its hold. The value is the ticket
     /// that keeps the caller's position in that queue. Tickets start at 1, which keeps acquire futures small.
     reserved_ticket: Option<NonZeroU64>,
-    /// Counts the attempt as open in its lock queue, for as long as it could block other attempts of this process.
-    open_attempt: Option<Pending>,
-    /// Set from a request until its reply.
-    unanswered: Option<UnansweredRequest>,
     /// Makes `close` wait for the attempt.
     _pending: Pending,
 }
@@ -48,25 +46,22 @@ impl AttemptGuard {
 
     pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved_ticket: Option<u64>) -> Self {
         Self {
-            attempt: Some(attempt),
+            attempt,
+            is_armed: true,
+            may_be_granted: true,
             sent: lock_queue.engine.clock.now(),
             reserved_ticket: reserved_ticket.and_then(NonZeroU64::new),
-            open_attempt: Some(lock_queue.begin_attempt()),
-            unanswered: None,
             _pending: lock_queue.engine.releaser.begin(),
             lock_queue: lock_queue.clone(),
         }
     }
 
-    pub(super) fn lock_queue(&self) -> &Arc<LockQueue> {
-        &self.lock_queue
+    pub(super) fn get(&self) -> &Attempt {
+        &self.attempt
     }
 
-    pub(super) fn get(&self) -> &Attempt {
-        match &self.attempt {
-            Some(attempt) => attempt,
-            None => unreachable!("the attempt was used after it was taken"),
-        }
+    pub(super) fn id(&self) -> AttemptId {
+        self.attempt.id
     }
 
     /// Returns when the operation timeout started.
@@ -80,20 +75,34 @@ impl AttemptGuard {
     }
 
     /// Disarms the guard after a grant. The new hold takes over the reservation.
-    pub(super) fn granted(mut self) -> Result<Attempt> {
-        self.reserved_ticket = None;
-        self.attempt.take().ok_or_else(|| Error::new(ErrorKind::Internal, "the attempt is gone"))
+    pub(super) fn granted(mut self) -> Attempt {
+        (self.reserved_ticket, self.is_armed) = (None, false);
+        self.attempt.clone()
     }
 
-    /// Disarms the guard of an attempt that is known to have had no effect. Returns its queue ticket, if any.
+    /// Records a refusal. Only an attempt that waits may have left something at the backend.
+    pub(super) fn refused(&mut self) {
+        self.is_armed = self.attempt.waits;
+        self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), false);
+    }
+
+    /// Disarms the guard of a failed attempt that is known to have left nothing. Returns its queue ticket, if any.
     pub(super) fn disarm(mut self) -> Option<u64> {
-        self.attempt = None;
+        self.is_armed = false;
+        self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), true);
         self.reserved_ticket()
     }
 
+    /// Gives up the reservation, if any, so that the waiters can ask the backend.
+    pub(super) fn unreserve(&mut self) {
+        if self.reserved_ticket.take().is_some() {
+            self.lock_queue.update(Queue::unreserve);
+        }
+    }
+
     /// Records that a request is being sent, which may take the lock even if no reply arrives.
-    pub(super) fn begin_request(&mut self) {
-        self.unanswered = Some(self.lock_queue.begin_request());
+    pub(super) fn begin_request(&self, is_for_wait: bool) {
+        self.lock_queue.engine.ledger.ask(self.id(), self.lock_queue.name(), is_for_wait, self.sent);
     }
 
     /// Restarts the operation timeout after a reply from the backend.
@@ -101,26 +110,24 @@ impl AttemptGuard {
         self.sent = self.lock_queue.engine.clock.now();
     }
 
-    /// Tries to acquire the lock within the operation timeout, for `caller` or else for the queue's waiters. Returns
-    /// the outcome and when the request was sent.
+    /// Tries to acquire the lock within the operation timeout, for `caller` or else for the queue's waiters.
     ///
     /// Returns `None` as soon as they have left, so that the attempt is abandoned without waiting for its reply: a
     /// program may exit before that arrives. Connecting is never interrupted, because later callers need the
     /// connection.
-    pub(super) async fn try_once(&mut self, caller: Option<&mut Waiter>) -> Result<Option<(Outcome, Time)>> {
+    pub(super) async fn try_once(&mut self, caller: Option<&mut Waiter>) -> Result<Option<Outcome>> {
         let lock_queue = self.lock_queue.clone();
         let engine = &lock_queue.engine;
         if let Some(ready) = engine.backend.ready() {
-            ready.await.map_err(|error| lock_queue.add_context(error))?;
+            ready.await.map_err(|error| lock_queue.add_context(error).no_effect(true))?;
         }
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
             // Only an attempt that waits can have sent an earlier request.
-            self.attempt.take_if(|attempt| !attempt.waits);
+            self.is_armed = self.attempt.waits;
             return Ok(None);
         }
         self.sent = engine.clock.now();
-        self.begin_request();
-        let has_caller = caller.is_some();
+        self.begin_request(caller.is_none());
         let left = async {
             match caller {
                 Some(caller) => caller.answer.closed().await,
@@ -131,20 +138,17 @@ impl AttemptGuard {
             return Ok(None);
         };
         if let Ok(Outcome::Contended { .. }) = outcome {
-            self.unanswered = None;
-            if has_caller || !lock_queue.may_have_blocked_itself(self.sent) {
-                lock_queue.note_contended();
-            }
+            self.refused();
         }
-        outcome.map(|outcome| Some((outcome, self.sent))).map_err(|error| lock_queue.add_context(error))
+        outcome.map(Some).map_err(|error| lock_queue.add_context(error))
     }
 
     /// Releases anything that a failed attempt may have acquired. This runs before the caller sees the error, so a
     /// program that exits on the error leaves nothing behind. Once the operation timeout has elapsed, the cleanup moves
     /// to the background.
-    pub(super) async fn abandon(mut self, error: &Error) {
+    pub(super) async fn abandon(self, error: &Error) {
         if error.has_no_effect() {
-            self.attempt = None;
+            self.disarm();
             return;
         }
         let engine = &self.lock_queue.engine;
@@ -155,8 +159,7 @@ impl AttemptGuard {
             let abandoned =
                 Call::new(&engine.pace, CallKind::Cleanup, time_left).run(engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
-                self.attempt = None;
-                drop(self.unanswered.take().map(AbandonedRequest));
+                self.disarm();
             }
         }
     }
@@ -177,38 +180,26 @@ impl AttemptGuard {
         }
     }
 
-    /// Abandons a failed attempt without waiting. If `error` rules out a grant, the exit doesn't wait either: the
-    /// server may be down, and a dead process's queue entry does no lasting harm.
+    /// Abandons a failed attempt without waiting.
     pub(super) fn abandon_in_background(mut self, error: &Error) {
-        self.pass_to_releaser(!error.has_no_effect());
-    }
-
-    fn pass_to_releaser(&mut self, may_be_granted: bool) {
-        if let (Some(attempt), Some(open_attempt)) = (self.attempt.take(), self.open_attempt.take()) {
-            let engine = &self.lock_queue.engine;
-            engine.releaser.abandon(Stray {
-                attempt,
-                metrics: self.lock_queue.metrics,
-                _lock_queue: self.lock_queue.clone(),
-                _open_attempt: open_attempt,
-                _unanswered: self.unanswered.take().map(AbandonedRequest),
-                _pending: engine.releaser.begin(),
-                _exit_delay: if may_be_granted { engine.delay_exit_for_cleanup() } else { None },
-            });
+        self.may_be_granted = !error.has_no_effect();
+        if !self.may_be_granted {
+            self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), true);
         }
     }
 }
 
 impl Drop for AttemptGuard {
     fn drop(&mut self) {
-        if self.lock_queue.engine.is_forked() {
+        let LockQueue { engine, metrics, .. } = &*self.lock_queue;
+        if engine.is_forked() {
             // The attempt and its resources belong to the parent process.
-            std::mem::forget((self.lock_queue.clone(), self.attempt.take(), self.open_attempt.take()));
-            return;
+            return std::mem::forget(self.lock_queue.clone());
         }
-        self.pass_to_releaser(true);
-        if self.reserved_ticket.is_some() {
-            self.lock_queue.update(Queue::unreserve);
+        match self.is_armed {
+            true => engine.abandon(self.attempt.clone(), *metrics, self.may_be_granted),
+            false => engine.ledger.settle(self.id()),
         }
+        self.unreserve();
     }
 }

@@ -22,7 +22,7 @@ impl Engine {
         if self.pace.while_cleaning_up(patience, closed).await.is_none() {
             self.give_up();
         }
-        self.unconfirmed.names(self.clock.now())
+        self.ledger.unconfirmed(self.clock.now())
     }
 
     async fn close_with(self: &Arc<Self>, patience: Duration) {

@@ -1,12 +1,12 @@
-//! Distinguishes contention from an outage. A timed-out wait counts as *contended* only if a server reported the lock
-//! as taken during the wait, or if this process held it. Otherwise the backend counts as unavailable.
+//! Distinguishes contention from an outage. A call counts as *contended* only if it had a rival: this process held the
+//! lock, or the server refused a request that nothing in the [ledger](super::ledger) explains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::{Call, Engine, LockQueue, acquire_task};
-use crate::backend::AttemptId;
+use super::{Call, Engine, LockQueue};
+use crate::backend::{AttemptId, Report};
 use crate::clock::Time;
 use crate::sync::lock;
 use crate::{Error, Primitive, Target};
@@ -19,46 +19,40 @@ pub(super) struct Contention {
     /// The number of this process's holds that are neither lost nor released.
     live_holds: AtomicU32,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
-    is_probing: AtomicBool,
-    /// The number of [`UnansweredRequest`]s.
-    unanswered_requests: AtomicU32,
-    /// When an unanswered request last finished being abandoned, in nanoseconds.
-    last_abandoned: AtomicU64,
-    /// The latest request of the enqueued attempt, if the backend reports those requests.
-    queue_request: Mutex<Option<QueueRequest>>,
+    pub(super) is_probing: AtomicBool,
+    /// The attempt that waits in the backend's queue, and its call.
+    enqueued: Mutex<Option<(AttemptId, Arc<Call>)>>,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
 }
 
-struct QueueRequest {
-    call: Arc<Call>,
-    sent: Time,
-    is_answered: bool,
-}
-
 impl LockQueue {
-    /// Records that the lock is taken right now.
-    pub(super) fn note_contended(&self) {
+    /// Decides whether the refusal of an attempt proves a rival to a call that began at `since`, and tells the waiters
+    /// what it proves to them. Returns `None` while that depends on the reply to another request.
+    pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Option<bool> {
+        let until = match id {
+            Some(id) if !self.is_leaving() => self.engine.ledger.rival_until(id, self.name()),
+            _ => Some(Time::ZERO),
+        };
+        let until = if until != Some(Time::NEVER) && self.is_held_here() { Time::NEVER } else { until? };
+        self.note_rival(until);
+        Some(until > since)
+    }
+
+    /// Records that the lock had a holder until just before `until`, or has one now.
+    pub(super) fn note_rival(&self, until: Time) {
         let now = self.engine.clock.now().as_nanos().saturating_add(1);
-        self.contention.last_seen_taken.fetch_max(now, Ordering::AcqRel);
+        self.contention.last_seen_taken.fetch_max(now.min(until.as_nanos()), Ordering::AcqRel);
     }
 
-    pub(super) fn begin_request(self: &Arc<Self>) -> UnansweredRequest {
-        self.contention.unanswered_requests.fetch_add(1, Ordering::AcqRel);
-        UnansweredRequest(self.clone())
+    /// Returns whether the last waiter has left, and its attempt is about to become a stray.
+    fn is_leaving(&self) -> bool {
+        self.queue().has_task_without_waiters()
     }
 
-    /// Returns whether a request that was sent at `sent` may have been refused because of another attempt for the same
-    /// waiters, whose reply is late or lost. That is an outage.
-    pub(super) fn may_have_blocked_itself(&self, sent: Time) -> bool {
-        self.contention.unanswered_requests.load(Ordering::Acquire) > 0
-            || self.last_abandoned() > sent
-            || lock(&self.contention.queue_request).as_ref().is_some_and(|request| !request.is_answered)
-    }
-
-    /// Returns when an unanswered request last finished being abandoned.
-    pub(super) fn last_abandoned(&self) -> Time {
-        Time::from_nanos(self.contention.last_abandoned.load(Ordering::Acquire))
+    /// Returns whether this client's own strays could keep out a call that began at `since`.
+    pub(super) fn has_stray(&self, since: Time) -> bool {
+        self.is_leaving() || self.engine.ledger.has_stray(self.name(), since, self.engine.clock.now())
     }
 
     pub(super) fn hold_began(&self) {
@@ -69,7 +63,7 @@ impl LockQueue {
     pub(super) fn hold_ended(&self, had_holder: bool) {
         if had_holder && self.engine.adapter.has_outages && self.is_at_hold_limit() {
             // Until now, this process's own holds kept its waiters out, so those waits count as contended.
-            self.note_contended();
+            self.note_rival(Time::NEVER);
         }
         self.contention.live_holds.fetch_sub(1, Ordering::AcqRel);
     }
@@ -107,7 +101,7 @@ impl LockQueue {
     pub(super) fn is_contended_since(&self, since: Time) -> bool {
         let was_contended = self.was_contended_since(since);
         if !was_contended && self.is_held_here() {
-            self.note_contended();
+            self.note_rival(Time::NEVER);
             return true;
         }
         was_contended
@@ -124,31 +118,20 @@ impl LockQueue {
     }
 
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
-    /// A probe would only be one more rival, and until its end no report of contention would count.
+    /// A probe would only be one more rival.
     pub(super) fn is_racing_since(&self, since: Time) -> bool {
-        let request = lock(&self.contention.queue_request);
-        request.as_ref().is_some_and(|request| !request.is_answered && request.call.is_answered_since(since))
+        let enqueued = lock(&self.contention.enqueued).clone();
+        enqueued.is_some_and(|(id, call)| call.is_answered_since(since) && self.engine.ledger.is_asking(id))
     }
 
-    /// Probes the backend to find out whether the lock is taken. Does nothing if a probe is in flight.
-    pub(super) fn probe_in_background(self: &Arc<Self>) {
-        if self.contention.is_probing.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let probe = ProbeGuard(self.clone());
-        let spawned = self.engine.spawn(async move {
-            let lock_queue = &probe.0;
-            let probed_at = lock_queue.engine.clock.now();
-            match acquire_task::attempt_behind_waiters(lock_queue, None).await {
-                Ok(None) if lock_queue.was_contended_since(probed_at) => lock_queue.log_first_waiter(),
-                // The call returns a hold only if no waiter took the grant. Drop such a hold to release it.
-                Ok(unwanted) => drop(unwanted),
-                Err(error) => lock_queue.note_failure(error),
-            }
-        });
-        if let Err(error) = spawned {
-            self.note_failure(self.add_context(error));
-        }
+    /// Records that the wait at the backend has failed. The rival may leave unnoticed, so older refusals stop counting.
+    pub(super) fn note_outage(&self, error: Error) {
+        self.note_failure(self.add_context(error));
+        self.contention.last_seen_taken.store(0, Ordering::Release);
+    }
+
+    pub(super) fn has_failed_since(&self, since: Time) -> bool {
+        lock(&self.contention.failure).as_ref().is_some_and(|(failed_at, _)| *failed_at >= since)
     }
 
     pub(super) fn note_failure(&self, error: Error) {
@@ -179,7 +162,7 @@ pub(super) struct ContentionSubscription<'a>(&'a LockQueue, AttemptId);
 impl Drop for ContentionSubscription<'_> {
     fn drop(&mut self) {
         lock(&self.0.engine.enqueued).remove(&self.1);
-        *lock(&self.0.contention.queue_request) = None;
+        *lock(&self.0.contention.enqueued) = None;
     }
 }
 
@@ -191,73 +174,31 @@ impl Engine {
         call: &Arc<Call>,
     ) -> ContentionSubscription<'a> {
         lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
+        *lock(&lock_queue.contention.enqueued) = Some((id, call.clone()));
+        // A backend need not report its requests. Then any stray since the start of the wait may have overlapped them.
+        self.ledger.ask(id, lock_queue.name(), true, self.clock.now());
+        self.ledger.answer(id, lock_queue.name(), false);
         ContentionSubscription(lock_queue, id)
     }
 
-    fn find_enqueued(&self, id: AttemptId) -> Option<(Arc<LockQueue>, Arc<Call>)> {
-        lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())))
-    }
-
-    /// Handles the backend's report that an enqueued attempt sends a request.
-    pub(super) fn request_reported(&self, id: AttemptId) {
-        if let Some((lock_queue, call)) = self.find_enqueued(id) {
-            let request = QueueRequest { call, sent: self.clock.now(), is_answered: false };
-            *lock(&lock_queue.contention.queue_request) = Some(request);
-        }
-    }
-
-    /// Handles the backend's report that an enqueued attempt found the lock taken.
-    pub(super) fn contention_reported(&self, id: AttemptId) {
-        if let Some((lock_queue, call)) = self.find_enqueued(id) {
-            call.measure();
-            let sent = lock(&lock_queue.contention.queue_request).as_mut().map(|request| {
-                request.is_answered = true;
-                request.sent
-            });
-            if !sent.is_some_and(|sent| lock_queue.may_have_blocked_itself(sent)) {
-                lock_queue.note_contended();
+    /// Handles a backend's report about a request of an attempt.
+    pub(super) fn request_reported(&self, id: AttemptId, report: Report) {
+        let enqueued = lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())));
+        match (report, enqueued) {
+            (Report::RivalShown, None) => self.ledger.show_rival(id),
+            (_, None) => {}
+            (Report::RivalShown, Some((lock_queue, _))) => lock_queue.note_rival(Time::NEVER),
+            (Report::Asking, Some((lock_queue, _))) => self.ledger.ask(id, lock_queue.name(), true, self.clock.now()),
+            (Report::Failed, Some((lock_queue, _))) => self.ledger.answer(id, lock_queue.name(), true),
+            (Report::Refused, Some((lock_queue, call))) => {
+                call.measure();
+                self.ledger.answer(id, lock_queue.name(), false);
+                lock_queue.judge_refusal(Some(id), Time::ZERO);
+                lock_queue.log_first_waiter();
             }
-            lock_queue.log_first_waiter();
         }
     }
 
-    /// Handles the backend's report that somebody else keeps an enqueued attempt out.
-    pub(super) fn rival_reported(&self, id: AttemptId) {
-        if let Some((lock_queue, _)) = self.find_enqueued(id) {
-            lock_queue.note_contended();
-        }
-    }
-}
-
-/// A request that the backend may have granted. It exists until the reply arrives or the attempt has been abandoned.
-pub(super) struct UnansweredRequest(Arc<LockQueue>);
-
-impl Drop for UnansweredRequest {
-    fn drop(&mut self) {
-        self.0.contention.unanswered_requests.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// An unanswered request whose attempt is being abandoned. Until this value is dropped, it may block other requests.
-pub(super) struct AbandonedRequest(pub(super) UnansweredRequest);
-
-impl Drop for AbandonedRequest {
-    fn drop(&mut self) {
-        let UnansweredRequest(lock_queue) = &self.0;
-        lock_queue.contention.last_abandoned.fetch_max(lock_queue.engine.clock.now().as_nanos(), Ordering::AcqRel);
-    }
-}
-
-/// Clears `is_probing` on drop.
-struct ProbeGuard(Arc<LockQueue>);
-
-impl Drop for ProbeGuard {
-    fn drop(&mut self) {
-        self.0.contention.is_probing.store(false, Ordering::Release);
-    }
-}
-
-impl Engine {
     /// Returns whether this process's live holds block `target`, including holds acquired with other options.
     fn has_conflicting_hold(&self, target: &Target) -> bool {
         let lock_queues =

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::contention::AbandonedRequest;
 use super::queue::Queue;
 use super::{Hold, LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Holding, drift};
@@ -29,8 +28,7 @@ impl LockQueue {
         let holding = Holding { attempt, state: grant.state };
         if lease.is_some() && engine.clock.now() >= deadline {
             // No caller has held the lock, so this is neither a loss nor a reason to call a wait contended.
-            let stray = (AbandonedRequest(self.begin_request()), self.begin_attempt());
-            engine.releaser.clean_up(Arc::new(holding), Some(stray));
+            engine.clean_up(Arc::new(holding));
             self.update(Queue::returned);
             engine.close_backend_if_unused();
             let error = Error::unavailable("the lease ran out before the backend's grant arrived");
@@ -54,9 +52,7 @@ impl LockQueue {
             engine.deadlines.watch(hold.id(), weak_hold, deadline);
             let is_shortened = Some(lease) < self.spec.lease;
             let delay = if is_shortened { SHORTENED_LEASE_DELAY.min(lease / 3) } else { lease / 3 };
-            // The leases of `TestLocks` never run out, but a test may wait for their renewals.
-            let from = if deadline == Time::NEVER { sent } else { lease_start };
-            engine.renewer.schedule(hold, from.after(delay));
+            engine.renewer.schedule(hold, hold.lease.renewals_from(lease_start, sent).after(delay));
         }
         ownership.start_hold_limit();
         Ok(ownership)

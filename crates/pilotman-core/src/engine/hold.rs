@@ -102,14 +102,7 @@ impl Hold {
 
     /// Returns the guaranteed time left, or `None` if the hold doesn't expire.
     pub(crate) fn remaining(&self) -> Option<Duration> {
-        let (end, lease) = (self.lease.end(), self.lock_queue.spec.lease);
-        if end == Time::NEVER && lease.is_none() {
-            return None;
-        }
-        // The leases of `TestLocks` never run out. They read as just renewed.
-        let now = self.lock_queue.engine.clock.now();
-        let end = lease.map_or(end, |lease| end.min(now.after(lease).before(drift(lease))));
-        (end != Time::NEVER).then(|| end.since(now))
+        self.lease.remaining(self.lock_queue.spec.lease, || self.engine().clock.now())
     }
 
     /// Returns the state as seen by the owner with this `epoch`.

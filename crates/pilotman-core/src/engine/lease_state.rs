@@ -2,12 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use crate::LossReason;
+use crate::backend::drift;
 use crate::clock::{Alarm, Time};
 use crate::sync::{Wakers, lock};
 
 /// How long a hold is valid. A hold without a lease has the deadline [`Time::NEVER`].
+///
+/// So do the leases of `TestLocks`, which never run out. They read as just renewed, and their renewals still count.
 pub(super) struct LeaseState {
     /// The end of the lease minus the drift, as a [`Time`].
     deadline: AtomicU64,
@@ -57,10 +61,17 @@ impl LeaseState {
         Time::from_nanos(self.deadline.load(Ordering::Acquire))
     }
 
-    /// Returns the deadline or the end of `hold_at_most`, whichever comes first.
-    pub(super) fn end(&self) -> Time {
-        let limit = self.status().limit_alarm.map_or(Time::NEVER, |alarm| alarm.at);
-        self.deadline().min(limit)
+    /// Returns the time until the deadline or the end of `hold_at_most`, whichever comes first.
+    pub(super) fn remaining(&self, lease: Option<Duration>, now: impl FnOnce() -> Time) -> Option<Duration> {
+        let end = self.deadline().min(self.status().limit_alarm.map_or(Time::NEVER, |alarm| alarm.at));
+        let now = (end != Time::NEVER || lease.is_some()).then(now)?;
+        let end = lease.map_or(end, |lease| end.min(now.after(lease).before(drift(lease))));
+        (end != Time::NEVER).then(|| end.since(now))
+    }
+
+    /// Returns the time from which to schedule the first renewal.
+    pub(super) fn renewals_from(&self, lease_start: Time, sent: Time) -> Time {
+        if self.deadline() == Time::NEVER { sent } else { lease_start }
     }
 
     pub(super) fn is_at_risk(&self) -> bool {

@@ -2,24 +2,23 @@
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
 use super::contention::Contention;
-use super::queue::{Queue, TaskAction, Ticketed};
-use super::wait_group::{Pending, WaitGroup};
-use super::{Engine, Ownership, acquire_task, closed_during_wait};
+use super::queue::Queue;
+use super::{Engine, Ownership};
 use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::metrics::LockMetrics;
-use crate::{Error, Result, Waiting};
+use crate::{Error, Name, Result, Waiting};
 
 /// A task that is waiting for the lock.
 pub(super) struct Waiter {
     pub(super) answer: oneshot::Sender<Result<Option<Ownership>>>,
-    /// When the task joined the queue.
+    /// When the call began.
     pub(super) since: Time,
     /// Whether the wait has been logged.
     pub(super) is_logged: Cell<bool>,
@@ -54,8 +53,6 @@ pub(crate) struct LockQueue {
     pub(super) contention: Contention,
     /// The [`Time`] until which this process yields to waiters in other processes, or zero if it isn't yielding.
     yield_until: AtomicU64,
-    /// Counts the *open* attempts: those that are in flight or still being abandoned.
-    attempts: OnceLock<Arc<WaitGroup>>,
     /// Tells the acquire task that the queue has changed. That task waits at the backend on the first waiter's behalf.
     pub(super) changed: Notify,
     /// Tells the attempts in flight that the last waiter has left.
@@ -71,7 +68,6 @@ impl LockQueue {
             spec,
             contention: Contention::default(),
             yield_until: AtomicU64::new(0),
-            attempts: OnceLock::new(),
             changed: Notify::new(),
             emptied: Notify::new(),
             engine: engine.clone(),
@@ -83,30 +79,8 @@ impl LockQueue {
         self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// Changes the queue, then starts the acquire task if the change calls for one.
-    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>) -> TaskAction) {
-        let action = change(&mut self.queue());
-        self.apply(action);
-    }
-
-    /// Performs the action returned by a queue update. The caller must not hold the queue's mutex.
-    pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
-        if action == TaskAction::Start {
-            acquire_task::start(self);
-        }
-    }
-
-    /// Returns a waiter to its position in the queue, after the hold that was meant for it has failed.
-    pub(super) fn requeue(self: &Arc<Self>, waiter: Ticketed<Waiter>) {
-        // Check under the mutex: a waiter that leaves, and `close`, set their flags before they change the queue.
-        let mut queue = self.queue();
-        if waiter.1.answer.is_closed() || self.engine.is_closed() {
-            drop(queue);
-            return waiter.1.send(Err(self.add_context(closed_during_wait())));
-        }
-        let action = queue.put_back(waiter);
-        drop(queue);
-        self.apply(action);
+    pub(super) fn name(&self) -> &Name {
+        &self.spec.target.name
     }
 
     /// Delays the next acquire so that waiters in other processes get a turn.
@@ -118,33 +92,6 @@ impl LockQueue {
         };
         let pause = self.engine.capabilities.yield_pause.unwrap_or(default);
         self.yield_until.store(clock.now().after(pause).as_nanos(), Ordering::Relaxed);
-    }
-
-    /// Counts an attempt as open until the returned guard is dropped.
-    pub(super) fn begin_attempt(&self) -> Pending {
-        // Allocate lazily: most locks on local backends never need the counter.
-        self.attempts.get_or_init(Arc::default).begin()
-    }
-
-    /// Returns the number of attempts whose outcome is unknown.
-    pub(super) fn open_attempts(&self) -> usize {
-        self.attempts.get().map_or(0, |attempts| attempts.pending())
-    }
-
-    /// Waits until all open attempts have been resolved.
-    pub(super) async fn attempts_settled(&self) {
-        if let Some(attempts) = self.attempts.get() {
-            attempts.idle().await;
-        }
-    }
-
-    /// Returns whether the apparent holder may be a *stray*: an attempt of this process that is still being abandoned.
-    /// `had_strays` says whether any attempts were open before the request.
-    pub(super) fn may_be_blocked_by_stray(&self, had_strays: bool) -> bool {
-        (had_strays || self.open_attempts() > 0) && {
-            let queue = self.queue();
-            queue.len() == 0 && queue.hold_count() == 0
-        }
     }
 
     /// Returns the upper bound of the poll interval.

@@ -15,6 +15,7 @@
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
 //! If the caller drops its future, [`attempt::AttemptGuard`] passes the attempt to the [releaser], which abandons it.
+//! Until then it stays in the [ledger], and [`LockQueue::judge_refusal`] takes no refusal for a rival.
 //!
 //! # A wait
 //!
@@ -56,11 +57,11 @@ use foldhash::HashMap;
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Spec, operation_timeout};
+use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Report, Spec, operation_timeout};
 use crate::clock::{Clock, Time};
 use crate::random::Random;
 use crate::sync::lock;
-use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Result, Target};
+use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target};
 
 mod acquire;
 mod acquire_task;
@@ -76,6 +77,7 @@ mod grant;
 mod hold;
 mod io;
 mod lease_state;
+mod ledger;
 mod lock_queue;
 mod ownership;
 pub(crate) mod queue;
@@ -85,9 +87,9 @@ mod releaser;
 mod renewer;
 mod request;
 pub(crate) mod select;
+mod single_attempt;
 mod spec_key;
 mod time_limit;
-mod unconfirmed;
 mod wait_group;
 
 pub(crate) use acquire::Wait;
@@ -125,7 +127,7 @@ pub(crate) struct Engine {
     request_deadlines: Arc<deadlines::Deadlines>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
-    pub(crate) unconfirmed: unconfirmed::Unconfirmed,
+    pub(crate) ledger: ledger::Ledger,
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
     pub(crate) pace: Arc<budget::Pace>,
@@ -159,7 +161,7 @@ impl Engine {
             deadlines: deadlines::Deadlines::new(clock.clone()),
             request_deadlines: deadlines::Deadlines::new(clock.clone()),
             renewer: renewer::Renewer::new(this.clone()),
-            releaser: releaser::Releaser::new(this.clone()),
+            releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
             pace: budget::Pace::new(clock.clone()),
             operation_timeout,
@@ -169,7 +171,7 @@ impl Engine {
             labels,
             subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
-            unconfirmed: unconfirmed::Unconfirmed::default(),
+            ledger: ledger::Ledger::default(),
             closed: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             backend_closed: OnceCell::new(),
@@ -181,19 +183,22 @@ impl Engine {
         engine.backend.start(Environment {
             clock: engine.clock.clone(),
             random: engine.random.clone(),
-            events: Events::new(sink, engine.labels.as_str()).with_operation_timeout(operation_timeout),
+            events: Events::new(sink, engine.labels.as_str()).with_operation_timeout(Some(engine.operation_timeout())),
         });
         engine
     }
 
     /// Returns the time limit for a request that belongs to no hold.
     pub(crate) fn operation_timeout(&self) -> Duration {
-        operation_timeout(self.operation_timeout, None)
+        operation_timeout(self.operation_timeout.or(self.capabilities.default_timeout), None)
     }
 
     /// Returns the lock queue for this target and these options, creating it if necessary.
     pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, mut options: LockOptions) -> Result<Arc<LockQueue>> {
-        options.operation_timeout = options.operation_timeout.or(self.operation_timeout);
+        options.operation_timeout = options
+            .operation_timeout
+            .or(self.operation_timeout)
+            .or_else(|| self.capabilities.timeout_for(options.lease));
         let key = (target, options);
         if let Some(lock_queue) = self.registry.get(self, &key) {
             return Ok(lock_queue);
@@ -248,10 +253,12 @@ impl Engine {
     }
 
     fn new_attempt(&self, lock_queue: &LockQueue, waits: bool) -> Attempt {
+        Attempt { id: self.new_id(), spec: lock_queue.spec.clone(), waits }
+    }
+
+    fn new_id(&self) -> AttemptId {
         let prefix = *self.id_prefix.get_or_init(|| self.random.next());
-        let count = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let id = AttemptId(u128::from(prefix) << 64 | u128::from(count));
-        Attempt { id, spec: lock_queue.spec.clone(), waits }
+        AttemptId(u128::from(prefix) << 64 | u128::from(self.next_id.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Spawns a task on the user's runtime if one was provided, otherwise on the I/O thread.
@@ -316,16 +323,18 @@ impl crate::backend::Sink for Engine {
         }
     }
 
-    fn asking(&self, id: AttemptId) {
-        self.request_reported(id);
+    fn report(&self, id: AttemptId, report: Report) {
+        self.request_reported(id, report);
     }
 
-    fn contended(&self, id: AttemptId) {
-        self.contention_reported(id);
+    fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId {
+        let (id, now) = (self.new_id(), self.clock.now());
+        self.ledger.add_stray(id, name, ledger::Stray::lapsing(now.after(at_most)), now);
+        id
     }
 
-    fn contended_by_rival(&self, id: AttemptId) {
-        self.rival_reported(id);
+    fn settled(&self, id: AttemptId) {
+        self.ledger.settle(id);
     }
 
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay> {

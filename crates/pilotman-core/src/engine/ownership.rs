@@ -127,7 +127,7 @@ impl Ownership {
                 if !was_released && reason != LossReason::HoldLimit {
                     // Remove whatever is left of the hold at the backend. This is safe because a release only ever
                     // removes its own hold.
-                    engine.releaser.clean_up(hold.holding().clone(), None);
+                    lock_queue.engine.clean_up(hold.holding().clone());
                 }
                 return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
             }
@@ -161,8 +161,9 @@ impl Ownership {
         hold.epoch.store(epoch, Ordering::Release);
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
+        let had_holder = self.is_received || self.is_handed_off;
         if !matches!(step, ReleaseStep::Next(_)) {
-            lock_queue.hold_ended(self.is_received || self.is_handed_off);
+            lock_queue.hold_ended(had_holder);
         }
         // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
         drop(wakers);
@@ -180,7 +181,7 @@ impl Ownership {
         let waiter = match step {
             ReleaseStep::Next(waiter) => waiter,
             ReleaseStep::Backend | ReleaseStep::BackendOnly => {
-                return lock_queue.release(&hold, matches!(step, ReleaseStep::BackendOnly));
+                return lock_queue.release(&hold, matches!(step, ReleaseStep::BackendOnly), had_holder);
             }
         };
         let since = hand_off_start.unwrap_or_else(|| Stopwatch::start(&*engine.clock));

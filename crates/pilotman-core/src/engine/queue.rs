@@ -137,6 +137,10 @@ impl<W> Queue<W> {
         self.has_task
     }
 
+    pub(crate) fn has_task_without_waiters(&self) -> bool {
+        self.has_task && self.waiting.is_empty()
+    }
+
     /// Counts a grant and returns the waiter that gets it. If no waiter is left, the caller must release the hold.
     pub(crate) fn grant(&mut self) -> Option<W> {
         self.hold_count += 1;

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use super::adapter::Route;
 use super::budget::{Call, CallKind, no_answer};
+use super::ledger::{Stray, lapse};
 use super::queue::Queue;
 use super::releaser::ReleaseJob;
 use super::request::Answer;
@@ -18,12 +19,27 @@ use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
 impl LockQueue {
     /// Releases a hold at the backend. `is_queue_updated` means that the queue's hold count has already been lowered.
-    pub(super) fn release(self: &Arc<Self>, hold: &Arc<Hold>, is_queue_updated: bool) -> ReleaseProgress {
+    pub(super) fn release(
+        self: &Arc<Self>,
+        hold: &Arc<Hold>,
+        is_queue_updated: bool,
+        had_holder: bool,
+    ) -> ReleaseProgress {
         self.unregister(hold);
         match self.engine.release_if_local(hold.holding()) {
             Some(reply) => ReleaseProgress::Done(self.after_release(hold, reply, is_queue_updated)),
-            None => ReleaseProgress::Pending(DeferredRelease::new(hold.clone())),
+            None => {
+                self.note_release(hold, had_holder);
+                ReleaseProgress::Pending(DeferredRelease::new(hold.clone()))
+            }
         }
+    }
+
+    fn note_release(&self, hold: &Hold, had_holder: bool) {
+        let now = self.engine.clock.now();
+        let stray = Stray::undoing(&hold.holding().attempt, now);
+        let stray = if had_holder { Stray { since: now, ..stray } } else { stray };
+        self.engine.ledger.add_stray(hold.id(), self.name(), stray, now);
     }
 
     /// Applies the backend's reply to a release, and returns the result for the caller.
@@ -36,8 +52,13 @@ impl LockQueue {
         let (engine, attempt) = (&self.engine, &hold.holding().attempt);
         match reply {
             Ok(_) if engine.adapter.releases_inline => {}
-            Ok(_) => engine.unconfirmed.confirm(attempt),
-            Err(_) => engine.unconfirmed.fail(attempt, engine.clock.now()),
+            Ok(_) => engine.ledger.settle(attempt.id),
+            Err(_) => {
+                if engine.adapter.releases_inline {
+                    self.note_release(hold, true);
+                }
+                engine.ledger.fail(attempt.id, lapse(attempt, engine.clock.now()));
+            }
         }
         if !engine.adapter.releases_inline {
             engine.releaser.running.fetch_sub(1, Ordering::AcqRel);
@@ -81,7 +102,7 @@ impl LockQueue {
         self.hold_ended(true);
         wake_holder();
         if *reason == LossReason::HoldLimit {
-            return drop(self.release(hold, false));
+            return drop(self.release(hold, false, true));
         }
         self.unregister(hold);
         // If the deadline has passed, leave the hold for the backend to expire, which gives a slow holder time to stop.
@@ -126,7 +147,6 @@ pub(crate) struct DeferredRelease {
 
 impl DeferredRelease {
     fn new(hold: Arc<Hold>) -> Self {
-        hold.engine().unconfirmed.begin(&hold.holding().attempt);
         hold.engine().releaser.running.fetch_add(1, Ordering::AcqRel);
         let _pending = hold.engine().releaser.begin();
         Self { exit_delay: hold.engine().delay_exit(), hold: Some(hold), reply: None, _pending }
@@ -181,13 +201,12 @@ impl Drop for DeferredRelease {
                 std::mem::forget(hold);
                 return;
             }
-            let releaser = &hold.engine().releaser;
-            releaser.release(Box::new(BackgroundRelease {
+            hold.engine().release_in_background(Box::new(BackgroundRelease {
                 hold: hold.clone(),
                 reply: self.reply.take(),
                 is_retried: false,
                 is_complete: false,
-                _pending: releaser.begin(),
+                _pending: hold.engine().releaser.begin(),
                 _exit_delay: self.exit_delay.take(),
             }));
         }

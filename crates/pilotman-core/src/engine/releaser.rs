@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tracing::Instrument;
 
 use super::batches::Batches;
 use super::budget::CallKind;
-use super::contention::AbandonedRequest;
+use super::ledger::{Stray, lapse};
 use super::wait_group::{Pending, WaitGroup};
 use super::{Engine, ExitDelay};
 use crate::backend::{Attempt, Holding, Released, Spec};
@@ -29,8 +29,8 @@ const INITIAL_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of background releases. Also counts the work that `close` waits for.
+#[derive(Default)]
 pub(super) struct Releaser {
-    engine: Weak<Engine>,
     queued: Mutex<Jobs>,
     in_flight: Arc<WaitGroup>,
     /// The number of releases that have no final reply yet. During a retry, the lock queue no longer counts the hold.
@@ -44,13 +44,13 @@ struct Jobs {
     releases: Vec<Box<dyn ReleaseJob>>,
     /// Lost holds whose leftovers must be removed from the backend. Their lock queues no longer count them.
     clean_ups: Vec<CleanUp>,
-    abandons: Vec<Stray>,
+    abandons: Vec<Abandon>,
     is_flush_scheduled: bool,
 }
 
-type CleanUp = (Arc<Holding>, (Option<StrayGrant>, Pending, Option<ExitDelay>));
-/// Makes a lock queue count a grant that no caller got as an open attempt, like a [`Stray`].
-type StrayGrant = (AbandonedRequest, Pending);
+/// Makes `close` and the exit wait for a job.
+type Delays = (Pending, Option<ExitDelay>);
+type CleanUp = (Arc<Holding>, Delays);
 
 impl Jobs {
     fn len(&self) -> usize {
@@ -59,16 +59,10 @@ impl Jobs {
 }
 
 /// A cancelled or failed attempt that the backend may have granted.
-pub(super) struct Stray {
-    pub(super) attempt: Attempt,
-    pub(super) metrics: LockMetrics,
-    /// Keeps the lock queue alive, so that a new handle of the same lock finds the count of open attempts.
-    pub(super) _lock_queue: Arc<dyn Send + Sync>,
-    /// Makes the lock queue count this attempt as open, because a stray grant could block new attempts.
-    pub(super) _open_attempt: Pending,
-    pub(super) _unanswered: Option<AbandonedRequest>,
-    pub(super) _pending: Pending,
-    pub(super) _exit_delay: Option<ExitDelay>,
+struct Abandon {
+    attempt: Attempt,
+    metrics: LockMetrics,
+    _delays: Delays,
 }
 
 /// What the releaser needs from the owner of a release. Dropping the job before `complete` must count as a failure.
@@ -86,33 +80,6 @@ pub(super) trait ReleaseJob: Send {
 }
 
 impl Releaser {
-    pub(super) fn new(engine: Weak<Engine>) -> Self {
-        Self {
-            engine,
-            queued: Mutex::default(),
-            in_flight: Arc::default(),
-            running: AtomicUsize::new(0),
-            gatherings: AtomicUsize::new(0),
-        }
-    }
-
-    pub(super) fn release(&self, job: Box<dyn ReleaseJob>) {
-        self.push(|jobs| jobs.releases.push(job));
-    }
-
-    /// Removes what is left of a hold.
-    pub(super) fn clean_up(&self, holding: Arc<Holding>, stray: Option<StrayGrant>) {
-        let job = (holding, (stray, self.begin(), self.engine.upgrade().and_then(|engine| engine.delay_exit())));
-        self.push(|jobs| jobs.clean_ups.push(job));
-    }
-
-    pub(super) fn abandon(&self, stray: Stray) {
-        if let Some(engine) = self.engine.upgrade() {
-            engine.unconfirmed.begin(&stray.attempt);
-        }
-        self.push(|jobs| jobs.abandons.push(stray));
-    }
-
     /// Registers an operation that [`Self::idle`] waits for.
     pub(super) fn begin(&self) -> Pending {
         self.in_flight.begin()
@@ -131,17 +98,36 @@ impl Releaser {
     pub(super) fn is_gathering(&self) -> bool {
         self.gatherings.load(Ordering::SeqCst) > 0
     }
-
-    fn push(&self, add: impl FnOnce(&mut Jobs)) {
-        let Some(engine) = self.engine.upgrade() else { return };
-        add(&mut lock(&self.queued));
-        if !self.is_gathering() {
-            engine.schedule_flush();
-        }
-    }
 }
 
 impl Engine {
+    pub(super) fn release_in_background(self: &Arc<Self>, job: Box<dyn ReleaseJob>) {
+        self.push_job(|jobs| jobs.releases.push(job));
+    }
+
+    /// Removes what is left of a hold that is lost, or whose grant came too late.
+    pub(super) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
+        let (attempt, now) = (&holding.attempt, self.clock.now());
+        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, Stray::lapsing(lapse(attempt, now)), now);
+        let job = (holding, (self.releaser.begin(), self.delay_exit()));
+        self.push_job(|jobs| jobs.clean_ups.push(job));
+    }
+
+    pub(super) fn abandon(self: &Arc<Self>, attempt: Attempt, metrics: LockMetrics, delays_exit: bool) {
+        let now = self.clock.now();
+        let stray = Stray { spares_waits: !self.ledger.is_asking(attempt.id), ..Stray::undoing(&attempt, now) };
+        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, stray, now);
+        let _delays = (self.releaser.begin(), if delays_exit { self.delay_exit_for_cleanup() } else { None });
+        self.push_job(|jobs| jobs.abandons.push(Abandon { attempt, metrics, _delays }));
+    }
+
+    fn push_job(self: &Arc<Self>, add: impl FnOnce(&mut Jobs)) {
+        add(&mut lock(&self.releaser.queued));
+        if !self.releaser.is_gathering() {
+            self.schedule_flush();
+        }
+    }
+
     /// Holds back releases until the returned value is dropped, so that they go out as full batches. Sent one by one,
     /// the last of them could time out behind the others.
     pub(crate) fn gather_releases(self: &Arc<Self>) -> Gathering {
@@ -281,21 +267,20 @@ async fn release_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Box<dyn 
 /// Removes the remains of lost holds. Doesn't retry, because any leftovers expire with their lease.
 async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
     let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
-    let needs_request = |hold: &Arc<Holding>| {
-        let reply = engine.release_if_local(hold);
-        if let Some(Err(error)) = &reply {
-            tracing::debug!(%error, "a lost hold could not be cleaned up");
-        }
-        reply.is_none()
+    let finish = |hold: &Holding, reply: Result<Released>| match reply {
+        Ok(_) => engine.ledger.settle(hold.attempt.id),
+        Err(error) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
     };
+    let needs_request = |hold: &Arc<Holding>| engine.release_if_local(hold).map(|reply| finish(hold, reply)).is_none();
     let holds = holds.into_iter().filter(needs_request).collect();
     let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, holds);
     while let Some(batch) = batches.next_batch() {
-        batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
+        let replies = batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
+        batch.iter().zip(replies).for_each(|(hold, reply)| finish(hold, reply));
     }
 }
 
-async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Stray>) {
+async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Abandon>) {
     let mut retries = Retries::new(&engine, limits);
     loop {
         let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut strays));
@@ -305,10 +290,13 @@ async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Stray>
             retries.note(&answers);
             for (stray, answer) in batch.into_iter().zip(answers) {
                 match answer {
-                    Ok(()) => engine.unconfirmed.confirm(&stray.attempt),
-                    Err(error) if retries.allow(&error) => strays.push(stray),
+                    Ok(()) => engine.ledger.settle(stray.attempt.id),
+                    Err(error) if retries.allow(&error) => {
+                        engine.ledger.fail(stray.attempt.id, Time::NEVER);
+                        strays.push(stray);
+                    }
                     Err(error) => {
-                        engine.unconfirmed.fail(&stray.attempt, engine.clock.now());
+                        engine.ledger.fail(stray.attempt.id, lapse(&stray.attempt, engine.clock.now()));
                         stray.metrics.background_error("abandon");
                         tracing::warn!(
                             %error,

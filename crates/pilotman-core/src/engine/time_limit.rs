@@ -62,19 +62,14 @@ impl TimeLimit {
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
-            if self.evidence != Evidence::Contended && lock_queue.is_contended_since(self.since) {
+            if lock_queue.is_contended_since(self.since) {
                 self.evidence = Evidence::Contended;
+            } else if self.evidence == Evidence::Contended {
+                // The wait at the backend has failed since, and the holder may be long gone.
+                self.evidence = Evidence::Asked;
             }
             let next = match self.evidence {
-                Evidence::Contended if now >= self.ends => {
-                    // A local backend always answers, so its latest answer counts. After a failure, such as a full
-                    // disk, the earlier holder may be long gone.
-                    let has_failed = !lock_queue.engine.adapter.has_outages && lock_queue.is_failing();
-                    return Poll::Ready(match has_failed {
-                        true => Err(lock_queue.no_answer(self.since, self.limit)),
-                        false => Ok(()),
-                    });
-                }
+                Evidence::Contended if now >= self.ends => return Poll::Ready(Ok(())),
                 Evidence::Contended => self.ends,
                 // The time for a probe has passed unnoticed, because the limit is tiny or the executor was busy.
                 Evidence::Nothing if now >= self.ends => {

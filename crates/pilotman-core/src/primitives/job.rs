@@ -3,11 +3,10 @@
 //! With `at_least`, the last run is kept in the mutex's *record*, a small entry that the backend stores.
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::pin;
 use std::time::Duration;
 
-use super::election::newer_record_error;
 use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, NewRecord, RecordKind, RecordVersion};
@@ -15,15 +14,15 @@ use crate::clock::Sleep;
 use crate::engine::select::{Either, either};
 use crate::{Error, Result};
 
-/// How long to keep repeating a write whose outcome is unknown, and the pause between the attempts.
-const WRITE_RETRY_PERIOD: Duration = Duration::from_secs(1);
-const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(100);
+mod claim;
+mod retries;
+
+pub use claim::JobClaim;
+
 /// The pause between attempts while too many nodes of a quorum are quarantined.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-const FUTURE_RUN_WARNING: &str =
-    "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 
 /// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
@@ -276,7 +275,7 @@ impl Job {
     }
 
     /// Acquires the lock. Returns `None` if the job must be skipped because it is already running.
-    pub(crate) async fn acquire(&self) -> Result<Option<Guard>> {
+    async fn acquire(&self) -> Result<Option<Guard>> {
         self.check()?;
         let lock = match self.at_least {
             // Fail before acquiring the lock if the backend can't store records.
@@ -295,20 +294,45 @@ impl Job {
         }
     }
 
-    /// Takes the result of [`Self::acquire`] and records the start, or returns the reason for skipping the job.
-    pub(crate) async fn begin<T>(&self, guard: Option<Guard>) -> Result<BeginOutcome<T>> {
-        let Some(guard) = guard else {
-            let holder = mutex_holders(&self.mutex).await.ok().and_then(|holders| holders.into_iter().next());
-            return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
+    /// Acquires the lock and records the start, or returns the reason for skipping the job. `cancelled` ends only the
+    /// wait for the lock: a job that holds it goes on, because the other machines skip for it.
+    pub(crate) async fn begin<T>(&self, cancelled: impl Future<Output = Error> + Send) -> Result<BeginOutcome<T>> {
+        let (mut claim, mut cancelled) = (JobClaim::new(self.clone()), pin!(cancelled));
+        let (result, guard) = loop {
+            let acquired = match either(cancelled.as_mut(), pin!(self.acquire())).await {
+                Either::First(error) => break (Err(error), None),
+                Either::Second(acquired) => acquired,
+            };
+            let (error, guard) = match acquired {
+                Ok(Some(guard)) => match claim.start(&guard).await {
+                    Ok(JobStart::Started(run)) => return Ok(BeginOutcome::Running(guard, run)),
+                    Ok(JobStart::Recent(last)) => break (Ok(last), Some(guard)),
+                    Err(error) => (error, Some(guard)),
+                },
+                Ok(None) => match claim.confirm_refusal().await {
+                    Ok(()) => {
+                        let holder = mutex_holders(&self.mutex).await.ok().and_then(|all| all.into_iter().next());
+                        return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
+                    }
+                    Err(error) => (error, None),
+                },
+                Err(error) => (error, None),
+            };
+            let pause = match claim.pause_after(error) {
+                Ok(pause) => pause,
+                Err(error) => break (Err(error), guard),
+            };
+            drop(guard);
+            Sleep::new(self.mutex.engine().clock.clone(), pause).await;
         };
-        let skip_or_error = match self.start_with(&guard).await {
-            Ok(JobStart::Started(run)) => return Ok(BeginOutcome::Running(guard, run)),
-            Ok(JobStart::Recent(last)) => Ok(BeginOutcome::Skipped(JobOutcome::SkippedRecent(last))),
-            Err(error) => Err(error),
-        };
-        // No work ran, so a loss doesn't matter.
-        let _ = guard.release_after_work().await;
-        skip_or_error
+        if result.is_err() {
+            claim.withdraw_or_log().await;
+        }
+        if let Some(guard) = guard {
+            // No work ran, so a loss doesn't matter.
+            let _ = guard.release_after_work().await;
+        }
+        result.map(|last| BeginOutcome::Skipped(JobOutcome::SkippedRecent(last)))
     }
 
     /// Starts a run with an existing guard of this job's mutex. Records the start, unless the job ran less than
@@ -330,47 +354,19 @@ impl Job {
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         self.check()?;
         self.mutex.check_guard(guard)?;
-        self.start_with(guard).await
-    }
-
-    async fn start_with(&self, guard: &Guard) -> Result<JobStart> {
-        let token = guard.token().unwrap_or_default();
-        let pid = self.owner_pid.unwrap_or_else(std::process::id);
-        let Some(at_least) = self.at_least else {
-            return guard.ensure_held().map(|()| JobStart::Started(JobRun { record: None, token, pid, warning: None }));
-        };
-        let records = Records::new(&self.mutex, RecordKind::Job)?;
-        let record = records.read().await?;
-        let warning = record.as_ref().filter(|record| record.age == Duration::MAX).map(|_| FUTURE_RUN_WARNING);
-        if let Some(warning) = warning {
-            tracing::warn!(lock.name = guard.name(), lock.backend = guard.backend_kind(), "{warning}");
+        let mut claim = JobClaim::new(self.clone());
+        let started = claim.start(guard).await;
+        if started.is_err() {
+            claim.withdraw_or_log().await;
         }
-        if let Some(record) = record
-            && record.age < at_least
-            && !record.value.starts_with(State::Withdrawn.as_str())
-        {
-            let last = LastRun::parse(&record.value, record.age);
-            if last.succeeded == Some(true) || !self.retry_failed {
-                return Ok(JobStart::Recent(last));
-            }
-        }
-        guard.ensure_held()?;
-        let run = JobRun { record: Some((records, at_least)), token, pid, warning };
-        let error = match (run.write_with_retries(State::Running).await, guard.ensure_held()) {
-            (Ok(true), Ok(())) => return Ok(JobStart::Started(run)),
-            (Ok(false), Ok(())) => return Err(newer_record_error(token).with_lock(self.mutex.name())),
-            (Err(error), _) | (_, Err(error)) => error,
-        };
-        if !error.has_no_effect()
-            && let Err(error) = run.write(State::Withdrawn).await
-        {
-            tracing::warn!(%error, "the job did not start, but may count as an unfinished run");
-        }
-        Err(error)
+        started
     }
 
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
     /// the run.
+    ///
+    /// A job that may have won the lock tries to start for 5 s from its first error, because other machines may have
+    /// skipped for it. If it loses the lock before the work begins, it acquires the lock again.
     ///
     /// # Errors
     ///
@@ -392,7 +388,7 @@ impl Job {
         Fut: Future + Send,
         Fut::Output: JobReturn<Value: Send> + Send,
     {
-        let (guard, run) = match self.begin(self.acquire().await?).await? {
+        let (guard, run) = match Box::pin(self.begin(pending())).await? {
             BeginOutcome::Skipped(outcome) => return Ok(outcome),
             BeginOutcome::Running(guard, run) => (guard, run),
         };
@@ -433,7 +429,7 @@ impl JobRun {
     ///
     /// # Errors
     ///
-    /// If the backend can't write the record. The run then counts as failed.
+    /// If the backend can't write the record within two operation timeouts. The run then counts as failed.
     ///
     /// # Cancel safety
     ///
@@ -443,23 +439,13 @@ impl JobRun {
     ///
     /// A durable write, and for a failure also a read; nothing without [`at_least`](Job::at_least).
     pub async fn finish(self, succeeded: bool) -> Result<()> {
-        // A run may have failed because the server lost its lock and its record. A new record would start the interval
-        // again, and so could skip the next run. If the read fails, the write reports why.
-        if let Some((records, _)) = self.record.as_ref().filter(|_| !succeeded)
-            && let Ok(stored) = records.read().await
-            && stored.is_none_or(|stored| stored.version.token != self.token)
-        {
-            return Ok(());
-        }
-        let state = if succeeded { State::Succeeded } else { State::Failed };
-        // A rejected write is not an error: it means that a later holder has replaced the record.
-        self.write_with_retries(state).await.map(drop)
+        self.record_end(if succeeded { State::Succeeded } else { State::Failed }).await
     }
 
     /// Records that the work never began, so that this run doesn't start the [`at_least`](Job::at_least) interval. Call
     /// it instead of [`finish`](Self::finish), which has the same errors, cancel safety and cost.
     pub async fn withdraw(self) -> Result<()> {
-        self.write_with_retries(State::Withdrawn).await.map(drop)
+        self.record_end(State::Withdrawn).await
     }
 
     /// Records the outcome and releases the lock. Fails if the lock was lost.
@@ -479,32 +465,40 @@ impl JobRun {
         released.map(|()| outcome)
     }
 
-    /// Writes the state, and repeats the write if its reply may have been lost. Returns `false` if a later holder has
-    /// already written the record. If every attempt fails, returns the first error.
-    async fn write_with_retries(&self, state: State) -> Result<bool> {
-        let result = self.write(state).await;
-        if let (Err(error), Some((Records { engine, .. }, _))) = (&result, &self.record)
-            && error.is_outage()
-            && !error.has_no_effect()
-            && engine.adapter.has_outages
-        {
-            let deadline = engine.clock.now().after(WRITE_RETRY_PERIOD);
-            while engine.clock.now() < deadline {
-                Sleep::new(engine.clock.clone(), WRITE_RETRY_PAUSE).await;
-                if let Ok(is_written) = self.write(state).await {
-                    return Ok(is_written);
-                }
-            }
-        }
-        result
+    async fn record_end(&self, state: State) -> Result<()> {
+        let Some((records, _)) = &self.record else { return Ok(()) };
+        retries::record_end(records, || self.try_record_end(records, state)).await
     }
 
+    async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {
+        // A run may have failed because the server lost its lock and its record. A new record would start the interval
+        // again, and so could skip the next run.
+        if matches!(state, State::Failed) {
+            match records.read().await {
+                Ok(stored) if stored.as_ref().is_none_or(|stored| stored.version.token != self.token) => return Ok(()),
+                Err(error) if error.is_outage() => return Err(error),
+                // The write replaces an unreadable record, or reports why it can't.
+                _ => {}
+            }
+        }
+        // A rejected write is not an error: it means that a later holder has replaced the record.
+        self.write(state).await.map(drop)
+    }
+
+    /// Returns `false` if a later holder has already written the record.
     async fn write(&self, state: State) -> Result<bool> {
-        let Some((records, at_least)) = &self.record else { return Ok(true) };
+        match self.record.as_ref().zip(self.to_record(state)) {
+            Some(((records, _), record)) => records.write(record).await,
+            None => Ok(true),
+        }
+    }
+
+    fn to_record(&self, state: State) -> Option<NewRecord> {
+        let (records, at_least) = self.record.as_ref()?;
         let version = RecordVersion { token: self.token, revision: state as u32 };
         let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
         let value = format!("{} {owner}", state.as_str());
-        records.write(NewRecord { version, value, keep: Some(RECORD_LIFETIME.max(*at_least)) }).await
+        Some(NewRecord { version, value, keep: Some(RECORD_LIFETIME.max(*at_least)) })
     }
 }
 

@@ -18,7 +18,7 @@ pub use election::{Candidate, Election, LeaderStatus, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
 pub use guard::{Guard, Held, HoldState, Lost, Release};
 pub(crate) use job::BeginOutcome;
-pub use job::{Job, JobOutcome, JobReturn, JobRun, JobStart, LastRun};
+pub use job::{Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, LastRun};
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};
 pub use rw_lock::{RwLock, UpgradeableGuard};

@@ -1,5 +1,7 @@
 //! Tests that the record of a scheduled job says what really happened.
 
+mod retries;
+
 use std::time::Duration;
 
 use pilotman_core::testing::TestLocks;
@@ -25,15 +27,22 @@ async fn job_runs_once_if_the_reply_to_its_start_record_write_is_lost() {
 #[test]
 fn job_that_could_not_start_does_not_count_as_run() {
     let unconfirmed = RecordFault::Fail(Error::unavailable("the write is unconfirmed").retryable(false));
-    for (fault, kind) in [(RecordFault::BreakLock, ErrorKind::Lost), (unconfirmed, ErrorKind::Unavailable)] {
-        let (backend, script) = Scripted::remote();
-        let job = blocking::Locks::from(Locks::new(backend)).mutex("a").job().at_least(INTERVAL);
-        script.after_record_write(fault);
-        let mut runs = 0;
-        assert_eq!(job.run(|_, _| runs += 1).unwrap_err().kind(), kind);
-        assert_eq!(runs, 0);
-        assert!(matches!(job.run(|_, _| ()).unwrap(), JobOutcome::Ran(())));
-    }
+    let (backend, script) = Scripted::remote();
+    let job = blocking::Locks::from(Locks::new(backend)).mutex("a").job().at_least(INTERVAL);
+    script.after_record_write(unconfirmed);
+    let mut runs = 0;
+    assert_eq!(job.run(|_, _| runs += 1).unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(runs, 0);
+    assert!(matches!(job.run(|_, _| ()).unwrap(), JobOutcome::Ran(())));
+}
+
+#[test]
+fn blocking_job_acquires_again_if_it_loses_its_lock_before_the_work() {
+    let (backend, script) = Scripted::remote();
+    let job = blocking::Locks::from(Locks::new(backend)).mutex("a").job().at_least(INTERVAL);
+    script.after_record_write(RecordFault::BreakLock);
+    assert!(matches!(job.run(|_, _| ()).unwrap(), JobOutcome::Ran(())));
+    assert!(job.run(|_, _| ()).unwrap().is_skipped());
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::Locks;
 use pilotman_mssql::TlsMode;
-use pilotman_testkit_mssql::{Fault, StandIn};
+use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -228,4 +228,18 @@ async fn cancelled_wait_leaves_no_lock_and_a_usable_session() {
     let guard = waiter.mutex("m").acquire().await.unwrap();
     guard.release().await.unwrap();
     assert_no_locks(&server).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiter_polls_if_the_server_rejects_every_wait() {
+    let server = server();
+    for _ in 0..1000 {
+        server.fault("WAITFOR", Fault::Error(SqlError::new(33_557_097, "WAITFOR is not supported")));
+    }
+    let guard = locks(&server).mutex("m").acquire().await.unwrap();
+    let mutex = locks_with(options(&server).sessions(heartbeat(TIMEOUT))).mutex("m");
+    let waiter = tokio::spawn(async move { mutex.try_acquire_for(TIMEOUT / 2).await });
+    until("two waits are rejected", || server.pending_faults() < 999).await;
+    guard.release().await.unwrap();
+    assert!(waiter.await.unwrap().unwrap().is_some(), "nobody holds the lock");
 }

@@ -248,3 +248,23 @@ async fn holders_and_waiters_block_no_tables() {
         with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn waiter_polls_if_the_server_rejects_every_wait() {
+    static REJECTED: AtomicU32 = AtomicU32::new(0);
+    let reject = |sql: String| async move {
+        if !sql.contains(",31536000)") {
+            return sql;
+        }
+        REJECTED.fetch_add(1, SeqCst);
+        "\u{3}SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO=1041".to_owned()
+    };
+    let (port, name, mut sessions) = (mariadb(), unique("rejected"), SessionOptions::default());
+    sessions.heartbeat = TIMEOUT;
+    let guard = locks(port).mutex(&name).acquire().await.unwrap();
+    let mutex = locks_with(crate::proxy::start_rewriting_proxy(port, reject).await.sessions(sessions)).mutex(&name);
+    let waiter = tokio::spawn(async move { mutex.try_acquire_for(TIMEOUT / 2).await });
+    until("two waits are rejected", async || REJECTED.load(SeqCst) > 1).await;
+    guard.release().await.unwrap();
+    assert!(waiter.await.unwrap().unwrap().is_some(), "nobody holds the lock");
+}

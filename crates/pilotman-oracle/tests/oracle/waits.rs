@@ -203,3 +203,20 @@ async fn waiter_is_not_starved_by_plain_requests() {
     }
     panic!("the waiter was starved");
 }
+
+#[tokio::test]
+async fn waiter_polls_if_the_server_rejects_every_wait() {
+    let database = Database::start();
+    let guard = locks(&database).mutex("m").acquire().await.unwrap();
+    let reject_next_wait = || database.fail_at(":released :=", 4031);
+    reject_next_wait();
+    let mutex = locks(&database).mutex("m");
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
+    until("three waits are sent", || {
+        reject_next_wait();
+        database.log().iter().filter(|statement| statement.text.contains(":released :=")).count() >= 3
+    })
+    .await;
+    guard.release().await.unwrap();
+    drop(with_timeout("the lock is acquired", waiter).await.unwrap().unwrap());
+}

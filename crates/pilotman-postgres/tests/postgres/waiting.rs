@@ -298,3 +298,22 @@ async fn wait_works_with_the_longest_heartbeat() {
     guard.release().await.unwrap();
     within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_polls_if_the_server_rejects_every_wait() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    let reject = "create sequence waits;\
+        alter function pg_catalog.pg_advisory_lock(int8) rename to real_lock;\
+        create function pg_catalog.pg_advisory_lock(int8) returns void security definer language plpgsql as \
+        $$begin perform nextval('public.waits'); raise 'out of shared memory' using errcode='53200'; end$$";
+    admin.batch_execute(reject).await.unwrap();
+    let options = || options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = TIMEOUT));
+    let guard = locks(options()).mutex("m").acquire().await.unwrap();
+    let mutex = locks(options()).mutex("m");
+    let waiter = tokio::spawn(async move { mutex.try_acquire_for(TIMEOUT / 2).await });
+    let is_rejected = || async { value(&admin, "select 1 from waits where last_value>1").await.is_some() };
+    eventually("two waits are rejected", is_rejected).await;
+    guard.release().await.unwrap();
+    assert!(waiter.await.unwrap().unwrap().is_some(), "nobody holds the lock");
+}

@@ -1,6 +1,6 @@
 //! Runs a backend's own queries on the pool's sessions.
 
-use pilotman_core::backend::{BoxFuture, Budget};
+use pilotman_core::backend::{BoxFuture, Budget, NewRecord};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
@@ -55,6 +55,22 @@ impl<D: Driver> Sessions<D> {
                 Err(_) => return Err(interrupted_error().no_effect(!sent)),
             }
         }
+    }
+
+    /// Returns whether a job should read its record, or `write` it, on the session that holds `lock`. Only the start
+    /// waits for a session that may be hung, because no work may begin under such a hold.
+    #[doc(hidden)]
+    pub fn should_visit_holder(
+        &self,
+        lock: &<<D::Session as Session>::Request as Request>::Key,
+        write: Option<&NewRecord>,
+    ) -> bool {
+        let now = self.0.environment.now();
+        write.is_some_and(|record| record.version.revision == 0)
+            || !self.0.registry.handles().iter().any(|handle| {
+                let state = handle.state();
+                state.holds_only(lock) && state.may_be_hung(now)
+            })
     }
 
     /// Runs a function on the session whose only hold is `lock`. That needs no second connection, and a failure loses

@@ -11,7 +11,6 @@ use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::contention::PendingGrants;
 use crate::driver::{Attempted, Request, Session};
 use crate::registry::SessionDropGuard;
 use crate::session_handle::Command;
@@ -24,7 +23,6 @@ pub(crate) struct Task<S: Session> {
     pub(crate) session: S,
     pub(crate) commands: mpsc::UnboundedReceiver<Command<S>>,
     pub(crate) drop_guard: SessionDropGuard<S>,
-    pub(crate) pending_grants: Arc<PendingGrants<S>>,
     pub(crate) heartbeat: Duration,
     pub(crate) idle: Duration,
 }
@@ -109,6 +107,9 @@ impl<S: Session> Task<S> {
                 command => self.perform(command, &mut state, &mut backlog).await,
             };
             let reason = reason.or_else(|| (!self.session.is_usable()).then_some(EndReason::Unknown));
+            if matches!(reason, Some(EndReason::Closed | EndReason::Unknown)) {
+                self.drop_guard.mark_broken();
+            }
             {
                 let mut shared = self.drop_guard.state();
                 shared.finish_command();
@@ -293,9 +294,6 @@ impl<S: Session> Task<S> {
         for (_, _, reply) in refused {
             let _ = reply.send(Ok(Attempted::Contended));
         }
-        let begin =
-            |(id, request, _): &QueuedAttempt<S>| self.pending_grants.begin(*id, request, &self.drop_guard.environment);
-        let pending_grants: Vec<_> = batch.iter().map(begin).collect();
         let answers = match &requests[..] {
             [] => return None,
             [(request, held)] => {
@@ -307,8 +305,7 @@ impl<S: Session> Task<S> {
         let answers = match answers {
             Step::Answered(answers) => answers.unwrap_or_default(),
             Step::Ended(reason) => {
-                self.drop_guard.state().close();
-                drop(pending_grants);
+                self.drop_guard.mark_broken();
                 for (_, _, reply) in batch {
                     let _ = reply.send(Err(session_ended_error()));
                 }
@@ -318,18 +315,15 @@ impl<S: Session> Task<S> {
         // A session that has no holds and still can't make attempts, as on an old primary, only takes up room.
         let is_useless = answers.iter().all(|answer| matches!(answer, Ok(Attempted::Elsewhere)))
             && !self.drop_guard.state().has_holds();
-        let is_usable = self.session.is_usable();
+        self.close_if_unusable();
         let mut answers = answers.into_iter();
-        for ((id, request, reply), pending_grant) in batch.into_iter().zip(pending_grants) {
+        for (id, request, reply) in batch {
             let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
-            pending_grant.finish(answer.is_err(), is_usable);
             {
                 let mut shared = self.drop_guard.state();
                 shared.remove_pending(id);
                 match &answer {
                     Ok(Attempted::Granted(granted)) => shared.add_hold(id, request, granted.cookie.clone()),
-                    // Mark the session as closed before the caller sees the error.
-                    Err(_) if !is_usable => shared.close(),
                     _ if is_useless => shared.close(),
                     _ => {}
                 }
@@ -380,14 +374,19 @@ impl<S: Session> Task<S> {
         let mut server_answers = Vec::new();
         // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
         for part in holds.chunks(self.session.releases_at_once().max(1)) {
-            match state.run(self.session.unlock(part)).await {
-                Step::Answered(Ok(answers)) => server_answers.extend(answers),
+            let reason = match state.run(self.session.unlock(part)).await {
+                Step::Answered(Ok(answers)) => {
+                    server_answers.extend(answers);
+                    continue;
+                }
                 Step::Answered(Err(error)) => {
                     tracing::debug!(%error, "a release failed; closing the session");
-                    return Err(EndReason::Unknown);
+                    EndReason::Unknown
                 }
-                Step::Ended(reason) => return Err(reason),
-            }
+                Step::Ended(reason) => reason,
+            };
+            self.drop_guard.mark_broken();
+            return Err(reason);
         }
         let mut server_answers = server_answers.into_iter();
         Ok(was_held
@@ -405,6 +404,10 @@ impl<S: Session> Task<S> {
         backlog: VecDeque<Command<S>>,
         mut end_replies: Vec<oneshot::Sender<()>>,
     ) {
+        let unsettled = match reason {
+            EndReason::Requested => &[],
+            EndReason::Closed | EndReason::Unknown => self.drop_guard.mark_broken(),
+        };
         self.drop_guard.report_losses();
         self.commands.close();
         let mut unprocessed = backlog;
@@ -416,10 +419,9 @@ impl<S: Session> Task<S> {
                 end_replies.push(end);
             }
         }
-        let remote_termination = match reason {
-            EndReason::Requested | EndReason::Closed => None,
-            EndReason::Unknown => Some(self.session.end_remotely()),
-        };
+        // A proxy may have closed only this end of the connection.
+        let may_live_on = matches!(reason, EndReason::Unknown) || !unsettled.is_empty();
+        let remote_termination = may_live_on.then(|| self.session.terminate());
         if remote_termination.is_some() {
             // A logout would queue behind the unanswered statement.
             drop(self.session);
@@ -435,8 +437,10 @@ impl<S: Session> Task<S> {
         for end in end_replies {
             let _ = end.send(());
         }
-        if let Some(remote_termination) = remote_termination {
-            remote_termination.await;
+        if let Some(remote_termination) = remote_termination
+            && remote_termination.await
+        {
+            unsettled.iter().for_each(|id| self.drop_guard.environment.events.settled(*id));
         }
     }
 }
@@ -472,4 +476,22 @@ fn refuse<S: Session>(command: Command<S>) -> Option<oneshot::Sender<()>> {
 pub(crate) fn session_ended_error() -> Error {
     Error::unavailable("the session ended before the server answered")
         .with_advice("check whether the server restarted, or an administrator or proxy ends its sessions")
+}
+
+/// The source of [`hung_token_error`].
+#[derive(Debug)]
+pub(crate) struct HungToken;
+
+impl std::fmt::Display for HungToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the server gave no answer")
+    }
+}
+
+impl std::error::Error for HungToken {}
+
+fn hung_token_error() -> Error {
+    Error::unavailable("can't create the lock's fencing token")
+        .with_source(HungToken)
+        .with_advice("check whether the token table or sequence is locked, and whether the server can commit writes")
 }

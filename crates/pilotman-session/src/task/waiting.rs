@@ -8,8 +8,8 @@ use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::oneshot;
 
-use super::{EndReason, State, Step, Task, session_ended_error};
-use crate::driver::{Granted, Session, Stop};
+use super::{EndReason, State, Step, Task, hung_token_error, session_ended_error};
+use crate::driver::{Granted, Request, Session, Stop};
 use crate::session_handle::Command;
 
 impl<S: Session> Task<S> {
@@ -55,12 +55,12 @@ impl<S: Session> Task<S> {
                         stop_deadline = stop_deadline.min(state.clock.now().after(state.answer_timeout));
                     }
                     () = &mut state.closed => {
-                        self.drop_guard.state().close();
+                        self.drop_guard.mark_broken();
                         let _ = reply.send(Err(session_ended_error()));
                         return Some(EndReason::Closed);
                     }
                     () = timeout => {
-                        self.drop_guard.state().close();
+                        self.drop_guard.mark_broken();
                         let _ = reply.send(Err(session_ended_error()));
                         return Some(EndReason::Unknown);
                     }
@@ -70,16 +70,13 @@ impl<S: Session> Task<S> {
         state.last_reply_at = state.clock.now();
         let answer = match answer {
             Ok(Some(granted)) => {
-                let pending_grant = self.pending_grants.begin(id, &request, &self.drop_guard.environment);
+                self.drop_guard.environment.events.asking(id);
                 match state.run(self.session.complete_wait(&request, granted)).await {
-                    Step::Answered(granted) => {
-                        pending_grant.finish(granted.is_err(), self.session.is_usable());
-                        granted.map(Some)
-                    }
+                    Step::Answered(granted) => granted.map(Some),
                     Step::Ended(reason) => {
-                        self.drop_guard.state().close();
-                        drop(pending_grant);
-                        let _ = reply.send(Err(session_ended_error()));
+                        self.drop_guard.mark_broken();
+                        let is_token_hung = matches!(reason, EndReason::Unknown) && request.needs_token();
+                        let _ = reply.send(Err(if is_token_hung { hung_token_error() } else { session_ended_error() }));
                         return Some(reason);
                     }
                 }
@@ -96,13 +93,11 @@ impl<S: Session> Task<S> {
                 let _ = reply.send(Ok(granted));
             }
             Ok(None) => {
+                self.close_if_unusable();
                 let _ = reply.send(Err(session_ended_error()));
             }
             Err(error) => {
-                if !self.session.is_usable() {
-                    // Mark the session as closed before the caller sees the error.
-                    self.drop_guard.state().close();
-                }
+                self.close_if_unusable();
                 let _ = reply.send(Err(error));
             }
         }
@@ -130,7 +125,7 @@ impl<S: Session> Task<S> {
                     None
                 }
                 Step::Ended(reason) => {
-                    self.drop_guard.state().close();
+                    self.drop_guard.mark_broken();
                     let _ = reply.send(lost());
                     Some(reason)
                 }
@@ -152,12 +147,12 @@ impl<S: Session> Task<S> {
                         is_wanted = false;
                     }
                     () = &mut state.closed => {
-                        self.drop_guard.state().close();
+                        self.drop_guard.mark_broken();
                         let _ = reply.send(lost());
                         return Some(EndReason::Closed);
                     }
                     () = timeout => {
-                        self.drop_guard.state().close();
+                        self.drop_guard.mark_broken();
                         let _ = reply.send(lost());
                         return Some(EndReason::Unknown);
                     }
@@ -172,10 +167,10 @@ impl<S: Session> Task<S> {
     }
 
     /// Returns whether the session is unusable. If so, also stops it from accepting commands.
-    fn close_if_unusable(&self) -> bool {
+    pub(super) fn close_if_unusable(&self) -> bool {
         let is_unusable = !self.session.is_usable();
         if is_unusable {
-            self.drop_guard.state().close();
+            self.drop_guard.mark_broken();
         }
         is_unusable
     }

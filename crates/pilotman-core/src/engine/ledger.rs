@@ -1,0 +1,218 @@
+//! Records, for each lock, the requests of this client that are not settled.
+//!
+//! The server refuses an attempt in the same way whether a rival has the lock or one of those requests does. A request
+//! is settled by its reply. One that ends without a reply is a *stray* until it is undone or lapses, and so is a hold
+//! during its release. All primitives and options of a name share their entries.
+
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use foldhash::HashMap;
+use tokio::sync::Notify;
+
+use crate::Name;
+use crate::backend::{Attempt, AttemptId};
+use crate::clock::Time;
+use crate::sync::lock;
+
+#[derive(Default)]
+pub(crate) struct Ledger {
+    entries: Mutex<Entries>,
+    /// Spares a local backend the mutex.
+    has_entries: AtomicBool,
+    pub(super) changed: Notify,
+}
+
+#[derive(Default)]
+struct Entries {
+    by_id: HashMap<AttemptId, (Name, Entry)>,
+    by_name_hash: BTreeSet<(u64, AttemptId)>,
+    /// Orders requests and replies.
+    sequence: u64,
+}
+
+enum Entry {
+    Open(Request),
+    Stray(Stray),
+}
+
+/// The latest request of an attempt.
+struct Request {
+    is_for_wait: bool,
+    is_answered: bool,
+    /// When the request was sent, and then when it was answered.
+    sequence: u64,
+    /// The earliest [`Stray::since`] of the strays that overlapped the request.
+    rival_until: Time,
+    is_rival_shown: bool,
+}
+
+/// Something of this client that may keep the lock although no caller has it.
+#[derive(Clone, Copy)]
+pub(super) struct Stray {
+    /// Until this time a caller had the lock, and was a real rival.
+    pub(super) since: Time,
+    pub(super) lapses: Time,
+    /// Until when [`Ledger::unconfirmed`] lists the lock.
+    pub(super) reported_until: Time,
+    /// Set for a refused waiter that is leaving the server's queue. The next wait just takes its place.
+    pub(super) spares_waits: bool,
+}
+
+impl Stray {
+    /// Returns a stray that the engine doesn't keep trying to undo.
+    pub(super) fn lapsing(lapses: Time) -> Self {
+        Self { since: Time::ZERO, lapses, reported_until: Time::ZERO, spares_waits: false }
+    }
+
+    pub(super) fn undoing(attempt: &Attempt, now: Time) -> Self {
+        Self { reported_until: Time::NEVER, ..Self::lapsing(lapse(attempt, now)) }
+    }
+
+    fn rival_until(&self, is_for_wait: bool, now: Time) -> Time {
+        if now >= self.lapses || self.spares_waits && is_for_wait { Time::NEVER } else { self.since }
+    }
+}
+
+/// Returns when an attempt that is given up `now` stops counting.
+pub(super) fn lapse(attempt: &Attempt, now: Time) -> Time {
+    now.after(attempt.spec.lease.unwrap_or(Duration::from_secs(60)))
+}
+
+impl Entries {
+    fn insert(&mut self, id: AttemptId, name: &Name, entry: Entry) {
+        self.by_name_hash.insert((self.by_id.hasher().hash_one(name), id));
+        self.by_id.insert(id, (name.clone(), entry));
+    }
+
+    fn for_each(&mut self, name: &Name, mut visit: impl FnMut(&mut Entry)) {
+        let hash = self.by_id.hasher().hash_one(name);
+        for (_, id) in self.by_name_hash.range((hash, AttemptId(0))..=(hash, AttemptId(u128::MAX))) {
+            self.by_id.get_mut(id).into_iter().for_each(|(_, entry)| visit(entry));
+        }
+    }
+
+    fn request(&mut self, id: AttemptId) -> Option<&mut Request> {
+        if let (_, Entry::Open(request)) = self.by_id.get_mut(&id)? { Some(request) } else { None }
+    }
+
+    fn rival_until(&mut self, name: &Name, is_for_wait: bool, now: Time) -> Time {
+        let mut until = Time::NEVER;
+        self.for_each(name, |entry| {
+            if let Entry::Stray(stray) = entry {
+                until = until.min(stray.rival_until(is_for_wait, now));
+            }
+        });
+        until
+    }
+
+    fn overlap(&mut self, name: &Name, stray: Stray) {
+        self.for_each(name, |entry| {
+            if let Entry::Open(request) = entry {
+                request.rival_until = request.rival_until.min(stray.rival_until(request.is_for_wait, Time::ZERO));
+            }
+        });
+    }
+}
+
+impl Ledger {
+    fn update(&self, change: impl FnOnce(&mut Entries)) {
+        let mut entries = lock(&self.entries);
+        entries.sequence += 1;
+        change(&mut entries);
+        self.has_entries.store(!entries.by_id.is_empty(), Ordering::Release);
+        drop(entries);
+        self.changed.notify_waiters();
+    }
+
+    /// Records a request that may be granted.
+    pub(super) fn ask(&self, id: AttemptId, name: &Name, is_for_wait: bool, now: Time) {
+        self.update(|entries| {
+            let (sequence, rival_until) = (entries.sequence, entries.rival_until(name, is_for_wait, now));
+            let request = Request { is_for_wait, is_answered: false, sequence, rival_until, is_rival_shown: false };
+            entries.insert(id, name, Entry::Open(request));
+        });
+    }
+
+    /// Records that the request holds nothing. If it `has_failed`, it may have held the lock for a moment.
+    pub(super) fn answer(&self, id: AttemptId, name: &Name, has_failed: bool) {
+        self.update(|entries| {
+            let sequence = entries.sequence;
+            let Some(request) = entries.request(id) else { return };
+            request.sequence = sequence;
+            if !std::mem::replace(&mut request.is_answered, true) && has_failed {
+                entries.overlap(name, Stray::lapsing(Time::NEVER));
+            }
+        });
+    }
+
+    /// Records that the server's answer shows another holder.
+    pub(super) fn show_rival(&self, id: AttemptId) {
+        lock(&self.entries).request(id).into_iter().for_each(|request| request.is_rival_shown = true);
+    }
+
+    pub(super) fn is_asking(&self, id: AttemptId) -> bool {
+        lock(&self.entries).request(id).is_some_and(|request| !request.is_answered)
+    }
+
+    /// Returns the time until which a refused request is known to have had a rival: [`Time::NEVER`] without any doubt,
+    /// and [`Time::ZERO`] if the refusal proves nothing. `None` while a request that overlapped it awaits its reply.
+    pub(super) fn rival_until(&self, id: AttemptId, name: &Name) -> Option<Time> {
+        let mut entries = lock(&self.entries);
+        let &mut Request { sequence, rival_until, is_rival_shown, .. } = entries.request(id)?;
+        let mut is_open = false;
+        entries.for_each(name, |entry| {
+            is_open |= matches!(entry, Entry::Open(other) if !other.is_answered && other.sequence < sequence);
+        });
+        if is_rival_shown { Some(Time::NEVER) } else { (!is_open).then_some(rival_until) }
+    }
+
+    pub(super) fn add_stray(&self, id: AttemptId, name: &Name, stray: Stray, now: Time) {
+        self.update(|entries| {
+            // Pruning only before the map grows keeps the cost constant.
+            if entries.by_id.len() == entries.by_id.capacity() {
+                let is_over = |stray: &Stray| now >= stray.lapses.max(stray.reported_until);
+                entries.by_id.retain(|_, (_, entry)| !matches!(entry, Entry::Stray(stray) if is_over(stray)));
+                entries.by_name_hash.retain(|(_, id)| entries.by_id.contains_key(id));
+                entries.by_id.reserve(entries.by_id.len());
+            }
+            entries.insert(id, name, Entry::Stray(stray));
+            entries.overlap(name, stray);
+        });
+    }
+
+    /// Records that undoing a stray has failed.
+    pub(super) fn fail(&self, id: AttemptId, reported_until: Time) {
+        if let Some((_, Entry::Stray(stray))) = lock(&self.entries).by_id.get_mut(&id) {
+            (stray.reported_until, stray.spares_waits) = (reported_until, false);
+        }
+    }
+
+    pub(super) fn settle(&self, id: AttemptId) {
+        self.update(|entries| {
+            if let Some((name, _)) = entries.by_id.remove(&id) {
+                entries.by_name_hash.remove(&(entries.by_id.hasher().hash_one(&name), id));
+            }
+        });
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.has_entries.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a stray could keep out a call that began at `since`.
+    pub(super) fn has_stray(&self, name: &Name, since: Time, now: Time) -> bool {
+        lock(&self.entries).rival_until(name, false, now) <= since
+    }
+
+    /// Returns the sorted names of the locks that may still be held, because a release or an undo is not confirmed.
+    pub(crate) fn unconfirmed(&self, now: Time) -> Vec<String> {
+        let entries = lock(&self.entries);
+        let is_reported = |entry: &Entry| matches!(entry, Entry::Stray(stray) if now < stray.reported_until);
+        let names = entries.by_id.values().filter(|(_, entry)| is_reported(entry)).map(|(name, _)| name.as_str());
+        names.collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+    }
+}

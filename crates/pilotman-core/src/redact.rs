@@ -1,0 +1,142 @@
+//! Keeps the credentials in URLs out of errors. Dependencies quote the URLs of proxies and requests as they are.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+const MASK: &str = "***";
+/// How the names of secret query parameters end, in lower case.
+const SECRET_PARAMETERS: [&str; 7] = ["credential", "key", "password", "secret", "sig", "signature", "token"];
+
+/// Masks the logins and the secret parameters of the URLs in `text`.
+pub(crate) fn message(text: String) -> String {
+    if text.contains("://") { text.split_inclusive(char::is_whitespace).map(mask_urls).collect() } else { text }
+}
+
+/// Returns `error` itself, so that callers can downcast it, unless it or one of its causes shows a credential.
+pub(crate) fn source(error: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
+    if shows_credential(&error) { Arc::new(Masked::new(&error)) } else { Arc::new(error) }
+}
+
+fn shows_credential(error: &dyn Error) -> bool {
+    let text = format!("{error} {error:?}");
+    // The `Debug` of a parsed URL lists its parts.
+    mask_foreign(&text) != text || text.contains("password: Some(") || error.source().is_some_and(shows_credential)
+}
+
+/// Like [`message`], but also masks `user:password@host`, since a proxy's URL needs no scheme. In this library's own
+/// messages, such a word is the name of a lock.
+fn mask_foreign(text: &str) -> String {
+    let mask = |word: &str| match word.rsplit_once('@') {
+        Some((login, host)) if login.contains(':') && !login.contains('/') => format!("{MASK}@{}", mask_urls(host)),
+        _ => mask_urls(word),
+    };
+    text.split_inclusive(char::is_whitespace).map(mask).collect()
+}
+
+fn mask_urls(word: &str) -> String {
+    let mut parts = word.split("://");
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_http = masked.ends_with("http") || masked.ends_with("https");
+        masked.push_str("://");
+        let rest = match part.rsplit_once('@') {
+            Some((login, rest)) if is_secret_login(login, is_http) => {
+                masked.extend([MASK, "@"]);
+                rest
+            }
+            _ => part,
+        };
+        masked.extend(rest.split_inclusive(['?', '&']).map(mask_parameter));
+    }
+    masked
+}
+
+/// `text` is what stands between the scheme and the last `@`.
+fn is_secret_login(text: &str, is_http: bool) -> bool {
+    match text.split_once(['/', '?', '#']) {
+        // On HTTP, a user without a password is a token.
+        None => (is_http || text.contains(':')) && !text.ends_with(MASK),
+        // Either the `@` is in the path, or the password has a character that should have been escaped.
+        Some((start, _)) => {
+            start.contains('@') || start.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err())
+        }
+    }
+}
+
+fn mask_parameter(parameter: &str) -> String {
+    match parameter.split_once('=') {
+        Some((name, value)) if SECRET_PARAMETERS.iter().any(|end| name.to_ascii_lowercase().ends_with(end)) => {
+            let secret = value.trim_end_matches(|c: char| c.is_whitespace() || "&\"'),:;".contains(c));
+            format!("{name}={MASK}{}", &value[secret.len()..])
+        }
+        _ => parameter.to_owned(),
+    }
+}
+
+/// The masked texts of an error and its causes.
+#[derive(Debug)]
+struct Masked {
+    text: String,
+    source: Option<Box<Self>>,
+}
+
+impl Masked {
+    fn new(error: &dyn Error) -> Self {
+        Self { text: mask_foreign(&error.to_string()), source: error.source().map(|cause| Box::new(Self::new(cause))) }
+    }
+}
+
+impl fmt::Display for Masked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl Error for Masked {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.source.as_deref().map(|source| source as _)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn message_shows_no_credential_of_a_url() {
+        for (text, expected) in [
+            ("proxy http://me:SECRET@proxy:3128/ failed", "proxy http://***@proxy:3128/ failed"),
+            ("(https://SECRET@proxy)", "(https://***@proxy)"),
+            ("socks5://me:S@E/CRÉT@proxy", "socks5://***@proxy"),
+            ("http://me:SE#CRET@proxy", "http://***@proxy"),
+            ("redis://:SECRET@a,redis://u:SECRET@b", "redis://***@a,redis://***@b"),
+            ("(https://a/b?sv=1&sig=SECRET): reset", "(https://a/b?sv=1&sig=***): reset"),
+            ("https://sts/?WebIdentityToken=SECRET&Version=2", "https://sts/?WebIdentityToken=***&Version=2"),
+        ] {
+            assert_eq!(crate::Error::unavailable(text.to_owned()).to_string(), expected);
+        }
+        let harmless = "user:bob@example.com on mysql://app@db/shop?scope=lease or http://s3:9000/bob@example.com";
+        assert_eq!(crate::Error::unavailable(harmless.to_owned()).to_string(), harmless);
+    }
+
+    #[test]
+    fn no_cause_shows_a_credential() {
+        for url in ["http://me:SECRET@proxy", "me:SECRET@proxy"] {
+            let inner = Masked { text: format!("can't use {url}"), source: None };
+            let outer = Masked { text: "no connection".into(), source: Some(Box::new(inner)) };
+            let error = crate::Error::unavailable("failed").with_source(outer);
+            let causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
+            let text = causes.map(|cause| format!("{cause} {cause:?}")).collect::<Vec<_>>().concat();
+            assert!(text.contains("***@proxy") && !text.contains("SECRET"), "{text}");
+        }
+    }
+
+    #[test]
+    fn cause_without_a_credential_keeps_its_type() {
+        let error = crate::Error::unavailable("failed").with_source(io::Error::other("http://proxy:3128/ is down"));
+        assert!(error.source().unwrap().is::<io::Error>());
+    }
+}

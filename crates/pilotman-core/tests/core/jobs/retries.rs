@@ -1,0 +1,271 @@
+//! Tests which requests a job or a candidate repeats, and for how long, on simulated time.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::backend::{
+    Attempt, Backend, BoxFuture, Environment, Holding, Inspection, NewRecord, Outcome, Prepared, Record, RecordKey,
+    RecordStore, Released, Renewal,
+};
+use pilotman_core::memory::MemoryBackend;
+use pilotman_core::{
+    Capabilities, Error, ErrorKind, Job, JobOutcome, LockOptions, Locks, Name, Primitive, Result, Target, Waiting,
+};
+use tokio::time::{Instant, sleep};
+
+use super::INTERVAL;
+use crate::budget::PausedClock;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+// The numbers of the requests of a healthy job.
+const ATTEMPT: usize = 0;
+const READ: usize = 1;
+const START: usize = 2;
+const END: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    Rejected,
+    RequestLost,
+    ReplyLost,
+    Reset,
+    /// A reset that also ends the hold. The server then refuses attempts for this long.
+    SessionEnded(Duration),
+}
+
+const FAULTS: [Fault; 4] = [Fault::Rejected, Fault::RequestLost, Fault::ReplyLost, Fault::Reset];
+
+/// Chooses the fault of a request, by its number and its time.
+type Plan = Box<dyn Fn(usize, Duration) -> Option<Fault> + Send + Sync>;
+
+struct Flaky {
+    inner: MemoryBackend,
+    plan: Plan,
+    requests: AtomicUsize,
+    began: Instant,
+    refuses_until: Mutex<Instant>,
+}
+
+impl std::fmt::Debug for Flaky {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl Flaky {
+    async fn exchange<T: Send>(&self, name: &Name, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let fault = (self.plan)(self.requests.fetch_add(1, Ordering::SeqCst), self.began.elapsed());
+        match fault {
+            None => return request.await,
+            Some(Fault::Rejected) => return Err(Error::unavailable("rejected").no_effect(true)),
+            Some(Fault::RequestLost) => return pending().await,
+            Some(_) => drop(request.await),
+        }
+        if let Some(Fault::SessionEnded(taken)) = fault {
+            *self.refuses_until.lock().unwrap() = Instant::now() + taken;
+            self.inner.force_release(&Target { name: name.clone(), primitive: Primitive::Mutex }).await?;
+        }
+        if fault == Some(Fault::ReplyLost) { pending().await } else { Err(Error::unavailable("reset")) }
+    }
+}
+
+impl Backend for Flaky {
+    fn kind(&self) -> &'static str {
+        "flaky"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = self.inner.capabilities();
+        capabilities.waiting = Waiting::Poll;
+        capabilities
+    }
+
+    fn start(&self, environment: Environment) {
+        self.inner.start(environment);
+    }
+
+    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
+        self.inner.prepare(target, options)
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        self.inner.physical_name(target)
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        self.inner.check()
+    }
+
+    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        if Instant::now() < *self.refuses_until.lock().unwrap() {
+            return Box::pin(async { Ok(Outcome::Contended { retry_after: None }) });
+        }
+        Box::pin(self.exchange(&attempt.spec.target.name, async { self.inner.try_acquire(attempt).await }))
+    }
+
+    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        self.inner.abandon(attempts)
+    }
+
+    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
+        self.inner.renew(holds)
+    }
+
+    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
+        self.inner.release(holds)
+    }
+
+    fn observe(&self, hold: &Arc<Holding>) {
+        self.inner.observe(hold);
+    }
+
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        self.inner.inspect(target)
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+}
+
+impl RecordStore for Flaky {
+    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
+        Box::pin(self.exchange(&key.name, async { self.inner.read(key).await }))
+    }
+
+    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(self.exchange(&key.name, async { self.inner.write(key, record).await }))
+    }
+}
+
+/// Returns a client whose requests fail as planned, and a healthy client of the same server.
+fn machines(plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static) -> [Locks; 2] {
+    static SERVERS: AtomicUsize = AtomicUsize::new(0);
+    let (server, began) = (format!("flaky {}", SERVERS.fetch_add(1, Ordering::SeqCst)), Instant::now());
+    let plans: [Plan; 2] = [Box::new(plan), Box::new(|_, _| None)];
+    plans.map(|plan| {
+        let inner = MemoryBackend::shared(&server);
+        let backend = Flaky { inner, plan, requests: 0.into(), began, refuses_until: began.into() };
+        Locks::builder(backend).clock(Arc::new(PausedClock(began))).runtime(tokio::runtime::Handle::current()).build()
+    })
+}
+
+fn break_one(request: usize, fault: Fault) -> [Locks; 2] {
+    machines(move |number, _| (number == request).then_some(fault))
+}
+
+fn job(locks: &Locks) -> Job {
+    locks.mutex("a").job().skip_if_held().at_least(INTERVAL)
+}
+
+async fn assert_runs(flaky: Job, healthy: &Locks, case: &str) {
+    let outcome = flaky.run(async |_| ()).await;
+    assert!(matches!(outcome, Ok(JobOutcome::Ran(()))), "{case}: {outcome:?}");
+    let again = job(healthy).retry_failed().run(async |_| ()).await;
+    assert!(matches!(again, Ok(JobOutcome::SkippedRecent(_))), "{case}: {again:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_succeeds_whichever_request_fails() {
+    for request in [ATTEMPT, READ, START, END] {
+        for fault in FAULTS {
+            let case = format!("{fault:?} in request {request}");
+            let [flaky, healthy] = break_one(request, fault);
+            assert_runs(job(&flaky), &healthy, &case).await;
+            let [flaky, healthy] = break_one(request, fault);
+            assert_runs(flaky.mutex("a").job().at_least(INTERVAL), &healthy, &case).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_without_a_record_repeats_its_attempt() {
+    let [flaky, _] = break_one(ATTEMPT, Fault::ReplyLost);
+    assert!(matches!(flaky.mutex("a").job().skip_if_held().run(async |_| ()).await, Ok(JobOutcome::Ran(()))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_is_repeated_once_even_if_its_timeout_exceeds_five_seconds() {
+    for request in [ATTEMPT, READ, START, END] {
+        let [flaky, healthy] = break_one(request, Fault::ReplyLost);
+        let flaky = flaky.with_options(LockOptions::default().operation_timeout(8 * SECOND));
+        assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_tries_for_five_seconds_from_its_first_error() {
+    for request in [ATTEMPT, READ, START] {
+        let outage =
+            |length| machines(move |number, time| (number >= request && time < length).then_some(Fault::Reset));
+        let [flaky, healthy] = outage(Duration::from_millis(4_900));
+        assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
+        let [flaky, healthy] = outage(Duration::from_millis(5_300));
+        assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_runs(job(&healthy), &healthy, "the next run").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_fails_at_once_if_the_server_is_down_from_the_start() {
+    let ([flaky, _], began) = (machines(|_, _| Some(Fault::Rejected)), Instant::now());
+    assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_acquires_again_after_a_loss_and_ignores_its_own_start() {
+    for (request, taken) in [(READ, Duration::ZERO), (START, Duration::ZERO), (START, SECOND)] {
+        let [flaky, healthy] = break_one(request, Fault::SessionEnded(taken));
+        assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_runs_once_if_a_rival_arrives_after_the_loss() {
+    for (request, retries_failed, expected) in
+        [(READ, false, [false, true]), (START, false, [true, false]), (START, true, [false, true])]
+    {
+        let [flaky, healthy] = break_one(request, Fault::SessionEnded(SECOND));
+        let runs = async |job: Job, delay| {
+            sleep(delay).await;
+            let job = if retries_failed { job.retry_failed() } else { job };
+            !job.run(async |_| sleep(20 * SECOND).await).await.unwrap().is_skipped()
+        };
+        let (first, second) = tokio::join!(runs(job(&flaky), Duration::ZERO), runs(job(&healthy), SECOND / 2));
+        assert_eq!([first, second], expected, "request {request}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
+    let [flaky, healthy] = break_one(START, Fault::SessionEnded(60 * SECOND));
+    assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_runs(job(&healthy), &healthy, "the next run").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn end_gets_two_operation_timeouts() {
+    for fault in [Fault::RequestLost, Fault::Rejected] {
+        for result in [Ok(()), Err("the work failed")] {
+            let ([flaky, _], began) = (machines(move |number, _| (number >= END).then_some(fault)), Instant::now());
+            assert!(!job(&flaky).run(async |_| result).await.unwrap().is_skipped());
+            assert_eq!(began.elapsed().as_secs(), 4, "{fault:?}, {result:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn candidate_leads_whichever_request_fails() {
+    // The attempt, and the write of the value.
+    for request in 0..2 {
+        for fault in FAULTS.into_iter().chain([Fault::SessionEnded(2 * SECOND)]) {
+            let [flaky, healthy] = break_one(request, fault);
+            let _leadership = flaky.election("a").candidate("me", pending()).next_term().await.unwrap().unwrap();
+            assert_eq!(healthy.election("a").leader().await.unwrap().unwrap().value(), "me");
+        }
+    }
+}
