@@ -85,6 +85,12 @@ pub(crate) fn is_login_rejected(error: &Error) -> bool {
     std::error::Error::source(error).and_then(|cause| cause.downcast_ref()).is_some_and(rejects_login)
 }
 
+/// Returns whether a server rejected a request for a reason that no restart or failover explains.
+pub(crate) fn is_rejection(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref());
+    matches!(cause.and_then(code), Some("OOM" | "MISCONF" | "ERR"))
+}
+
 fn rejects_login(error: &RedisError) -> bool {
     error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(code(error), Some("WRONGPASS" | "NOAUTH"))
 }

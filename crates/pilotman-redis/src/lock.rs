@@ -16,10 +16,10 @@ use crate::dotnet;
 use crate::failure::{not_a_lock, unexpected_reply};
 use crate::free_turns::{LockTurns, free_turn_error};
 use crate::keys::Keys;
-use crate::node::{Answer, Live, Node};
+use crate::node::{Answer, Live, Node, ScriptCall};
 use crate::options::RedisNode;
 use crate::push::format_id;
-use crate::scripts::{self, BatchScript, Script, ScriptWords};
+use crate::scripts::{self, Script, ScriptWords};
 
 /// The minimum *initial lease*. The initial lease is what a hand-off grants: normally only a third of the lease,
 /// because the waiter may be hung. The minimum leaves the new holder time to renew.
@@ -85,6 +85,8 @@ pub(crate) enum Reply {
 pub(crate) enum HolderKind {
     /// A pilotman client, which hands the lock to the waiters in our queue.
     Queued,
+    /// Like [`Self::Queued`], and known not to be this client.
+    OtherClient,
     /// Another program.
     OtherProgram,
     /// The key appears to hold data rather than a lock.
@@ -99,6 +101,7 @@ impl HolderKind {
             Value::Int(1) => Self::OtherProgram,
             Value::Int(2) => Self::Data,
             Value::Int(3) => Self::Nobody,
+            Value::Int(4) => Self::OtherClient,
             _ => Self::Queued,
         }
     }
@@ -149,15 +152,15 @@ impl RedisLock {
         [lock, queue, waiters, counter, details]
     }
 
-    /// Returns the batch form of a script if this lock needs tokens. Without tokens, the server isn't the bottleneck,
-    /// and batching lowers the throughput.
-    fn batch_script(&self, script: &Script) -> Option<&'static BatchScript> {
-        script.batch.filter(|_| self.needs_token)
+    /// Returns a call that can be batched only if this lock needs tokens. Without tokens, the server isn't the
+    /// bottleneck, and batching lowers the throughput.
+    fn call<'a>(&self, script: &'a Script, keys: &'a [&'a str], arguments: &'a [&'a str]) -> ScriptCall<'a> {
+        ScriptCall { script, batch: script.batch.filter(|_| self.needs_token), slot: self.keys.slot, keys, arguments }
     }
 
     /// Runs a script on the keys of this lock.
     pub(crate) async fn run(&self, node: &Arc<Node>, script: &Script, arguments: &[&str]) -> Result<Answer> {
-        node.run_with_batch(script, self.batch_script(script), self.keys.slot, &self.script_keys(), arguments).await
+        node.call(self.call(script, &self.script_keys(), arguments), None).await
     }
 
     /// Returns the name under which a hold is stored.
@@ -218,7 +221,7 @@ impl RedisLock {
         // This needs no transaction. `EXISTS` sees any waiter that queued before the `SET` and is still waiting.
         exists.arg("EXISTS").arg(queue).arg(free_turn);
         commands.add_command(set).add_command(exists);
-        match node.pipeline(&live, &commands).await.as_deref() {
+        match node.pipeline(&live, &commands, attempt).await.as_deref() {
             Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
             replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
@@ -273,7 +276,7 @@ impl RedisLock {
             (Kind::Mutex, AcquireMode::Queued(_)) => &arguments[..6],
             (Kind::Shared { .. }, _) => &arguments[..],
         };
-        let answer = self.run(node, script, arguments).await?;
+        let answer = node.call(self.call(script, &self.script_keys(), arguments), Some(attempt)).await?;
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
             // If the request joined the queue, it had an effect, and the caller must remove the entry.
@@ -282,6 +285,9 @@ impl RedisLock {
             }
             Reply::Contended { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Granted { free, .. } => {
                 self.turns.set_free(node.now(), *free);
+            }
+            Reply::Contended { holder, .. } if *holder == HolderKind::OtherClient || holder.is_foreign() => {
+                node.environment()?.events.contended_by_rival(attempt.id);
             }
             _ => {}
         }
@@ -301,7 +307,7 @@ impl RedisLock {
         arguments.extend(turns);
         let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(id));
         let keys: ScriptWords<'_, 6> = self.script_keys().into_iter().chain(release_marker.as_deref()).collect();
-        let answer = node.run_with_batch(script, self.batch_script(script), self.keys.slot, &keys, &arguments).await?;
+        let answer = node.release(id, self.call(script, &keys, &arguments)).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // The hold didn't exist. But if this was a retry, the first request may have released it.

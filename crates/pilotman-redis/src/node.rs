@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Budget, Environment, OPERATION_LIMIT, before_timeout};
+use pilotman_core::backend::{Attempt, AttemptId, Environment, OPERATION_LIMIT};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
@@ -22,6 +22,7 @@ use crate::push::Pushes;
 use crate::scripts::{BatchScript, Script};
 
 mod batch;
+mod call;
 mod cluster;
 mod confirm;
 mod connect;
@@ -34,7 +35,9 @@ mod sentinel;
 mod silence;
 mod socket;
 mod survey;
+mod unanswered;
 
+pub(crate) use call::{Answer, ScriptCall};
 use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
 use dispatch::Dispatcher;
@@ -42,9 +45,7 @@ pub(crate) use existing::Forwarder;
 use health::Health;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
-
-/// The delay before retrying after a transient cluster error.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+use unanswered::{AcquireGuard, UnansweredAcquires};
 
 /// The minimum interval between health checks. An idle server isn't checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,6 +62,7 @@ pub(crate) struct Node {
     /// Numbers the connections, so that an event of an old connection doesn't affect the current one.
     generation: AtomicU64,
     health: Health,
+    unanswered: UnansweredAcquires,
     /// The server-side identity of the latest connection.
     last_session: Mutex<Option<Session>>,
     /// New cluster connections, which the next connection attempt uses in place of the old ones.
@@ -132,15 +134,6 @@ enum Conn {
     },
 }
 
-/// The answer of a script.
-pub(crate) struct Answer {
-    pub(crate) value: Value,
-    /// Whether this was a retry, which may have seen the effects of the first request.
-    pub(crate) repeated: bool,
-    /// The connection that delivered the reply.
-    pub(crate) live: Arc<Live>,
-}
-
 /// A connection to a single server.
 trait Exchange: Sync {
     /// Whether the backend opened the connection, and so may change its state.
@@ -207,6 +200,7 @@ impl Node {
             connecting: Mutex::default(),
             generation: AtomicU64::new(0),
             health: Health::default(),
+            unanswered: UnansweredAcquires::default(),
             last_session: Mutex::default(),
             replacement: Mutex::default(),
             closed: watch::Sender::new(false),
@@ -382,119 +376,33 @@ impl Node {
         if self.spec.is_clustered() {
             return Box::pin(self.send_to_cluster(live, slot, cmd)).await;
         }
-        self.watch_silence(live);
+        if self.watch_silence(live) {
+            return Box::pin(self.until_replaced(live, live.send(slot, cmd, batch))).await;
+        }
         live.send(slot, cmd, batch).await
     }
 
-    /// Sends a pipeline to a single server, without retries. Server errors are returned as reply values.
-    pub(crate) async fn pipeline(self: &Arc<Self>, live: &Arc<Live>, commands: &Pipeline) -> Result<Vec<Value>> {
+    /// Sends an acquire as a pipeline to a single server, without retries. Server errors are returned as reply values.
+    pub(crate) async fn pipeline(
+        self: &Arc<Self>,
+        live: &Arc<Live>,
+        commands: &Pipeline,
+        acquirer: &Attempt,
+    ) -> Result<Vec<Value>> {
         let Conn::SingleServer(dispatcher) = &live.conn else {
             return Err(Error::unsupported("a cluster takes no pipelines"));
         };
-        self.watch_silence(live);
-        let replies = dispatcher.pipeline(commands).await;
+        let guard = AcquireGuard::new(self, live, Some(acquirer));
+        let replies = match self.watch_silence(live) {
+            true => Box::pin(self.until_replaced(live, dispatcher.pipeline(commands))).await,
+            false => dispatcher.pipeline(commands).await,
+        };
+        guard.end(&replies);
         live.silence.record_reply();
         replies.map_err(|error| {
             self.drop_connection(live, &error);
             failure::failed(error)
         })
-    }
-
-    /// Runs a script. Concurrent calls may be merged if the script has a batch form.
-    pub(crate) fn run(
-        self: &Arc<Self>,
-        script: &Script,
-        slot: u16,
-        keys: &[&str],
-        arguments: &[&str],
-    ) -> impl Future<Output = Result<Answer>> {
-        self.run_with_batch(script, script.batch, slot, keys, arguments)
-    }
-
-    /// Runs a script. Concurrent calls may be merged into one call of `batch`; `None` turns merging off. A
-    /// repeatable script is retried once if the connection breaks.
-    pub(crate) async fn run_with_batch(
-        self: &Arc<Self>,
-        script: &Script,
-        batch: Option<&'static BatchScript>,
-        slot: u16,
-        keys: &[&str],
-        arguments: &[&str],
-    ) -> Result<Answer> {
-        let script = self.variant_of(script);
-        let build = |name: &str, script: &str, live: &Live| {
-            let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 512);
-            cmd.arg(name).arg(script).arg(keys.len());
-            for key in keys {
-                cmd.arg(*key);
-            }
-            for argument in arguments {
-                cmd.arg(*argument);
-            }
-            cmd.arg(live.expected_server());
-            cmd
-        };
-        let mut repeated = false;
-        let mut retries_left = 1;
-        // Stop retrying before the timeout, so that the caller learns why a cluster refuses the request.
-        let retry_until = self.spec.is_clustered().then(|| self.now().after(before_timeout(self.operation_timeout())));
-        loop {
-            // If this is a retry, the earlier request may have been executed.
-            let live =
-                self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
-            let cmd = build("EVALSHA", &script.hash, &live);
-            let mut result = self.send(&live, slot, &cmd, batch).await;
-            if result.as_ref().is_err_and(batch::is_refusal) {
-                result = Box::pin(self.send(&live, slot, &cmd, None)).await;
-            }
-            if let Err(error) = &result
-                && failure::code(error) == Some("NOSCRIPT")
-            {
-                tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body, &live), None)).await;
-            }
-            let error = match result {
-                Ok(value) => {
-                    Budget::current().restart();
-                    self.check_if_due(&live);
-                    return Ok(Answer { value, repeated, live });
-                }
-                Err(error) => error,
-            };
-            // If the driver can't connect to a slot's primary, it asks another server, which redirects the request.
-            if let (Conn::Cluster(cluster), Some((server, _))) = (&live.conn, error.redirect_node())
-                && let Some(cause) = cluster.commands.misconfiguration(server)
-            {
-                return Err(cause.may_have_taken_effect());
-            }
-            if let Some(retry_until) = retry_until
-                && failure::is_transient(&error)
-            {
-                // For redirections, the caller's timeout bounds this loop.
-                if *self.closed.borrow() || error.redirect_node().is_none() && self.now() >= retry_until {
-                    // The driver may have repeated a request that had run.
-                    return Err(failure::failed(error).may_have_taken_effect());
-                }
-                tokio::time::sleep(RETRY_PAUSE).await;
-                continue;
-            }
-            let broken = failure::is_broken(&error);
-            if broken || failure::is_misdirected(&error) || existing::is_other_server(&error) {
-                self.drop_connection(&live, &error);
-                if retries_left > 0 && (script.repeatable || !broken) {
-                    retries_left -= 1;
-                    repeated |= broken;
-                    continue;
-                }
-            }
-            let error = failure::failed(error);
-            return Err(if repeated { error.may_have_taken_effect() } else { error });
-        }
-    }
-
-    /// Returns the form of a script that this node runs.
-    fn variant_of<'a>(&self, script: &'a Script) -> &'a Script {
-        if self.spec.checks_server() { script.with_server_check() } else { script }
     }
 
     fn drop_connection(&self, live: &Live, error: &RedisError) {

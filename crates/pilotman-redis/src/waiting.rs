@@ -16,7 +16,7 @@ use pilotman_core::{Error, Result};
 
 use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, grant_deadline};
 use crate::node::{Live, Node};
-use crate::process;
+use crate::{failure, process};
 
 /// How long a waiter repeats failing requests. The engine handles longer outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
@@ -116,7 +116,8 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
             Err(error) if error.is_retryable() => {
                 may_have_state |= !error.has_no_effect();
                 let (since, pause) = outage.unwrap_or((sent, RETRY_FIRST));
-                if clock.now().since(since) >= RETRY_PERIOD {
+                // The engine must learn of a rejection, or the wait would time out as if it had waited behind a holder.
+                if clock.now().since(since) >= RETRY_PERIOD || failure::is_rejection(&error) {
                     return Err(error.no_effect(!may_have_state));
                 }
                 tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");

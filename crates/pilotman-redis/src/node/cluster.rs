@@ -60,6 +60,7 @@ pub(super) struct Cluster {
 /// New connections that work, and the old ones that they replace.
 pub(super) struct Replacement {
     new: Arc<Live>,
+    old_generation: u64,
     old_clients: Vec<(String, String)>,
 }
 
@@ -150,16 +151,18 @@ impl Cluster {
     }
 
     /// Closes an old connection at its server, so that the server never runs the requests stuck in that connection.
-    async fn kill(&self, node: &str, info: &str) {
+    /// Returns whether the server has refused that.
+    async fn kill(&self, node: &str, info: &str) -> bool {
         let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
         let address = host_and_port(node);
-        let (Some((host, port)), Some(id), Some(peer)) = (address, field("id="), field("addr=")) else { return };
+        let (Some((host, port)), Some(id), Some(peer)) = (address, field("id="), field("addr=")) else { return true };
         let mut kill = redis::cmd("CLIENT");
         // Match the address too: after a restart, the id may belong to another client.
         kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
         let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
         let answer = timeout(CHECK_INTERVAL, self.commands.route(&kill, routing)).await;
         tracing::debug!(node, ?answer, "asked a node to close the previous connection");
+        matches!(answer, Ok(Err(error)) if error.code().is_some())
     }
 }
 
@@ -199,7 +202,11 @@ impl Node {
             new = open => new,
         };
         let replace = async {
-            *lock(&self.replacement) = Some(Replacement { new: new?, old_clients: lock(&old.clients).clone() });
+            *lock(&self.replacement) = Some(Replacement {
+                new: new?,
+                old_generation: live.generation,
+                old_clients: lock(&old.clients).clone(),
+            });
             tracing::info!(slot, "replacing the connections to the cluster, because one no longer works");
             self.invalidate(live.generation);
             old.is_replaced.send_replace(true);
@@ -213,9 +220,14 @@ impl Node {
 
     pub(super) async fn connect_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
         let replacement = lock(&self.replacement).take();
-        let Some(Replacement { new, old_clients }) = replacement else { return self.open_cluster(Vec::new()).await };
+        let Some(Replacement { new, old_generation, old_clients }) = replacement else {
+            return self.open_cluster(Vec::new()).await;
+        };
         if let Conn::Cluster(cluster) = &new.conn {
-            join_all(old_clients.iter().map(|(node, info)| cluster.kill(node, info))).await;
+            let refusals = join_all(old_clients.iter().map(|(node, info)| cluster.kill(node, info))).await;
+            if refusals.is_empty() || refusals.contains(&true) {
+                self.unanswered.record_left_open(old_generation);
+            }
         }
         Ok(new)
     }

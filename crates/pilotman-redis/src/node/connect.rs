@@ -233,8 +233,12 @@ impl Node {
 
     /// Subscribes to this process's notifications on a single server.
     pub(super) async fn subscribe(&self, connection: &MultiplexedConnection) -> RedisResult<()> {
-        let channel = format!("{}push:{}", self.spec.key_format.internal_prefix(), self.process());
-        connection.clone().subscribe(channel).await
+        connection.clone().subscribe(self.channel()).await
+    }
+
+    /// Returns the channel of this process on a single server.
+    pub(super) fn channel(&self) -> String {
+        format!("{}push:{}", self.spec.key_format.internal_prefix(), self.process())
     }
 
     /// Kills the previous connection on the server. Otherwise its pending requests could run after newer ones. For

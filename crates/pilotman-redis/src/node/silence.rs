@@ -1,20 +1,22 @@
 //! Detects connections that stay open but deliver nothing, such as behind a hung proxy. A new connection may work.
 //!
-//! The old connection is then closed with `CLIENT KILL`. If that fails, an acquire that was stuck in it may run after
-//! the release that was meant to undo it. Nobody gets or renews that hold, so it blocks the lock for one lease at most.
+//! A request that meets a silence starts a probe. If the probe times out, the request moves to a new connection within
+//! its own time limit. [`unanswered`](super::unanswered) handles the acquires that are stuck in the old one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
+use redis::RedisResult;
+use tokio::sync::watch;
 
 use super::{Live, Node};
 use crate::incident::IncidentKind;
 
 /// A connection that has delivered no reply for this long is probed.
 const SILENCE_LIMIT: Duration = Duration::from_millis(250);
-/// The shortest time limit for the probe, on top of the network latency.
+/// The usual time limit for the probe, on top of the network latency.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Tracks how long a reply has been outstanding on a connection.
@@ -23,6 +25,7 @@ pub(super) struct Silence {
     /// The start of the silence as a [`Time`], or 0 if no reply is pending.
     since: AtomicU64,
     is_probing: AtomicBool,
+    has_failed_probe: watch::Sender<bool>,
     round_trip: Duration,
 }
 
@@ -31,14 +34,14 @@ impl Silence {
         Self { round_trip, ..Self::default() }
     }
 
-    /// Records a request. Returns whether the connection needs a probe.
+    /// Records a request. Returns whether the connection has been silent for too long.
     fn record_request(&self, now: Time) -> bool {
         match self.since.load(Ordering::Relaxed) {
             0 => {
                 self.since.store(now.as_nanos(), Ordering::Relaxed);
                 false
             }
-            since => now.since(Time::from_nanos(since)) >= SILENCE_LIMIT && self.begin_check(),
+            since => now.since(Time::from_nanos(since)) >= SILENCE_LIMIT,
         }
     }
 
@@ -65,20 +68,47 @@ impl Node {
     }
 
     /// Probes the connection if it has been silent for too long, and drops it if the probe times out. Silence alone
-    /// proves nothing, because cancelled requests cause it too. Call this before each request.
-    pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) {
+    /// proves nothing, because cancelled requests cause it too. Call this before each request. Returns whether the
+    /// connection is in doubt.
+    pub(super) fn watch_silence(self: &Arc<Self>, live: &Arc<Live>) -> bool {
         if self.spec.existing().is_some_and(|existing| !existing.is_replaceable) {
-            return;
+            return false;
         }
         // In a cluster, replies from other nodes would mask the silence, so `check_slot` handles that case.
-        if self.spec.is_clustered() || !live.silence.record_request(self.now()) {
-            return;
+        let is_silent = !self.spec.is_clustered() && live.silence.record_request(self.now());
+        if is_silent && live.silence.begin_check() {
+            self.start_probe(live);
         }
+        is_silent
+    }
+
+    /// Runs a request on a connection that is in doubt. Fails like a broken connection once a new one has replaced it.
+    pub(super) async fn until_replaced<T>(
+        self: &Arc<Self>,
+        live: &Live,
+        request: impl Future<Output = RedisResult<T>>,
+    ) -> RedisResult<T> {
+        let mut has_failed_probe = live.silence.has_failed_probe.subscribe();
+        let is_replaced = async {
+            let has_failed = has_failed_probe.wait_for(|has_failed| *has_failed).await.is_ok();
+            // A server that is only slow answers the request before it completes a new connection.
+            has_failed && self.live().await.is_ok()
+        };
+        tokio::select! {
+            biased;
+            reply = request => reply,
+            true = is_replaced => Err(std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into()),
+        }
+    }
+
+    fn start_probe(self: &Arc<Self>, live: &Arc<Live>) {
         let (node, live) = (self.clone(), live.clone());
         self.spawn(async move {
             let ping = redis::cmd("PING");
-            // A long operation timeout means that the server may be slow.
-            let limit = PROBE_TIMEOUT.max(node.operation_timeout() / 8) + 2 * live.silence.round_trip;
+            // A long operation timeout means that the server may be slow. A short one must leave time to reconnect.
+            let timeout = node.operation_timeout();
+            let limit =
+                (timeout / 4).clamp(PROBE_TIMEOUT / 3, PROBE_TIMEOUT).max(timeout / 8) + 2 * live.silence.round_trip;
             match tokio::time::timeout(limit, live.send(0, &ping, None)).await {
                 Ok(Ok(_)) => live.silence.record_reply(),
                 Ok(Err(error)) if !error.is_timeout() => {
@@ -86,9 +116,11 @@ impl Node {
                 }
                 _ => {
                     tracing::info!(server = live.server, "replacing a silent connection");
+                    node.unanswered.record_left_open(live.generation);
                     if node.invalidate(live.generation) {
                         node.report(&live.server, IncidentKind::Disconnected);
                     }
+                    live.silence.has_failed_probe.send_replace(true);
                 }
             }
             live.silence.end_check();

@@ -72,12 +72,13 @@ pub(super) async fn attempt(quorum: &Arc<Quorum>, attempt: &Attempt) -> Result<O
     let mut acquire = QuorumAcquire::new(quorum, attempt, true)?;
     let outcome = acquire.rounds().await;
     acquire.end(outcome.as_ref().map(Some));
-    outcome
+    outcome.map_err(|error| acquire.with_effect(error))
 }
 
 /// Waits in the queues until a quorum grants the lock.
 pub(super) async fn wait(quorum: &Arc<Quorum>, attempt: &Attempt) -> Result<Grant> {
-    QuorumAcquire::new(quorum, attempt, false)?.wait().await
+    let mut acquire = QuorumAcquire::new(quorum, attempt, false)?;
+    acquire.wait().await.map_err(|error| acquire.with_effect(error))
 }
 
 impl<'a> QuorumAcquire<'a> {
@@ -110,12 +111,20 @@ impl<'a> QuorumAcquire<'a> {
         (self.grant_lease / 3).min(REFRESH_INTERVAL)
     }
 
+    /// Marks the attempt's final error as having no effect if no node was sent a request.
+    fn with_effect(&self, error: Error) -> Error {
+        error.no_effect(self.requests.stop() == 0)
+    }
+
     /// Releases the grants of an attempt that didn't win. After an error, the engine abandons the attempt instead.
     fn end(&mut self, outcome: Result<Option<&Outcome>, &Error>) {
         match outcome {
             Ok(Some(Outcome::Granted(_))) => return,
             Ok(outcome) => {
                 self.was_contended = outcome.is_some();
+                if self.was_contended {
+                    self.report_rival();
+                }
                 self.release();
             }
             Err(_) => {}

@@ -14,6 +14,7 @@ use super::lock::{QuorumLock, bit, lease};
 use super::nodes::Quorum;
 use super::release;
 use crate::lock::millis;
+use crate::node::ScriptCall;
 use crate::waiting::within;
 
 /// Fills the nodes on which a renewal didn't find the hold.
@@ -67,7 +68,8 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
                 &request_number,
             ];
             let keys = lock.script_keys(index);
-            let answer = node.run(&lock.scripts().fill, lock.keys[index].slot, &keys, &arguments).await?;
+            let call = ScriptCall::new(&lock.scripts().fill, lock.keys[index].slot, &keys, &arguments);
+            let answer = node.call(call, Some(attempt)).await?;
             let lacks_membership =
                 matches!(&answer.value, Value::Array(parts) if parts.first() == Some(&Value::Int(-1)));
             if !lacks_membership {

@@ -277,6 +277,8 @@ impl QuorumHold {
 
     /// Ends the hold. Returns the nodes that may have a queue entry.
     pub(super) fn end(&self) -> NodeSet {
+        // Dropping the acquires records them as unanswered, which the release must know.
+        drop(self.late.lock().unwrap_or_else(PoisonError::into_inner).take());
         let mut state = self.state();
         state.is_ended = true;
         state.queued

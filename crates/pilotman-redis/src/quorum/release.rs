@@ -18,6 +18,7 @@ use super::hold::QuorumHold;
 use super::lock::{NodeSet, QuorumLock, bit, lease, request_limit};
 use super::nodes::{Quorum, no_quorum};
 use crate::failure::{not_released, unexpected_reply};
+use crate::node::ScriptCall;
 use crate::scripts::ScriptWords;
 use crate::waiting::within;
 
@@ -76,7 +77,8 @@ impl QuorumRelease {
         let release_marker = node.spec.is_clustered().then(|| lock.keys[index].released(id));
         let mut keys = lock.script_keys(index);
         keys.extend(release_marker.as_deref());
-        let answer = node.run(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments).await?;
+        let call = ScriptCall::new(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments);
+        let answer = node.release(id, call).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // The hold was not found. If the request was resent, its first copy may have released the hold, so count
@@ -194,7 +196,11 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         // The nodes have already handed the lock to any waiter, so the engine need not give way to other processes.
         return Ok(Released::Free { others_wait: false });
     }
-    if reply_count >= needed {
+    // A node that was never admitted has no request to undo.
+    let is_undone = |(index, vote): (usize, &Vote)| {
+        matches!(vote, Vote::Granted | Vote::Conflicted) || !quorum.members[index].was_ever_admitted()
+    };
+    if reply_count >= needed || hold.is_none() && votes.iter().enumerate().all(is_undone) {
         return Ok(Released::Gone(LossReason::Gone));
     }
     Err(not_released(no_quorum(quorum.votes(needed, votes)), lease(attempt)))

@@ -14,6 +14,7 @@ use super::lock::{NodeReply, NodeSet, QuorumLock, Reply, bit, parse_reply};
 use super::nodes::Quorum;
 use crate::failure::{not_a_lock, unexpected_reply};
 use crate::lock::{HolderKind, millis};
+use crate::node::ScriptCall;
 use crate::scripts::ScriptWords;
 use crate::waiting::within;
 
@@ -146,7 +147,9 @@ impl Request {
         }
         reached.fetch_or(bit(index), Ordering::AcqRel);
         let sent = quorum.now();
-        let answer = node.run(&lock.scripts().acquire, keys.slot, &lock.script_keys(index), &arguments).await?;
+        let script_keys = lock.script_keys(index);
+        let call = ScriptCall::new(&lock.scripts().acquire, keys.slot, &script_keys, &arguments);
+        let answer = node.call(call, Some(attempt)).await?;
         let (reply, micros) =
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match reply {

@@ -3,7 +3,8 @@
 -- ARGV: id, owner, lease in ms, publish command. A waiter adds its queue entry and its initial lease (what a hand-off
 -- grants) in ms. The entry is empty for a single attempt, and absent for the first request of a wait.
 -- Returns a token, {token, ms left in the free turn}, or {ms the holder has left, position, holder, ticket}.
--- The holder is 0 (pilotman), 1 (another program), 2 (data, not a lock) or 3 (none, during a free turn).
+-- The holder is 0 (the same owner), 1 (another program), 2 (data, not a lock), 3 (none, during a free turn) or 4
+-- (another pilotman client).
 local value = redis.call('GET', LOCK)
 local is_single, waits = ARGV[5] == '', (ARGV[5] or '') ~= ''
 local free_turn_ms = value and 0 or left_free()
@@ -39,6 +40,7 @@ end
 local left = value and redis.call('PTTL', LOCK) or free_turn_ms
 local value_kind = string.match(value and shown(value, left) or 'pm', '^%a+')
 local holder = free_turn_ms > 0 and 3 or value_kind == 'pm' and 0 or value_kind == 'data' and 2 or 1
+if holder == 0 and value and string.sub(value, -#ARGV[2]) ~= ARGV[2] then holder = 4 end
 if not waits then return {left, 0, holder, ''} end
 ticket = enqueue(ARGV[5], tonumber(ARGV[6]))
 return {left, redis.call('ZRANK', QUEUE, ARGV[5]), holder, ticket}

@@ -41,6 +41,7 @@ impl QuorumAcquire<'_> {
         let (clock, attempt) = (quorum.clock()?, self.attempt.id);
         let registered: Vec<Registration<'_>> =
             quorum.members.iter().map(|member| member.node.pushes.register(attempt)).collect();
+        quorum.environment()?.events.asking(attempt);
         loop {
             let now = quorum.now();
             match self.progress(now) {
@@ -87,6 +88,7 @@ impl QuorumAcquire<'_> {
                 self.remember_votes();
             }
             if is_contended {
+                self.report_rival();
                 quorum.environment()?.events.contended(attempt);
             }
         }

@@ -7,7 +7,7 @@ use pilotman_core::{Error, Verdict, Vote, Votes};
 
 use super::QuorumAcquire;
 use super::node::{NodeGrant, NodeState};
-use crate::lock::grant_deadline;
+use crate::lock::{Kind, grant_deadline};
 use crate::quorum::lock::{NodeSet, Rival, bit};
 
 /// The result of an attempt so far.
@@ -87,6 +87,21 @@ impl QuorumAcquire<'_> {
     fn rival_has_quorum(&self) -> bool {
         let hashes = || self.rivals().map(|(rival, _)| &rival.hash);
         hashes().any(|one| hashes().filter(|other| other.is_empty() || *other == one).count() >= self.lock.needed)
+    }
+
+    /// Reports a rival to the engine if the attempt would have failed even without this client's other grants.
+    pub(super) fn report_rival(&self) {
+        let names_other = |node: &&NodeState| {
+            let refusal = node.refusal.as_ref().zip(node.rival.as_ref());
+            refusal.is_some_and(|(refusal, (rival, _))| refusal.is_foreign || rival.is_alive)
+        };
+        // The holder of a shared lock need not be what blocks the attempt.
+        if self.lock.kind == Kind::Mutex
+            && self.nodes.iter().filter(names_other).count() >= self.lock.needed
+            && let Ok(environment) = self.quorum.environment()
+        {
+            environment.events.contended_by_rival(self.attempt.id);
+        }
     }
 
     /// Returns the number of nodes that don't show who has the lock. A quarantined node may have lost the holder's key.

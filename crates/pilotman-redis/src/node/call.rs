@@ -1,0 +1,137 @@
+//! Calls a script, and repeats the call if its connection breaks or a cluster redirects it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::Result;
+use pilotman_core::backend::{Attempt, Budget, before_timeout};
+use redis::{Cmd, Value};
+
+use super::unanswered::AcquireGuard;
+use super::{Conn, Live, Node, batch, existing};
+use crate::failure;
+use crate::scripts::{BatchScript, Script};
+
+/// The delay before retrying after a transient cluster error.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// A script with its input.
+#[derive(Clone, Copy)]
+pub(crate) struct ScriptCall<'a> {
+    pub(crate) script: &'a Script,
+    /// Concurrent calls may be merged into one call of this script. `None` turns merging off.
+    pub(crate) batch: Option<&'static BatchScript>,
+    pub(crate) slot: u16,
+    pub(crate) keys: &'a [&'a str],
+    pub(crate) arguments: &'a [&'a str],
+}
+
+impl<'a> ScriptCall<'a> {
+    pub(crate) fn new(script: &'a Script, slot: u16, keys: &'a [&'a str], arguments: &'a [&'a str]) -> Self {
+        Self { script, batch: script.batch, slot, keys, arguments }
+    }
+}
+
+/// The answer of a script.
+pub(crate) struct Answer {
+    pub(crate) value: Value,
+    /// Whether this was a retry, which may have seen the effects of the first request.
+    pub(crate) repeated: bool,
+    /// The connection that delivered the reply.
+    pub(crate) live: Arc<Live>,
+}
+
+impl Node {
+    /// Runs a script that grants the caller no lock.
+    pub(crate) fn run<'a>(
+        self: &'a Arc<Self>,
+        script: &'a Script,
+        slot: u16,
+        keys: &'a [&'a str],
+        arguments: &'a [&'a str],
+    ) -> impl Future<Output = Result<Answer>> {
+        self.call(ScriptCall::new(script, slot, keys, arguments), None)
+    }
+
+    /// Runs a script, which may grant a lock to `acquirer`. A repeatable script is retried once if the connection
+    /// breaks.
+    pub(crate) async fn call(self: &Arc<Self>, call: ScriptCall<'_>, acquirer: Option<&Attempt>) -> Result<Answer> {
+        let ScriptCall { script, batch, slot, keys, arguments } = call;
+        let script = self.variant_of(script);
+        let build = |name: &str, script: &str, live: &Live| {
+            let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 512);
+            cmd.arg(name).arg(script).arg(keys.len());
+            for key in keys {
+                cmd.arg(*key);
+            }
+            for argument in arguments {
+                cmd.arg(*argument);
+            }
+            cmd.arg(live.expected_server());
+            cmd
+        };
+        let mut repeated = false;
+        let mut retries_left = 1;
+        // Stop retrying before the timeout, so that the caller learns why a cluster refuses the request.
+        let retry_until = self.spec.is_clustered().then(|| self.now().after(before_timeout(self.operation_timeout())));
+        loop {
+            // If this is a retry, the earlier request may have been executed.
+            let live =
+                self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
+            let cmd = build("EVALSHA", &script.hash, &live);
+            let guard = AcquireGuard::new(self, &live, acquirer);
+            let mut result = self.send(&live, slot, &cmd, batch).await;
+            if result.as_ref().is_err_and(batch::is_refusal) {
+                result = Box::pin(self.send(&live, slot, &cmd, None)).await;
+            }
+            if let Err(error) = &result
+                && failure::code(error) == Some("NOSCRIPT")
+            {
+                tracing::debug!(script = script.name, server = live.server, "loading a script");
+                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body, &live), None)).await;
+            }
+            guard.end(&result);
+            let error = match result {
+                Ok(value) => {
+                    Budget::current().restart();
+                    self.check_if_due(&live);
+                    return Ok(Answer { value, repeated, live });
+                }
+                Err(error) => error,
+            };
+            // If the driver can't connect to a slot's primary, it asks another server, which redirects the request.
+            if let (Conn::Cluster(cluster), Some((server, _))) = (&live.conn, error.redirect_node())
+                && let Some(cause) = cluster.commands.misconfiguration(server)
+            {
+                return Err(cause.may_have_taken_effect());
+            }
+            if let Some(retry_until) = retry_until
+                && failure::is_transient(&error)
+            {
+                // For redirections, the caller's timeout bounds this loop.
+                if *self.closed.borrow() || error.redirect_node().is_none() && self.now() >= retry_until {
+                    // The driver may have repeated a request that had run.
+                    return Err(failure::failed(error).may_have_taken_effect());
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+            let broken = failure::is_broken(&error);
+            if broken || failure::is_misdirected(&error) || existing::is_other_server(&error) {
+                self.drop_connection(&live, &error);
+                if retries_left > 0 && (script.repeatable || !broken) {
+                    retries_left -= 1;
+                    repeated |= broken;
+                    continue;
+                }
+            }
+            let error = failure::failed(error);
+            return Err(if repeated { error.may_have_taken_effect() } else { error });
+        }
+    }
+
+    /// Returns the form of a script that this node runs.
+    pub(super) fn variant_of<'a>(&self, script: &'a Script) -> &'a Script {
+        if self.spec.checks_server() { script.with_server_check() } else { script }
+    }
+}
