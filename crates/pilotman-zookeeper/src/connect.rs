@@ -25,6 +25,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_millis(400);
 /// The maximum number of concurrent attempts. By default, a member accepts 60 connections from one address.
 const MAX_ATTEMPTS: u32 = 20;
+/// No operation timeout makes the driver replace a connection sooner, because the same limit applies to a login.
+const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(750);
 
 /// Returns the error for a session that didn't open within the connect timeout.
 pub(crate) fn timeout_error(zookeeper: &ZooKeeper) -> Error {
@@ -61,7 +63,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
         if zookeeper.tls.is_some() && addresses.iter().any(Option::is_some) {
             rules = CertificateRules::Tunnel;
         }
-        let mut connector = connector(zookeeper);
+        let mut connector = connector(zookeeper, environment.operation_timeout());
         match (&zookeeper.tls, rules) {
             (None, _) => {}
             (Some(tls), CertificateRules::Driver) => connector = connector.with_tls(tls::options(tls)?),
@@ -149,11 +151,14 @@ fn connection_string(zookeeper: &ZooKeeper, addresses: &[Option<SocketAddr>]) ->
     format!("{}{}", members.join(","), zookeeper.chroot.as_deref().unwrap_or_default())
 }
 
-fn connector(zookeeper: &ZooKeeper) -> Connector {
+fn connector(zookeeper: &ZooKeeper, operation_timeout: Duration) -> Connector {
     let timeout = zookeeper.session_timeout;
     // The driver may try a silent member a second time before it moves on. Both waits must fit into half of the session
     // timeout, because a hold may have only that much time left.
     let timeout_per_member = timeout / if zookeeper.hosts.len() > 1 { 5 } else { 3 };
+    // The driver replaces a connection after a silence of this length, plus at most an eighth. So a request that has
+    // timed out gets a new connection when it is repeated.
+    let timeout_per_member = timeout_per_member.min((operation_timeout * 3 / 2).max(MIN_SILENCE_LIMIT));
     Client::connector().with_session_timeout(timeout).with_connection_timeout(timeout_per_member).with_fail_eagerly()
 }
 

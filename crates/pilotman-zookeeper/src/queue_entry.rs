@@ -53,7 +53,8 @@ impl<'a> QueueEntry<'a> {
     pub(crate) async fn wait(mut self) -> Result<GrantSource> {
         let AttemptNode { state, session } = self.node;
         let mut poll_interval = MIN_POLL_INTERVAL;
-        // List again after each event: Curator's downgrade inserts a reader ahead of existing waiters.
+        // List again after each event: Curator's downgrade inserts a reader ahead of existing waiters. Also list again
+        // after a failed watch, because the next one may fail too.
         loop {
             let (position, source) = self.check().await?;
             let mut reservation = None;
@@ -189,7 +190,7 @@ impl<'a> QueueEntry<'a> {
                     Some(_) => continue,
                 },
                 Err(DriverError::NoAuth) => return self.wait_behind(Some(name)).await,
-                Err(error) => self.pause_or_fail(error).await?,
+                Err(error) => return self.pause_or_fail(error).await,
             }
         }
     }
@@ -197,16 +198,14 @@ impl<'a> QueueEntry<'a> {
     /// Waits until the sibling `name` is deleted or marked as a held permit.
     async fn wait_until_marked(&self, name: &str) -> Result<()> {
         let path = self.sibling_path(name);
-        loop {
-            let reconnection = Reconnection::of(&self.node.session.client);
-            match self.node.session.client.get_and_watch_data(&path).await {
-                Ok((data, stat, watcher)) if data != ACQUIRED && layout::is_ephemeral(&stat) => {
-                    return self.event(watcher, reconnection).await.map(drop);
-                }
-                Err(DriverError::NoNode) => return Ok(()),
-                Ok(_) | Err(DriverError::NoAuth) => break,
-                Err(error) => self.pause_or_fail(error).await?,
+        let reconnection = Reconnection::of(&self.node.session.client);
+        match self.node.session.client.get_and_watch_data(&path).await {
+            Ok((data, stat, watcher)) if data != ACQUIRED && layout::is_ephemeral(&stat) => {
+                return self.event(watcher, reconnection).await.map(drop);
             }
+            Err(DriverError::NoNode) => return Ok(()),
+            Ok(_) | Err(DriverError::NoAuth) => {}
+            Err(error) => return self.pause_or_fail(error).await,
         }
         // No mark will come: the sibling is unreadable, persistent or already marked. The last case arises if the
         // sibling's client allows more permits than this client: the sibling then holds a permit, although this client
@@ -216,19 +215,17 @@ impl<'a> QueueEntry<'a> {
 
     /// Waits until a node is added or deleted.
     async fn wait_for_change(&self) -> Result<()> {
-        loop {
-            let reconnection = Reconnection::of(&self.node.session.client);
-            match self.node.session.client.get_and_watch_children(&self.node.state.lock.queue_path).await {
-                Ok((children, _, watcher)) => {
-                    // The watch doesn't report changes made before it was set, so check the position again first.
-                    if !matches!(self.position(&children).await?, QueuePosition::Holder | QueuePosition::Missing) {
-                        self.event(watcher, reconnection).await?;
-                    }
-                    return Ok(());
+        let reconnection = Reconnection::of(&self.node.session.client);
+        match self.node.session.client.get_and_watch_children(&self.node.state.lock.queue_path).await {
+            Ok((children, _, watcher)) => {
+                // The watch doesn't report changes made before it was set, so check the position again first.
+                if !matches!(self.position(&children).await?, QueuePosition::Holder | QueuePosition::Missing) {
+                    self.event(watcher, reconnection).await?;
                 }
-                Err(DriverError::NoNode) => return Ok(()),
-                Err(error) => self.pause_or_fail(error).await?,
+                Ok(())
             }
+            Err(DriverError::NoNode) => Ok(()),
+            Err(error) => self.pause_or_fail(error).await,
         }
     }
 

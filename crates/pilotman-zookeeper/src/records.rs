@@ -89,12 +89,17 @@ impl ZooKeeperBackend {
         let (lock, node) = self.record_paths(key)?;
         let session = self.sessions.session().await?;
         let (client, holder) = (&session.client, session.held_mutex(&lock));
-        // Without the sync, a lagging member would return the record of an earlier holder.
-        let (synced, read) = (client.sync(&node), client.get_data(&node));
-        // Only jobs need the age, and reading the server's clock costs a write.
-        let clock = (key.kind == RecordKind::Job).then(|| client.set_data(CLOCK_NODE, b"", None));
-        let (synced, read, clock) = join3(synced, read, OptionFuture::from(clock)).await;
-        let found = if_exists(synced.and(read));
+        let (found, clock) = loop {
+            // Without the sync, a lagging member would return the record of an earlier holder.
+            let (synced, read) = (client.sync(&node), client.get_data(&node));
+            // Only jobs need the age, and reading the server's clock costs a write.
+            let clock = (key.kind == RecordKind::Job).then(|| client.set_data(CLOCK_NODE, b"", None));
+            let (synced, read, clock) = join3(synced, read, OptionFuture::from(clock)).await;
+            match if_exists(synced.and(read)) {
+                Err(DriverError::ConnectionLoss | DriverError::Custom(_)) => session.pause().await,
+                found => break (found, clock),
+            }
+        };
         let found = found.map_err(|error| failure::map_request_error(error, &node).no_effect(true))?;
         if let Some(holder) = holder {
             holder.set_record(SeenRecord { path: node.clone(), node: found.clone() });

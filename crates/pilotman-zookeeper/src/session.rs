@@ -309,6 +309,11 @@ impl Session {
         }
     }
 
+    /// Reports that a waiter creates a node, which can block this client's other attempts before its reply arrives.
+    pub(crate) fn report_asking(&self, id: AttemptId) {
+        self.environment.events.asking(id);
+    }
+
     /// Reports that this attempt found its lock held by others.
     pub(crate) fn report_contended(&self, id: AttemptId) {
         self.environment.events.contended(id);

@@ -124,6 +124,7 @@ async fn wait_for_grant(node: &Arc<AttemptNode>, attempt: &Attempt) -> Result<Op
 /// Creates the node, and waits for its turn. Returns `None` if another client deletes the node, or if the node's name
 /// is taken because the server has run out of sequence numbers.
 async fn wait_in_queue(node: &Arc<AttemptNode>) -> Result<Option<GrantSource>> {
+    node.session.report_asking(node.state.id);
     let Some(created) = node.create().await? else {
         node.session.report_contended(node.state.id);
         return Ok(None);

@@ -1,6 +1,7 @@
 //! Tests recovery when the server executes a request but its reply is lost.
 
 use pilotman_core::{ErrorKind, Release};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_zookeeper::Layout;
 use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
@@ -104,4 +105,24 @@ async fn job_runs_after_lost_reply() {
     let job = ours.mutex(unique("job")).job().at_least(WAIT_LIMIT);
     assert!(!job.run(|_| async {}).await.unwrap().is_skipped());
     assert!(proxy.wait_lost_replies(1, WAIT_LIMIT), "the proxy should have dropped a reply");
+}
+
+/// The first attempt is stuck in the old connection, and arrives after its undo.
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_request_gets_a_new_connection_in_real_time() {
+    keep_defaults();
+    let (client, name) = (client(zookeeper()).await, unique("silent"));
+    let proxy = Proxy::in_front_of(zookeeper()).unwrap();
+    let ours = locks_with(options(proxy.port()).session_timeout(ms(30_000)));
+    // The reader keeps the lock's node, without which a late creation would fail anyway.
+    let reader = ours.rw_lock(&name).read().await.unwrap();
+    proxy.stall_existing();
+    assert_eq!(ours.mutex(&name).try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert!(ours.election(&name).leader().await.unwrap().is_none());
+    let guard = ours.mutex(&name).try_acquire().await.unwrap().expect("there is no rival");
+    guard.release().await.unwrap();
+    proxy.resume_existing();
+    crate::common::eventually("the old connection ends", || async { proxy.open_connections() == 1 }).await;
+    assert_eq!(reader.release().await.unwrap(), Release::Released);
+    assert_eq!(children(&client, &format!("/{name}")).await, [""; 0]);
 }

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::io;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pilotman_core::backend::Severity;
 use pilotman_core::{HoldState, Locks, Primitive};
@@ -17,22 +18,34 @@ const GET_DATA: [u8; 4] = 4_i32.to_be_bytes();
 const MULTI_READ: [u8; 4] = 22_i32.to_be_bytes();
 const THROTTLED: [u8; 4] = (-127_i32).to_be_bytes();
 
-/// Forwards packets, and calls `edit` for each one after the handshake.
-async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, edit: impl Fn(&mut [u8])) -> io::Result<()> {
+/// How the relay rejects a request.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Rejection {
+    Throttle,
+    HangUp,
+}
+
+/// Forwards packets, and calls `edit` for each one after the handshake. Stops if that returns `false`.
+async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, edit: impl Fn(&mut [u8]) -> bool) -> io::Result<()> {
     let mut is_handshake = true;
     // A larger "length" is really the text of a four-letter admin command.
     while let length @ 0..0x100_0000 = from.read_u32().await? {
         let mut packet = vec![0; length as usize];
         from.read_exact(&mut packet).await?;
-        if !std::mem::take(&mut is_handshake) {
-            edit(&mut packet);
+        if !std::mem::take(&mut is_handshake) && !edit(&mut packet) {
+            break;
         }
         to.write_all(&[&length.to_be_bytes(), packet.as_slice()].concat()).await?;
     }
     Ok(())
 }
 
-async fn relay(mut client: TcpStream, port: u16, is_throttled: fn(&[u8]) -> bool) -> io::Result<()> {
+async fn relay(
+    mut client: TcpStream,
+    port: u16,
+    rejection: Rejection,
+    is_throttled: fn(&[u8]) -> bool,
+) -> io::Result<()> {
     let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
     // A request starts with its id and its operation code. A reply starts with the request's id, an 8-byte transaction
@@ -41,12 +54,15 @@ async fn relay(mut client: TcpStream, port: u16, is_throttled: fn(&[u8]) -> bool
     let requests = forward(from_client, to_server, |request| {
         if is_throttled(request) {
             throttled_ids.lock().unwrap().insert(request[..4].to_vec());
+            return rejection == Rejection::Throttle;
         }
+        true
     });
     let replies = forward(from_server, to_client, |reply| {
         if throttled_ids.lock().unwrap().remove(&reply[..4]) {
             reply[12..16].copy_from_slice(&THROTTLED);
         }
+        true
     });
     tokio::select! {
         result = requests => result,
@@ -55,12 +71,12 @@ async fn relay(mut client: TcpStream, port: u16, is_throttled: fn(&[u8]) -> bool
 }
 
 /// Creates a `Locks` whose requests pass through a relay.
-async fn throttled_locks(is_throttled: fn(&[u8]) -> bool) -> Locks {
+async fn throttled_locks(rejection: Rejection, is_throttled: fn(&[u8]) -> bool) -> Locks {
     let (port, listener) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
     let locks = locks(listener.local_addr().unwrap().port());
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(relay(client, port, is_throttled));
+            tokio::spawn(relay(client, port, rejection, is_throttled));
         }
     });
     locks
@@ -68,7 +84,9 @@ async fn throttled_locks(is_throttled: fn(&[u8]) -> bool) -> Locks {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn throttled_check_of_rights_is_no_problem() {
-    let ours = throttled_locks(|request| String::from_utf8_lossy(request).contains("pilotman-doctor")).await;
+    let ours =
+        throttled_locks(Rejection::Throttle, |request| String::from_utf8_lossy(request).contains("pilotman-doctor"))
+            .await;
     let findings = ours.diagnose().await.unwrap();
     let rights = findings.iter().find(|finding| finding.about == "rights").unwrap();
     assert_eq!(rights.severity, Severity::Note, "{rights}");
@@ -79,7 +97,8 @@ async fn throttled_check_of_rights_is_no_problem() {
 async fn throttled_read_does_not_count_as_a_renewal_in_real_time() {
     keep_defaults();
     let (port, name) = (zookeeper(), unique("throttled"));
-    let ours = throttled_locks(|request| request[4..8] == GET_DATA || request[4..8] == MULTI_READ).await;
+    let ours =
+        throttled_locks(Rejection::Throttle, |request| request[4..8] == GET_DATA || request[4..8] == MULTI_READ).await;
     let guard = ours.mutex(&name).lease(ms(3000)).acquire().await.unwrap();
     locks(port).force_release(&name, Primitive::Mutex).await.unwrap();
     eventually("the loss is reported", || async {
@@ -87,4 +106,30 @@ async fn throttled_read_does_not_count_as_a_renewal_in_real_time() {
         guard.state() == HoldState::Lost
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_watch_is_not_contention() {
+    static WAS_REJECTED: AtomicBool = AtomicBool::new(false);
+    for rejection in [Rejection::Throttle, Rejection::HangUp] {
+        let name = unique("rejected");
+        let held = locks(zookeeper()).mutex(&name).acquire().await.unwrap();
+        WAS_REJECTED.store(false, Ordering::SeqCst);
+        let ours = throttled_locks(rejection, |request| {
+            let is_watch = request[4..8] == GET_DATA && request.ends_with(&[1]);
+            WAS_REJECTED.fetch_or(is_watch, Ordering::SeqCst);
+            is_watch
+        });
+        let mutex = ours.await.mutex(&name);
+        let (waited, ()) = tokio::join!(mutex.try_acquire_for(ms(15_000)), async {
+            eventually("a watch is rejected", || async { WAS_REJECTED.load(Ordering::SeqCst) }).await;
+            held.release().await.unwrap();
+        });
+        match waited {
+            Ok(guard) => assert!(guard.is_some(), "a free lock was reported as held: {rejection:?}"),
+            Err(error) => {
+                assert!(rejection == Rejection::Throttle && error.to_string().contains("throttles"), "{error}")
+            }
+        }
+    }
 }
