@@ -12,7 +12,7 @@ const SOURCE: &str = "../../crates/pilotman-store/src";
 /// A variant of `Defect`, the file and the expression that it changes, and what it computes instead.
 const SWITCHES: [(&str, &str, &str, &str); 9] = [
     ("SameNonce", "requests", "self.environment().random.next()", "7"),
-    ("FailedWriteCounts", "lock", "failure = Some(error)", "return Ok(result)"),
+    ("FailedWriteCounts", "lock", "has_retried = true", "return Ok(result)"),
     (
         "ErrorIsContention",
         "acquire",

@@ -2,11 +2,14 @@
 //! service can have any status and says nothing about a lock, so it counts as a transient failure.
 
 use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use azure_core::Error as SdkError;
 use azure_core::error::ErrorKind as SdkKind;
 use azure_core::http::headers::{ERROR_CODE, HeaderName, Headers};
 use azure_core::http::{Etag, Response, StatusCode};
+use azure_core::time::parse_rfc7231;
+use pilotman_core::retry;
 
 /// The service sends this header with every response.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
@@ -17,20 +20,23 @@ pub(crate) type Answer<T> = azure_core::Result<T>;
 
 /// A response that didn't come from the service, or that belongs to another request.
 #[derive(Debug)]
-pub(crate) struct NotFromService(StatusCode);
+pub(crate) struct NotFromService {
+    status: StatusCode,
+    retry_after: Option<Duration>,
+}
 
 impl fmt::Display for NotFromService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a proxy, gateway or login page responded instead of Azure Storage ({})", u16::from(self.0))
+        write!(f, "a proxy, gateway or login page responded instead of Azure Storage ({})", u16::from(self.status))
     }
 }
 
 impl std::error::Error for NotFromService {}
 
 /// Returns the error for a response that is not from the service. `status` is the status of that response.
-pub(crate) fn not_from_service(status: StatusCode) -> SdkError {
+fn not_from_service(status: StatusCode, retry_after: Option<Duration>) -> SdkError {
     // Use the same error kind as for a broken connection, since the request may have reached the service.
-    SdkError::with_error(SdkKind::Io, NotFromService(status), "the response is not from the service")
+    SdkError::with_error(SdkKind::Io, NotFromService { status, retry_after }, "the response is not from the service")
 }
 
 /// Passes the service's own responses and errors through. Any other response becomes [`NotFromService`].
@@ -38,7 +44,7 @@ pub(crate) fn require_service_reply<T, F>(answer: Answer<Response<T, F>>) -> Ans
     let answer = answer.map_err(reclassify_proxy_error)?;
     match is_from_service(answer.headers()) {
         true => Ok(answer),
-        false => Err(not_from_service(answer.status())),
+        false => Err(not_from_service(answer.status(), None)),
     }
 }
 
@@ -47,23 +53,33 @@ pub(crate) fn require_lease<T, F>(id: &str, answer: Answer<Response<T, F>>) -> A
     let answer = require_service_reply(answer)?;
     match answer.headers().get_optional_str(&LEASE_ID) {
         Some(returned_id) if returned_id.eq_ignore_ascii_case(id) => Ok(answer),
-        _ => Err(not_from_service(answer.status())),
+        _ => Err(not_from_service(answer.status(), None)),
     }
 }
 
 /// Returns the ETag of an upload. A response without an ETag counts as not from the service.
 pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
-    etag.map_err(reclassify_proxy_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created))
+    etag.map_err(reclassify_proxy_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created, None))
 }
 
 /// Converts an error response that didn't come from the service to [`NotFromService`].
 pub(crate) fn reclassify_proxy_error(error: SdkError) -> SdkError {
     match error.kind() {
         SdkKind::HttpResponse { status, raw_response: Some(raw), .. } if !is_from_service(raw.headers()) => {
-            not_from_service(*status)
+            not_from_service(*status, retry_after(&error))
         }
         _ => error,
     }
+}
+
+/// Returns the shortest pause before a retry, if the service or a gateway has answered with a transient status.
+pub(crate) fn retry_after(error: &SdkError) -> Option<Duration> {
+    let SdkKind::HttpResponse { status, raw_response, .. } = error.kind() else {
+        return error.get_ref()?.downcast_ref::<NotFromService>()?.retry_after;
+    };
+    let header = |name: &'static str| raw_response.as_ref()?.headers().get_optional_str(&HeaderName::from_static(name));
+    let parse_date = |text: &str| parse_rfc7231(text).ok().map(SystemTime::from);
+    retry::is_transient(u16::from(*status)).then(|| retry::requested_pause(header, parse_date))
 }
 
 fn is_from_service(headers: &Headers) -> bool {

@@ -9,6 +9,7 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome,
     Prepared, RecordStore, Released, Renewal,
 };
+use pilotman_core::retry::repeat;
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
 };
@@ -66,16 +67,24 @@ impl AzureBackend {
     async fn renew_one(&self, hold: &Holding) -> Result<Renewal> {
         // Read the clock here: since the engine's call, this request might have waited behind others in its batch.
         let sent_at = self.store.environment().map(|environment| environment.clock.now());
-        let blob = &lock_of(&hold.attempt).blob;
-        Ok(match hold::renew(&self.store, blob, &lease_id(hold.attempt.id)).await? {
+        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
+        let renew = || hold::renew(&self.store, blob, &id);
+        let is_renewed = match self.store.environment() {
+            Some(environment) => repeat(environment, renew).await?,
+            None => renew().await?,
+        };
+        Ok(match is_renewed {
             true => Renewal::Renewed { valid_from: sent_at },
             false => Renewal::Gone(LossReason::Gone),
         })
     }
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
-        let blob = &lock_of(&hold.attempt).blob;
-        Ok(match hold::release(&self.store, blob, &lease_id(hold.attempt.id), lease_of(hold)?).await? {
+        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
+        self.store.unsettled.begin(blob, &id, self.store.now());
+        let was_held = hold::release(&self.store, blob, &id, lease_of(hold)?).await?;
+        self.store.unsettled.settle(blob, &id);
+        Ok(match was_held {
             true => Released::Free { others_wait: true },
             false => Released::Gone(LossReason::Gone),
         })
@@ -183,7 +192,14 @@ impl Backend for AzureBackend {
                     state: Some(Box::new(acquired.lease)),
                     ..Grant::default()
                 }),
-                None => Outcome::Contended { retry_after: None },
+                None => {
+                    if self.store.unsettled.confirms_rival(&self.store, &lock_of(attempt).blob).await
+                        && let Some(environment) = self.store.environment()
+                    {
+                        environment.events.contended_by_rival(attempt.id);
+                    }
+                    Outcome::Contended { retry_after: None }
+                }
             })
         })
     }

@@ -11,8 +11,8 @@ use azure_core::time::parse_rfc7231;
 use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{
     BlobClientAcquireLeaseOptions, BlobClientBreakLeaseOptions, BlobClientDeleteOptions,
-    BlobClientGetPropertiesResultHeaders, BlobClientSetMetadataOptions, BlobClientUploadOptions, LeaseDuration,
-    LeaseState,
+    BlobClientGetPropertiesOptions, BlobClientGetPropertiesResultHeaders, BlobClientSetMetadataOptions,
+    BlobClientUploadOptions, LeaseDuration, LeaseState,
 };
 
 pub(crate) use crate::answer::Answer;
@@ -141,6 +141,12 @@ impl Blob {
             modified: header_time(found.headers(), "last-modified"),
             reported_at: header_time(found.headers(), "date"),
         })
+    }
+
+    /// Fails unless `id` holds the lease. Changes nothing.
+    pub(crate) async fn check_lease(&self, id: &str) -> Answer<()> {
+        let options = BlobClientGetPropertiesOptions { lease_id: Some(id.to_owned()), ..Default::default() };
+        require_service_reply(self.client.get_properties(Some(options)).await).map(drop)
     }
 
     pub(crate) async fn renew(&self, id: &str) -> Answer<()> {

@@ -221,7 +221,8 @@ async fn check_soft_delete(store: &Store) -> Finding {
         return Finding::note("soft delete", "can't check soft delete with a client that the program supplies")
             .advice(ADVICE);
     };
-    let policy = match require_service_reply(service.get_properties(None).await).and_then(|found| found.into_model()) {
+    let answer = retry(store, || service.get_properties(None).map(require_service_reply)).await.answer;
+    let policy = match answer.and_then(|found| found.into_model()) {
         Ok(properties) => properties.delete_retention_policy,
         Err(error) => {
             let why = why_unreadable("service", &error);
@@ -283,8 +284,9 @@ async fn check_permissions(store: &Store) -> Result<Finding> {
 /// Checks the permission to list locks.
 async fn check_listing(store: &Store) -> Option<Finding> {
     let options = BlobContainerClientListBlobsOptions { maxresults: Some(1), ..inspect::list_options(store) };
-    let mut pages = store.container()?.list_blobs(Some(options)).ok()?.into_pages();
-    match pages.try_next().await {
+    let container = store.container()?;
+    let first_page = || async { container.list_blobs(Some(options.clone()))?.into_pages().try_next().await };
+    match retry(store, first_page).await.answer {
         Ok(_) => Some(Finding::fine("list", "blobs can be listed")),
         Err(error) => Some(Finding::note("list", failure::error("locks can't be listed", &error).to_string())),
     }

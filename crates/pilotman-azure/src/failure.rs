@@ -8,7 +8,7 @@ use azure_core::http::StatusCode;
 use pilotman_connect::tls_cause;
 use pilotman_core::Error;
 
-use crate::answer::NotFromService;
+use crate::answer::{NotFromService, retry_after};
 
 /// The maximum number of characters of external text to quote in an error.
 const MAX_QUOTED_CHARS: usize = 300;
@@ -76,9 +76,7 @@ pub(crate) fn is_changed(error: &SdkError) -> bool {
 /// Returns whether the same request may succeed a moment later.
 pub(crate) fn is_transient(error: &SdkError) -> bool {
     match error.kind() {
-        SdkKind::HttpResponse { status, .. } => {
-            matches!(u16::from(*status), 408 | 429 | 500 | 502 | 503 | 504)
-        }
+        SdkKind::HttpResponse { status, .. } => pilotman_core::retry::is_transient(u16::from(*status)),
         SdkKind::Connection => tls_problem(error).is_none(),
         SdkKind::Io => true,
         _ => false,
@@ -123,13 +121,15 @@ pub(crate) fn error(action: &str, error: &SdkError) -> Error {
     match error.kind() {
         SdkKind::HttpResponse { status, .. } => {
             response_error(action, *status, service_error(error).map_or("", |response| response.code))
+                .with_retry_after(retry_after(error))
         }
         SdkKind::Connection => match tls_problem(error) {
             Some((why, advice)) => Error::misconfigured(format!("{action}: {why}")).with_advice(advice),
             None => Error::unavailable(format!("{action}: the service is unreachable{}", cause(error))).no_effect(true),
         },
         SdkKind::Io if is_not_from_service(error) => Error::unavailable(format!("{action}{}", cause(error)))
-            .with_advice("check whether a proxy, gateway or login page intercepts the requests"),
+            .with_advice("check whether a proxy, gateway or login page intercepts the requests")
+            .with_retry_after(retry_after(error)),
         SdkKind::Io => Error::unavailable(format!("{action}: the connection failed{}", cause(error))),
         SdkKind::Credential if has_transient_cause(error) => {
             let why = printable(&error.to_string());

@@ -111,7 +111,8 @@ pub(crate) async fn acquire(
         }
     }
     loop {
-        let RetryResult { answer, is_uncertain, .. } = retry(store, || blob.acquire(id, request.lease)).await;
+        let RetryResult { answer, is_uncertain, .. } =
+            retry(store, || store.unsettled.acquire(blob, id, request.lease)).await;
         match answer {
             Ok((etag, granted_at)) => {
                 let properties = created

@@ -49,6 +49,7 @@ impl InFlight {
     /// Makes an attempt. If the future is dropped, [`Self::undo`] must follow.
     pub(crate) async fn attempt(&self, store: &Arc<Store>, attempt: &Attempt) -> Result<Option<Acquired>> {
         let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
+        store.unsettled.begin(&lock.blob, &lease_id(id), store.now());
         let (end_sender, end_receiver) = watch::channel(false);
         let previous_state = self.attempts().insert(id, AttemptState::Pending(end_receiver));
         // If this waiter's previous try was refused, expect the blob to exist.
@@ -64,6 +65,9 @@ impl InFlight {
             Ok(acquired) => acquired.is_none(),
             Err(error) => error.has_no_effect(),
         };
+        if acquired_nothing || answer.is_ok() {
+            store.unsettled.settle(&lock.blob, &lease_id(id));
+        }
         match acquired_nothing && attempt.waits {
             // A waiter tries again, so keep its entry. The engine calls `abandon` when the waiter gives up.
             true => drop(self.attempts().insert(id, AttemptState::Refused)),
@@ -91,16 +95,22 @@ impl InFlight {
         is_refused
     }
 
-    /// Waits for the end of an attempt, and releases what it acquired.
+    /// Releases what an attempt has acquired. Fails while one of its requests can still be granted.
     pub(crate) async fn undo(&self, store: &Store, attempt: &Attempt) -> Result<()> {
-        let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
-        let state = self.attempts().get(&id).cloned();
-        if let Some(AttemptState::Pending(mut end_receiver)) = state {
+        let (Lock { blob, .. }, id) = (attempt.spec.prepared::<Lock>(), lease_id(attempt.id));
+        let began = store.unsettled.abandon(blob, &id);
+        let state = self.attempts().remove(&attempt.id);
+        if let (Some(AttemptState::Pending(mut end_receiver)), Some(began)) = (state, began) {
+            // A healthy attempt is about to end. One whose connection is silent must not keep its lease meanwhile.
+            let limit = began.after(attempt.spec.operation_timeout() / 2).since(store.now());
             // A closed channel also means that the task has ended.
-            let _ = end_receiver.wait_for(|has_ended| *has_ended).await;
-            self.attempts().remove(&id);
+            within(store.environment(), limit, async { end_receiver.wait_for(|has_ended| *has_ended).await.is_ok() })
+                .await;
         }
-        hold::undo(store, &lock.blob, &lease_id(id)).await
+        store.unsettled.release_unanswered(store, blob, &id).await?;
+        hold::undo(store, blob, &id).await?;
+        store.unsettled.settle(blob, &id);
+        Ok(())
     }
 }
 

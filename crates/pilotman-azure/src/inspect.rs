@@ -7,7 +7,7 @@ use azure_storage_blob::BlobContainerClient;
 use azure_storage_blob::models::{
     BlobContainerClientListBlobsOptions, BlobItem, LeaseDuration, LeaseState, ListBlobsIncludeItem,
 };
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result, Target};
@@ -49,7 +49,7 @@ pub(crate) async fn check(store: &Store) -> Result<()> {
 async fn check_container(store: &Store, missing: &azure_core::Error) -> Result<()> {
     let container_exists = failure::has_code(missing, &["BlobNotFound"]);
     let Some(container) = store.container().filter(|_| !container_exists) else { return Ok(()) };
-    match require_service_reply(container.get_properties(None).await) {
+    match retry(store, || container.get_properties(None).map(require_service_reply)).await.answer {
         Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 404) => {
             Err(Error::misconfigured("the container doesn't exist")
                 .with_advice("create it, or set create-container=true"))

@@ -40,6 +40,7 @@ mod sas;
 mod shared_key;
 mod store;
 mod tokens;
+mod unsettled;
 mod url;
 mod watch;
 

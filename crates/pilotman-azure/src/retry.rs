@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Budget;
 use pilotman_core::clock::Sleep;
+use pilotman_core::retry::Backoff;
 
+use crate::answer::retry_after;
 use crate::failure;
 use crate::store::Store;
 
-/// The maximum number of tries.
+/// The maximum number of tries on connections that fail. A busy service gets as many as the call has time for.
 const MAX_TRIES: u32 = 3;
 /// The minimum pause after the first try. The minimum triples with each try, and jitter makes the actual pause up to
 /// three times the minimum.
@@ -35,6 +37,7 @@ where
     F: Future<Output = azure_core::Result<T>>,
 {
     let (mut tries, mut pause, mut is_slow, mut has_lost_response) = (1, FIRST_PAUSE, false, false);
+    let mut backoff = Backoff::default();
     loop {
         let sent_at = store.has_supplied_client().then(Instant::now);
         let began = store.environment().map(|environment| environment.clock.now());
@@ -43,16 +46,23 @@ where
             Budget::current().answered(began);
         }
         is_slow |= sent_at.is_some_and(|sent_at| sent_at.elapsed() >= MIN_SDK_PAUSE);
-        match (answer, store.environment()) {
+        let answer = match (answer, store.environment()) {
+            (Err(error), Some(environment)) if retry_after(&error).is_some() => {
+                if backoff.pause(environment, failure::error("the request failed", &error)).await.is_ok() {
+                    has_lost_response |= failure::may_have_taken_effect(&error);
+                    continue;
+                }
+                Err(error)
+            }
             (Err(error), Some(environment)) if tries < MAX_TRIES && failure::is_transient(&error) => {
                 has_lost_response |= failure::may_have_taken_effect(&error);
                 let jitter = Duration::from_nanos(environment.random.next() % (2 * pause).as_nanos() as u64);
                 Sleep::new(environment.clock.clone(), pause + jitter).await;
                 (tries, pause) = (tries + 1, pause * 3);
+                continue;
             }
-            (answer, _) => {
-                return RetryResult { answer, is_uncertain: is_slow || has_lost_response, has_lost_response };
-            }
-        }
+            (answer, _) => answer,
+        };
+        return RetryResult { answer, is_uncertain: is_slow || has_lost_response, has_lost_response };
     }
 }

@@ -25,6 +25,7 @@ use crate::options::{Access, AzureBlob, BlobLocation};
 use crate::retry::retry;
 use crate::sas::Signer;
 use crate::shared_key::SharedKey;
+use crate::unsettled::Unsettled;
 use crate::{doctor, failure, http};
 
 /// The maximum number of blobs whose properties are cached.
@@ -36,6 +37,7 @@ const DELETE_RETRY_PAUSE: Duration = Duration::from_secs(5 * 60);
 pub(crate) struct Store {
     pub(crate) options: AzureBlob,
     pub(crate) naming: Naming,
+    pub(crate) unsettled: Unsettled,
     clients: Clients,
     environment: OnceLock<Environment>,
     /// The Entra ID token cache, if Entra ID is used.
@@ -88,6 +90,7 @@ impl Store {
         };
         Ok(Self {
             naming: Naming::new(options.names, &options.prefix, &url),
+            unsettled: Unsettled::default(),
             clients,
             environment: OnceLock::new(),
             bearer,
@@ -106,6 +109,10 @@ impl Store {
 
     pub(crate) fn environment(&self) -> Option<&Environment> {
         self.environment.get()
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.environment().map_or(Time::ZERO, |environment| environment.clock.now())
     }
 
     /// Returns the description of this process for blob metadata.

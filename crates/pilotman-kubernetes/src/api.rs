@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 use http::{Method, Request, Response};
 use kube::client::{AuthError, Body};
 use pilotman_core::backend::printable;
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Result, retry};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
@@ -27,6 +27,7 @@ pub(crate) struct Api {
 pub(crate) struct Answer {
     status: u16,
     pub(crate) date: Option<SystemTime>,
+    retry_after: Option<Duration>,
     body: Value,
 }
 
@@ -40,9 +41,12 @@ impl Api {
         let request = request(method, path, body)?.map(Body::from);
         let (head, body) = self.send_detached(request).await?.into_parts();
         let body = body.collect_bytes().await.map_err(failure)?;
-        let date = head.headers.get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+        let header = |name: &'static str| head.headers.get(name)?.to_str().ok();
+        let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
+        let (status, date) = (head.status.as_u16(), header("date").and_then(parse_date));
+        let retry_after = retry::is_transient(status).then(|| retry::requested_pause(header, parse_date));
         // The error page of a proxy is not JSON.
-        Ok(Answer { status: head.status.as_u16(), date, body: serde_json::from_slice(&body).unwrap_or_default() })
+        Ok(Answer { status, date, retry_after, body: serde_json::from_slice(&body).unwrap_or_default() })
     }
 
     /// Lets a request outlive its caller. It may be waiting for a slow credential plugin, and kube keeps the new token
@@ -102,8 +106,7 @@ impl Answer {
             403 => refused("grant the verb on leases with a Role; `pilotman doctor` lists the missing ones"),
             404 if self.body["details"]["kind"] == "namespaces" => refused("create the namespace, or name another"),
             400 | 413 | 422 => refused("check the cluster's admission policies"),
-            429 => Error::unavailable(message).no_effect(true),
-            _ => Error::unavailable(message),
+            status => Error::unavailable(message).no_effect(status == 429).with_retry_after(self.retry_after),
         })
     }
 }
@@ -127,13 +130,23 @@ pub(crate) fn failure(error: kube::Error) -> Error {
         // The error can also end a connection that has carried the request.
         return error.with_advice("check the server and the certificates in the kubeconfig").may_have_taken_effect();
     }
-    let is_unsent = match &error {
+    let transport = match &error {
         _ if auth.is_some() => return Error::misconfigured("can't get the credentials").with_source(error),
-        kube::Error::Service(cause) => cause.downcast_ref().is_some_and(reqwest::Error::is_connect),
-        _ => false,
+        kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
+            return Error::misconfigured("can't use a proxy with this kubeconfig").with_source(error).with_advice(
+                "unset HTTPS_PROXY and proxy-url, or do without tls-server-name, insecure-skip-tls-verify and plugins \
+                 that return a certificate",
+            );
+        }
+        kube::Error::Service(cause) => cause.downcast_ref::<reqwest::Error>(),
+        _ => None,
     };
+    let is_unsent = transport.is_some_and(reqwest::Error::is_connect);
+    // A broken connection is worth a new one. A server that is down fails at once.
+    let retry_after = (transport.is_some() && !is_unsent).then_some(Duration::ZERO);
     let reason = std::iter::successors(error.source(), |cause| (*cause).source()).last().map(ToString::to_string);
     Error::unavailable(format!("can't reach the API server ({})", reason.unwrap_or_default()))
         .with_source(error)
         .no_effect(is_unsent)
+        .with_retry_after(retry_after)
 }

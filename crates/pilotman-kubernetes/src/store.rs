@@ -4,11 +4,11 @@ use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryFutureExt};
 use http::Method;
 use k8s_openapi::jiff::Timestamp;
 use kube::core::WatchEvent;
-use pilotman_core::backend::Finding;
+use pilotman_core::backend::{Budget, Finding};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use serde_json::{Value, json};
@@ -60,6 +60,8 @@ impl Store for Leases {
     const KIND: &'static str = "kubernetes";
     const POLL: Option<(Duration, Duration)> = None;
     const DEFAULT_LEASE: Duration = Duration::from_secs(15);
+    // A busy etcd or an admission webhook can delay a write for seconds.
+    const DEFAULT_TIMEOUT: Option<Duration> = Some(Duration::from_secs(5));
     const DELETES: bool = true;
     const PHYSICAL_NAMES: bool = true;
 
@@ -120,8 +122,9 @@ impl Store for Leases {
         // If the server has forgotten `seen`, start from its current state, which `0` selects.
         for version in [seen, "0"] {
             let path = format!("{}?{query}&resourceVersion={version}", api.leases());
-            let events = api.client.request_events::<Value>(api::request(Method::GET, path, None)?).await;
-            let mut events = pin!(events.map_err(failure)?);
+            let events = api.client.request_events::<Value>(api::request(Method::GET, path, None)?);
+            // The server confirms a watch at once, so a lost request need not cost half a lease.
+            let mut events = pin!(Budget::current().request(events.map_err(failure)).await?);
             loop {
                 match events.next().await.transpose().map_err(failure)? {
                     Some(WatchEvent::Added(lease) | WatchEvent::Modified(lease)) => {

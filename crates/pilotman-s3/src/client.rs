@@ -8,7 +8,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
 use object_store::{ClientOptions, Extensions, ObjectStore, RetryConfig, StaticCredentialProvider};
 use pilotman_connect::{Certificates, crypto_provider};
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Result, retry};
 use reqwest::Url;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -19,9 +19,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused connection stays open. This spans the renewals of the default lease.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Receives the status and the `Date` of the response to one request. It stays empty with a user's own store.
+/// Receives the status, `Date` and `Retry-After` of the response to one request. It stays empty with a user's own store.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reply(Arc<OnceLock<(u16, Option<SystemTime>)>>);
+pub(crate) struct Reply(Arc<OnceLock<(u16, Option<SystemTime>, Duration)>>);
 
 impl Reply {
     /// Returns the extensions for the request.
@@ -32,11 +32,15 @@ impl Reply {
     }
 
     pub(crate) fn status(&self) -> Option<u16> {
-        self.0.get().map(|(status, _)| *status)
+        self.0.get().map(|(status, ..)| *status)
     }
 
     pub(crate) fn date(&self) -> Option<SystemTime> {
         self.0.get()?.1
+    }
+
+    pub(crate) fn requested_pause(&self) -> Duration {
+        self.0.get().map_or(Duration::ZERO, |(.., pause)| *pause)
     }
 }
 
@@ -151,9 +155,10 @@ impl HttpService for Transport {
         let reply = request.extensions().get::<Reply>().cloned();
         let response = self.0.call(request).await?;
         if let Some(reply) = reply {
-            let date =
-                response.headers().get("date").and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-            reply.0.get_or_init(|| (response.status().as_u16(), date));
+            let header = |name: &'static str| response.headers().get(name)?.to_str().ok();
+            let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
+            let (date, pause) = (header("date").and_then(parse_date), retry::requested_pause(header, parse_date));
+            reply.0.get_or_init(|| (response.status().as_u16(), date, pause));
         }
         Ok(response)
     }

@@ -1,11 +1,12 @@
 //! Classifies and converts the errors of `object_store`.
 
 use std::error::Error as StdError;
+use std::time::Duration;
 
 use object_store::Error as Cause;
 use object_store::client::{HttpError, HttpErrorKind};
-use pilotman_core::Error;
 use pilotman_core::backend::printable;
+use pilotman_core::{Error, retry};
 
 use crate::client::Reply;
 
@@ -41,27 +42,37 @@ fn transport_failure(cause: &Cause) -> Option<HttpErrorKind> {
     sources(cause).find_map(|cause| cause.downcast_ref::<HttpError>()).map(HttpError::kind)
 }
 
+fn is_broken_connection(cause: &Cause) -> bool {
+    use HttpErrorKind::{Interrupted, Request, Unknown};
+    matches!(transport_failure(cause), Some(Request | Interrupted | Unknown))
+}
+
 /// Sends a request again if its connection breaks before the answer. MinIO closes the connection after a failed
 /// condition without saying so, and the client has often reused it by then.
 ///
-/// A repeated put conflicts if the first one was applied. The protocol then finds its nonce in the object.
+/// Never use this to write a lock. The protocol must learn that the first write may have been applied.
 pub(crate) async fn on_live_connection<T: Send, F>(send: impl Fn() -> F + Send) -> object_store::Result<T>
 where
     F: Future<Output = object_store::Result<T>> + Send,
 {
-    use HttpErrorKind::{Connect, Interrupted, Request, Unknown};
     let mut outcome = send().await;
     for _ in 0..MAX_RESENDS {
-        if !matches!(outcome.as_ref().err().and_then(transport_failure), Some(Request | Interrupted | Unknown)) {
+        if !outcome.as_ref().is_err_and(is_broken_connection) {
             break;
         }
         match send().await {
             // This error would claim that nothing was sent.
-            Err(cause) if transport_failure(&cause) == Some(Connect) => break,
+            Err(cause) if transport_failure(&cause) == Some(HttpErrorKind::Connect) => break,
             next => outcome = next,
         }
     }
     outcome
+}
+
+/// Like [`failure`], outside [`on_live_connection`]. It leaves the retry after a broken connection to the protocol.
+pub(crate) fn single_failure(cause: Cause, reply: &Reply) -> Error {
+    let (is_broken, error) = (is_broken_connection(&cause), failure(cause, reply));
+    if is_broken && error.is_retryable() { error.with_retry_after(Some(Duration::ZERO)) } else { error }
 }
 
 pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
@@ -91,9 +102,13 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
     };
     let message = printable(&message, MAX_MESSAGE_CHARS);
     let refused = |advice: &'static str| Error::misconfigured(message.clone()).with_advice(advice);
+    // Listings, requests for credentials and a user's own store fill no `reply`.
+    let status = reply.status().or_else(|| text.split_once("status code: ")?.1.get(..3)?.parse().ok());
     match (&cause, reply.status()) {
         _ if code == "NoSuchBucket" => refused("create the bucket"),
-        _ if code == "RequestTimeout" => Error::unavailable(message),
+        _ if code == "RequestTimeout" || status.is_some_and(retry::is_transient) => Error::unavailable(message)
+            .no_effect(reply.status() == Some(429))
+            .with_retry_after(Some(reply.requested_pause())),
         (Cause::PermissionDenied { .. } | Cause::Unauthenticated { .. }, _) => {
             refused("check the credentials, and allow s3:GetObject, s3:PutObject and s3:ListBucket")
         }

@@ -6,8 +6,8 @@ use pilotman_core::backend::Finding;
 use pilotman_core::{Error, Result};
 
 use crate::client::Reply;
-use crate::failure::{failure, is_absent, on_live_connection};
-use crate::store::write;
+use crate::failure::{failure, is_absent, is_conflict, on_live_connection};
+use crate::store::put_options;
 
 const BODY: &str = "pilotman checks conditional writes on this object\n";
 
@@ -16,12 +16,23 @@ fn wrong_version() -> Option<UpdateVersion> {
     Some(UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: Some("1".to_owned()) })
 }
 
+/// Returns whether the store accepts a write that expects this version.
+async fn accepts(store: &dyn ObjectStore, path: &Path, expected: Option<UpdateVersion>) -> Result<bool> {
+    let reply = Reply::default();
+    let options = put_options(expected, &reply);
+    match on_live_connection(|| store.put_opts(path, BODY.into(), options.clone())).await {
+        Ok(_) => Ok(true),
+        Err(cause) if is_conflict(&cause, &reply) => Ok(false),
+        Err(cause) => Err(failure(cause, &reply)),
+    }
+}
+
 /// Fails unless the store refuses to create an existing object, and to replace another version.
 pub(crate) async fn check_conditions(store: &dyn ObjectStore, path: &Path) -> Result<()> {
-    let attempt = |expected| write(store, path, BODY, expected);
-    let ignored = if attempt(None).await?.is_some() && attempt(None).await?.is_some() {
+    let attempt = |expected| accepts(store, path, expected);
+    let ignored = if attempt(None).await? && attempt(None).await? {
         "If-None-Match"
-    } else if attempt(wrong_version()).await?.is_some() {
+    } else if attempt(wrong_version()).await? {
         "If-Match"
     } else {
         return Ok(());
@@ -39,9 +50,9 @@ pub(crate) async fn check_missing_object(store: &dyn ObjectStore, path: &Path) -
         Err(cause) if !is_absent(&cause, &Reply::default()) => return Err(failure(cause, &Reply::default())),
         _ => {}
     }
-    Ok(Some(match write(store, path, BODY, wrong_version()).await? {
-        Some(_) => Finding::note("deleted-object", "the store re-creates a deleted object despite If-Match")
+    Ok(Some(match accepts(store, path, wrong_version()).await? {
+        true => Finding::note("deleted-object", "the store re-creates a deleted object despite If-Match")
             .advice("let nobody delete the objects of locks, and keep lifecycle rules away from them"),
-        None => Finding::fine("deleted-object", "the store refuses to replace a deleted object"),
+        false => Finding::fine("deleted-object", "the store refuses to replace a deleted object"),
     }))
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::aws::AmazonS3Builder;
@@ -16,7 +16,7 @@ use tokio::sync::OnceCell;
 
 use crate::client::{self, Reply};
 use crate::clock::{self, StoreClock};
-use crate::failure::{failure, is_absent, is_conflict, on_live_connection};
+use crate::failure::{failure, is_absent, is_conflict, on_live_connection, single_failure};
 use crate::names::{self, Root};
 use crate::options::Place;
 use crate::{S3, probe};
@@ -71,7 +71,7 @@ impl Objects {
             Ok(found) => {
                 let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
                 let written = clock::written(&found.meta);
-                let body = found.bytes().await.map_err(|cause| failure(cause, &reply))?;
+                let body = found.bytes().await.map_err(|cause| single_failure(cause, &reply))?;
                 Some(Object::new(String::from_utf8_lossy(&body).into_owned(), version, written))
             }
             Err(cause) if is_absent(&cause, &reply) => None,
@@ -90,21 +90,10 @@ fn may_be_lock(object: &ObjectMeta) -> bool {
     (1..=MAX_BYTES).contains(&object.size)
 }
 
-/// Writes an object if it has the expected version. Returns the new version and the store's time, or `None` after a
-/// conflict.
-pub(crate) async fn write(
-    store: &dyn ObjectStore,
-    path: &Path,
-    body: &str,
-    expected: Option<UpdateVersion>,
-) -> Result<Option<(UpdateVersion, Option<SystemTime>)>> {
-    let (mode, reply) = (expected.map_or(PutMode::Create, PutMode::Update), Reply::default());
-    let options = PutOptions { mode, extensions: reply.extensions(), ..PutOptions::default() };
-    match on_live_connection(|| store.put_opts(path, body.to_owned().into(), options.clone())).await {
-        Ok(written) => Ok(Some((written.into(), reply.date()))),
-        Err(cause) if is_conflict(&cause, &reply) => Ok(None),
-        Err(cause) => Err(failure(cause, &reply)),
-    }
+/// Returns the options for a write that expects this version, or no object.
+pub(crate) fn put_options(expected: Option<UpdateVersion>, reply: &Reply) -> PutOptions {
+    let mode = expected.map_or(PutMode::Create, PutMode::Update);
+    PutOptions { mode, extensions: reply.extensions(), ..PutOptions::default() }
 }
 
 impl Store for Objects {
@@ -142,11 +131,12 @@ impl Store for Objects {
     }
 
     async fn put(&self, key: &str, put: Put<'_, UpdateVersion>) -> Result<PutOutcome<UpdateVersion>> {
-        let (store, path) = (self.store().await?, names::path(key)?);
-        Ok(match write(store, &path, put.body, put.expected.cloned()).await? {
-            Some((version, time)) => PutOutcome::Written { version, time },
-            None => PutOutcome::Conflict,
-        })
+        let (store, path, reply) = (self.store().await?, names::path(key)?, Reply::default());
+        match store.put_opts(&path, put.body.to_owned().into(), put_options(put.expected.cloned(), &reply)).await {
+            Ok(written) => Ok(PutOutcome::Written { version: written.into(), time: reply.date() }),
+            Err(cause) if is_conflict(&cause, &reply) => Ok(PutOutcome::Conflict),
+            Err(cause) => Err(single_failure(cause, &reply)),
+        }
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<UpdateVersion>)>> {

@@ -27,8 +27,15 @@ struct Contender<'a, S: Store> {
     claimed: Time,
 }
 
-/// Takes an attempt off the lock's waiters when it is dropped.
+/// Keeps an attempt among the lock's waiters, so that each read reports its rivals.
 struct Waiting<'a, S: Store>(&'a Lock<S>, AttemptId);
+
+impl<'a, S: Store> Waiting<'a, S> {
+    fn new(lock: &'a Lock<S>, attempt: &Attempt) -> Self {
+        locked(&lock.waiters).insert(attempt.id, attempt.spec.target.primitive);
+        Self(lock, attempt.id)
+    }
+}
 
 impl<S: Store> Drop for Waiting<'_, S> {
     fn drop(&mut self) {
@@ -50,6 +57,7 @@ enum Look<V> {
 
 impl<S: Store> Lock<S> {
     pub(crate) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
+        let _waiting = Waiting::new(self, attempt);
         self.let_others_write().await;
         match Contender::new(self, attempt).look(None, false).await? {
             Look::Granted(grant) => Ok(Outcome::Granted(grant)),
@@ -62,8 +70,7 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn wait(&self, attempt: &Attempt) -> Result<Grant> {
-        locked(&self.waiters).insert(attempt.id, attempt.spec.target.primitive);
-        let _waiting = Waiting(self, attempt.id);
+        let _waiting = Waiting::new(self, attempt);
         self.let_others_write().await;
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);

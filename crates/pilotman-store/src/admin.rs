@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover};
+use pilotman_core::retry::repeat;
 use pilotman_core::{Result, Target};
 
 use crate::lock::{Decision, View};
@@ -40,7 +41,8 @@ impl<S: Store> StoreBackend<S> {
     /// Returns the keys that are locks. A store may hold other things too.
     async fn listing(&self) -> Result<Vec<Listed<S::Version>>> {
         self.requests.ready().await?;
-        let listed = self.requests.environment().within(LIST_LIMIT, self.requests.store.list()).await?;
+        let environment = self.requests.environment();
+        let listed = environment.within(LIST_LIMIT, repeat(environment, || self.requests.store.list())).await?;
         let locks = listed.into_iter().filter_map(|(key, snapshot)| {
             let object = snapshot.object?;
             let written = object.written.map(stamp);
@@ -92,8 +94,7 @@ impl<S: Store> StoreBackend<S> {
             if !is_unused || age < older_than || record.token >= store_time {
                 return Ok(None);
             }
-            let is_removed =
-                is_dry_run || self.requests.slot().send(self.requests.store.delete(&key, &version)).await?;
+            let is_removed = is_dry_run || self.requests.delete(&key, &version).await?;
             Ok(is_removed.then(|| Leftover::new(record.name, key, age)))
         };
         let pruned: Vec<_> = listing.into_iter().map(prune).collect();

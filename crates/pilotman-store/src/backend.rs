@@ -117,6 +117,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, S::DELETES);
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
+        can.default_timeout = S::DEFAULT_TIMEOUT;
         can.waiting = Waiting::Queue;
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
         let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);

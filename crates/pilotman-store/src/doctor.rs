@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use pilotman_core::backend::Finding;
+use pilotman_core::retry::repeat;
 use pilotman_core::{Name, Result};
 
 use crate::lock::{Decision, Lock, View};
@@ -18,7 +19,7 @@ impl<S: Store> StoreBackend<S> {
     }
 
     pub(crate) async fn findings(&self) -> Result<Vec<Finding>> {
-        let mut findings = self.requests.store.diagnose().await?;
+        let mut findings = repeat(self.requests.environment(), || self.requests.store.diagnose()).await?;
         match self.check_writes().await {
             Ok(more) => findings.extend(more),
             Err(error) if error.is_retryable() => return Err(error),
@@ -43,15 +44,14 @@ impl<S: Store> StoreBackend<S> {
             _ => Finding::problem("conditions", format!("{most_winners} writes with the same condition all succeeded"))
                 .advice("two processes can hold a lock here; use a store with atomic conditional writes"),
         }];
-        let mut slot = self.requests.slot();
-        if let Some(object) = slot.get(&lock.key).await?.object {
+        if let Some(object) = self.requests.get(&lock.key).await?.object {
             if object.written.is_none() {
                 let what =
                     "the store doesn't say when a lock was written, so only a wait takes over from a dead holder";
                 findings.push(Finding::note("clock", what));
             }
             if S::DELETES
-                && let Err(error) = slot.send(self.requests.store.delete(&lock.key, &object.version)).await
+                && let Err(error) = self.requests.delete(&lock.key, &object.version).await
             {
                 findings.push(Finding::note("prune", format!("locks can't be pruned: {error}")));
             }

@@ -47,6 +47,7 @@ impl<S: Store> Lock<S> {
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
     pub(crate) async fn release(&self, attempts: &[AttemptId]) -> Result<Vec<Released>> {
+        locked(&self.releasing).extend(attempts);
         let ids: Vec<_> = attempts.iter().map(AttemptId::to_string).collect();
         let were_held = self.update(|draft| {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
@@ -54,13 +55,14 @@ impl<S: Store> Lock<S> {
                 ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
             write_if(ids.iter().filter(|id| draft.record.remove(id)).count() > 0, were_held)
         });
-        let were_held = were_held.await;
-        // Only now, so that a grant that came too late for its caller never counts as that caller's rival.
+        let were_held = were_held.await?;
+        // Only now, so that a hold without a guard never counts as a rival.
         self.settle(attempts);
+        locked(&self.releasing).retain(|id| !attempts.contains(id));
         // Claims and pauses of the protocol give others their turn.
         let released =
             |was_held| if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) };
-        Ok(were_held?.into_iter().map(released).collect())
+        Ok(were_held.into_iter().map(released).collect())
     }
 
     /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails. A

@@ -1,11 +1,13 @@
 //! Changes the record of one lock: read it, decide, and write it if it is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::retry::Backoff;
 use pilotman_core::{Error, Primitive, Result};
 
 use crate::record::{MAX_BYTES, Record, Stamp};
@@ -20,11 +22,16 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
     pub(crate) key: String,
     pub(crate) name: Option<String>,
-    /// The last state seen. It stays locked during a change, which puts this process's writes in order. Only an attempt
-    /// unlocks it in between, after a lost race.
+    /// The last state seen. It stays locked during a change, which puts this process's writes in order. A change
+    /// unlocks it during the pause after an error, and an attempt also after a lost race.
     view: tokio::sync::Mutex<Option<View<S::Version>>>,
     /// The attempts that have sent a write, and that the engine may still abandon.
     pub(crate) writers: Mutex<BTreeSet<AttemptId>>,
+    /// The holds whose release has no answer yet.
+    pub(crate) releasing: Mutex<BTreeSet<AttemptId>>,
+    /// The last token that a read has shown on a hold of those two sets.
+    own_token: AtomicU64,
+    /// The attempts that are running.
     pub(crate) waiters: Mutex<BTreeMap<AttemptId, Primitive>>,
     busy: Mutex<Run>,
 }
@@ -102,12 +109,22 @@ impl<S: Store> Lock<S> {
     pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
         let busy = Mutex::new(Run { began: Time::ZERO, ended: Time::ZERO, turn: S::TURN });
         let view = tokio::sync::Mutex::new(None);
-        Self { requests, key, name, view, writers: Mutex::default(), waiters: Mutex::default(), busy }
+        Self {
+            requests,
+            key,
+            name,
+            view,
+            writers: Mutex::default(),
+            releasing: Mutex::default(),
+            own_token: AtomicU64::new(0),
+            waiters: Mutex::default(),
+            busy,
+        }
     }
 
     /// Reads the record without waiting for this process's writes.
     pub(crate) async fn read(&self) -> Result<View<S::Version>> {
-        let snapshot = self.requests.slot().get(&self.key).await?;
+        let snapshot = self.requests.get(&self.key).await?;
         self.view_of(snapshot, None)
     }
 
@@ -152,63 +169,80 @@ impl<S: Store> Lock<S> {
     ) -> Result<T> {
         let requests = &*self.requests;
         let mut last = requests.in_turn(self.view.lock()).await?;
-        let (mut slot, mut is_current) = (requests.slot(), false);
+        let (mut slot, mut is_current, mut needs_read) = (requests.slot(), false, false);
         match (requests.store_time(), pushed) {
             (Some(store_time), Some(object)) => {
                 *last = Some(View::new(requests, &self.key, Some(object), store_time, last.as_mut())?);
                 is_current = true;
             }
             (Some(store_time), None) if last.is_some() => last.iter_mut().for_each(|view| view.store_time = store_time),
-            _ => {
-                self.refresh(&mut slot, &mut last, None).await?;
-                is_current = true;
-            }
+            _ => needs_read = true,
         }
         // The results of the writes that may have been applied, by nonce.
         let mut unsettled: Vec<(String, T)> = Vec::new();
-        let (mut failure, mut races) = (None::<Error>, 0);
+        let (mut failure, mut backoff) = (None::<Error>, Backoff::default());
+        let (mut follows_failure, mut has_retried, mut races, mut raced_token) = (false, false, 0, None);
         let outcome = loop {
+            if let Some(error) = failure.take() {
+                // A renewal must not wait for the pause of another change.
+                slot = requests.slot();
+                drop(last);
+                let resumed = async {
+                    backoff.pause(requests.environment(), error).await?;
+                    requests.in_turn(self.view.lock()).await
+                };
+                match resumed.await {
+                    Ok(view) => last = view,
+                    Err(error) => break error,
+                }
+            }
+            if std::mem::replace(&mut needs_read, true) {
+                failure = self.refresh(&mut slot, &mut last, raced_token).await.err();
+                if failure.is_some() {
+                    continue;
+                }
+                is_current = true;
+            }
             let Some(view) = last.as_ref() else { unreachable!("the record has been read") };
             if let Some(index) = unsettled.iter().position(|(nonce, _)| *nonce == view.record.nonce) {
                 return Ok(unsettled.swap_remove(index).1);
             }
             let (nonce, sent) = (requests.nonce(), requests.now());
             let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
-            let (follows_failure, raced_token) = (failure.is_some(), is_current.then_some(record.token));
+            raced_token = is_current.then_some(record.token);
             let mut draft =
                 Draft { record, version, nonce: &nonce, follows_failure, is_current, now: sent, store_time };
-            match change(&mut draft) {
+            let result = match change(&mut draft) {
                 Decision::Keep(result) if is_current => return Ok(result),
-                Decision::Keep(_) => {}
-                Decision::Write(result) => {
-                    match self.write(&mut slot, view, draft.record, &nonce).await {
-                        Ok(Some(written)) => {
-                            *last = Some(written);
-                            return Ok(result);
-                        }
-                        Ok(None) if races == MAX_RACES => break too_busy(),
-                        Ok(None) if is_current => {
-                            (races, slot) = (races + 1, requests.slot());
-                            let kept = (!yields).then_some(last);
-                            self.back_off(sent, races).await;
-                            last = match kept {
-                                Some(kept) => kept,
-                                None => {
-                                    requests.in_turn(self.view.lock()).await.map_err(Error::may_have_taken_effect)?
-                                }
-                            };
-                        }
-                        Ok(None) => {}
-                        Err(error) if error.is_retryable() && failure.is_none() => failure = Some(error),
-                        Err(error) => break error,
+                Decision::Keep(_) => continue,
+                Decision::Write(result) => result,
+            };
+            match self.write(&mut slot, view, draft.record, &nonce).await {
+                Ok(Some(written)) => {
+                    *last = Some(written);
+                    return Ok(result);
+                }
+                Ok(None) if races == MAX_RACES => break too_busy(),
+                Ok(None) if is_current => {
+                    (races, slot, backoff) = (races + 1, requests.slot(), Backoff::default());
+                    let kept = (!yields).then_some(last);
+                    self.back_off(sent, races).await;
+                    last = match kept {
+                        Some(kept) => kept,
+                        None => requests.in_turn(self.view.lock()).await.map_err(Error::may_have_taken_effect)?,
+                    };
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    follows_failure |= !error.has_no_effect();
+                    match error.retry_after() {
+                        Some(_) => failure = Some(error),
+                        None if error.is_retryable() && !has_retried => has_retried = true,
+                        None => break error,
                     }
-                    unsettled.push((nonce, result));
                 }
             }
-            match self.refresh(&mut slot, &mut last, raced_token).await {
-                Ok(()) => is_current = true,
-                Err(error) => break error,
-            }
+            unsettled.push((nonce, result));
         };
         Err(if unsettled.is_empty() { outcome } else { outcome.may_have_taken_effect() })
     }
@@ -225,7 +259,7 @@ impl<S: Store> Lock<S> {
         Ok(())
     }
 
-    /// Reports the waiters that `record` keeps out, or that were overtaken since the token was `raced_token`. Any read
+    /// Reports the attempts that `record` keeps out, or that were overtaken since the token was `raced_token`. Any read
     /// counts, because a waiter can spend all its time behind another change of this process that keeps losing races.
     fn report_rivals(&self, record: &Record, raced_token: Option<u64>) {
         let waiters = locked(&self.waiters).clone();
@@ -233,11 +267,15 @@ impl<S: Store> Lock<S> {
             return;
         }
         let mut rivals = record.clone();
-        for id in locked(&self.writers).iter() {
+        for id in locked(&self.writers).union(&locked(&self.releasing)) {
             rivals.remove(&id.to_string());
         }
         let has_last_token = |record: &Record| record.holds.iter().any(|hold| hold.token == record.token);
-        let was_own_turn = has_last_token(record) && !has_last_token(&rivals);
+        if has_last_token(record) && !has_last_token(&rivals) {
+            self.own_token.store(record.token, Ordering::Relaxed);
+        }
+        // A late write is no rival even after its hold has been removed.
+        let was_own_turn = self.own_token.load(Ordering::Relaxed) == record.token;
         let was_overtaken = raced_token.is_some_and(|token| token < record.token) && !was_own_turn;
         rivals.remove_expired(self.requests.now());
         for (id, primitive) in waiters {

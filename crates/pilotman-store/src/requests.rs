@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::backend::{Budget, Environment, within};
 use pilotman_core::clock::Time;
+use pilotman_core::retry::repeat;
 use pilotman_core::{Error, Result};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -90,7 +91,9 @@ impl<S: Store> Requests<S> {
             // Callers share a failure, so that the last one doesn't wait for the timeouts of all others.
             Some((failed, error)) if *failed > arrived => return Err(error.clone()),
             _ => {
-                let outcome = self.store.ready().await.map_err(|error| error.no_effect(true));
+                let outcome = repeat(self.environment(), || self.store.ready()).await;
+                // The request that needs the setup must not repeat it once more.
+                let outcome = outcome.map_err(|error| error.no_effect(true).with_retry_after(None));
                 outcome.inspect_err(|error| *failure = Some((self.now(), error.clone())))?;
                 self.is_ready.store(true, Ordering::Release);
             }
@@ -126,6 +129,16 @@ impl<S: Store> Requests<S> {
         Slot { requests: self, permit: None }
     }
 
+    /// Reads a key. Repeats the request after a transient error.
+    pub(crate) async fn get(&self, key: &str) -> Result<Snapshot<S::Version>> {
+        repeat(self.environment(), || async { self.slot().get(key).await }).await
+    }
+
+    /// Deletes a key if it is unchanged. Repeats the request after a transient error.
+    pub(crate) async fn delete(&self, key: &str, expected: &S::Version) -> Result<bool> {
+        repeat(self.environment(), || async { self.slot().send(self.store.delete(key, expected)).await }).await
+    }
+
     /// Returns a time that the store's clock has reached, if it was read recently.
     pub(crate) fn store_time(&self) -> Option<Stamp> {
         let (reading, read_at) = (*locked(&self.reading))?;
@@ -143,7 +156,7 @@ impl<S: Store> Requests<S> {
 }
 
 impl<S: Store> Slot<'_, S> {
-    pub(crate) async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
         let requests = self.requests;
         if self.permit.is_none() {
             requests.ready().await?;

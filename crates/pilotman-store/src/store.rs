@@ -38,6 +38,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The lease of a lock whose options set none.
     const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
+    /// Replaces the default operation timeout. It must not exceed a third of the default lease.
+    #[doc(hidden)]
+    const DEFAULT_TIMEOUT: Option<Duration> = None;
+
     /// Whether the store implements [`delete`](Self::delete).
     const DELETES: bool = false;
 

@@ -144,7 +144,8 @@ async fn lost_responses_are_retried() {
 }
 
 #[tokio::test]
-async fn hold_survives_errors_of_busy_service() {
+async fn hold_survives_errors_of_busy_service_in_real_time() {
+    keep_defaults();
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "storm").await;
     let front = StubProxy::in_front_of(port_of(&endpoint)).await;
@@ -161,9 +162,7 @@ async fn hold_survives_errors_of_busy_service() {
     }
     assert!(saw_error_code, "no error contains the service's error code");
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
-    // Three acquires with three tries each make nine requests. One of them may have reached the service just before the
-    // proxy began to answer requests itself.
-    assert!(front.answered() >= 8, "each request is tried three times: {}", front.answered());
+    assert!(front.answered() >= 8, "each request is repeated: {}", front.answered());
     wait_until("the hold is at risk after a failed renewal", async || guard.state() == HoldState::AtRisk).await;
     front.pass();
     wait_until("a successful renewal ends the risk", async || guard.state() == HoldState::Held).await;

@@ -18,3 +18,4 @@ mod sdk_retries;
 #[path = "../shared/mod.rs"]
 mod shared;
 mod tokens;
+mod unanswered;

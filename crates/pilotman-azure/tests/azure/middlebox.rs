@@ -43,7 +43,7 @@ impl Middlebox {
 }
 
 /// Returns a client for the same container whose requests pass through `policy`.
-fn with_policy(container: &BlobContainerClient, policy: Arc<dyn Policy>) -> BlobContainerClient {
+pub(crate) fn with_policy(container: &BlobContainerClient, policy: Arc<dyn Policy>) -> BlobContainerClient {
     with_retries(container, policy, RetryOptions::none())
 }
 
@@ -64,6 +64,10 @@ impl Policy for Middlebox {
         self.intercept_count.fetch_add(1, Ordering::SeqCst);
         let mut headers = Headers::new();
         headers.insert("x-ms-error-code", self.code);
+        if self.status == StatusCode::ServiceUnavailable {
+            // No call has time for this pause, so it fails at once.
+            headers.insert("retry-after", "3600");
+        }
         Ok(AsyncRawResponse::from_bytes(self.status, headers, Vec::new()))
     }
 }

@@ -31,7 +31,8 @@ async fn attempt(answer: impl Fn(&str) -> (u16, &'static str) + Send + 'static) 
             let (status, body) = answer(&read_request(&stream).0.to_lowercase());
             let head =
                 format!("HTTP/1.1 {status} X\r\netag: \"1\"\r\nconnection: close\r\ncontent-length: {}", body.len());
-            stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+            // No call has time for this pause, so a transient error ends it at once.
+            stream.write_all(format!("{head}\r\nretry-after: 3600\r\n\r\n{body}").as_bytes()).unwrap();
         }
     });
     // Each request needs a new connection, which a busy machine may not make within the default timeout.

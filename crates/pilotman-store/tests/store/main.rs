@@ -1,6 +1,7 @@
 //! What the conformance suite and the simulator don't check: request counts, fairness, and a store's oddities.
 
 mod memory;
+mod retries;
 
 use std::time::Duration;
 

@@ -15,6 +15,8 @@ pub(crate) struct Server {
     pub(crate) time: Duration,
     /// The requests so far, such as `get` and `put`.
     pub(crate) requests: Vec<&'static str>,
+    /// The errors with which the next puts fail.
+    pub(crate) put_errors: Vec<Error>,
     pub(crate) loses_next_reply: bool,
     /// What another process writes right after a write whose reply is lost.
     pub(crate) next_text: Option<&'static str>,
@@ -92,6 +94,9 @@ impl Store for Memory {
 
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
         let write = |server: &mut Server| {
+            if let Some(error) = server.put_errors.pop() {
+                return Err(error);
+            }
             if let Some(text) = server.rival_text {
                 server.write(key, &text.replace("{n}", &(server.last_version + 1).to_string()), None);
             }

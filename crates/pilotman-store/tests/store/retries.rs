@@ -1,0 +1,74 @@
+//! Throttling, and writes whose outcome is unknown.
+
+use std::time::Duration;
+
+use pilotman_core::clock::ManualClock;
+use pilotman_core::{Error, LockOptions, Locks, Primitive, Release};
+use pilotman_store::StoreBackend;
+
+use crate::memory::Memory;
+use crate::{HOUR, LIMIT, requests};
+
+fn throttled(pause: Duration) -> Error {
+    Error::unavailable("slow down").no_effect(true).with_retry_after(Some(pause))
+}
+
+async fn until(mut condition: impl FnMut() -> bool) {
+    let met = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, met).await.unwrap();
+}
+
+#[tokio::test]
+async fn each_failed_write_is_followed_by_a_read() {
+    let store = Memory::default();
+    store.server().put_errors = vec![throttled(Duration::ZERO).may_have_taken_effect(); 2];
+    let _guard = store.locks().mutex("x").try_acquire().await.unwrap().unwrap();
+    assert_eq!(requests(&store), ["get", "put", "get", "put", "get", "put"]);
+}
+
+#[tokio::test]
+async fn a_throttled_release_still_reports_a_loss() {
+    let store = Memory::default();
+    let guard = store.locks().mutex("x").acquire().await.unwrap();
+    store.locks().force_release("x", Primitive::Mutex).await.unwrap();
+    store.server().put_errors = vec![throttled(Duration::ZERO)];
+    assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
+}
+
+#[tokio::test]
+async fn a_requested_pause_never_delays_a_renewal_past_its_deadline() {
+    let (store, clock) = (Memory::default(), ManualClock::new());
+    let options = LockOptions::default().operation_timeout(HOUR * 10);
+    let locks = Locks::builder(StoreBackend::new(store.clone())).clock(clock.clone()).options(options).build();
+    let guard = locks.mutex("x").lease(HOUR).acquire().await.unwrap();
+    store.server().put_errors = vec![throttled(HOUR)];
+    clock.advance(HOUR / 3);
+    until(|| store.server().put_errors.is_empty()).await;
+    // Gives the error time to arrive. The renewal must go on in either case.
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    clock.advance(HOUR / 2);
+    until(|| {
+        clock.advance(Duration::from_millis(10));
+        guard.renewals() > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_another_clients_hold_is_a_rival_while_a_release_keeps_failing() {
+    let store = Memory::default();
+    let mutex = store.locks().mutex("x").lease(HOUR);
+    let guard = mutex.acquire().await.unwrap();
+    store.server().put_errors = vec![throttled(HOUR); 1000];
+    guard.release().await.unwrap_err();
+    let outcome = mutex.try_acquire().await;
+    assert!(outcome.as_ref().is_err_and(Error::is_retryable), "{outcome:?}");
+    // The client's own entry stays, so its release is still unsettled.
+    let body = store.server().objects["mutex/x"].body.clone();
+    store.server().write("mutex/x", &body, crate::foreign_hold("1"));
+    assert!(mutex.try_acquire().await.unwrap().is_none());
+}
