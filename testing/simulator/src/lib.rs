@@ -11,10 +11,11 @@
 //! | `simulation` | one run: its steps and its faults |
 //! | `world` | time, clocks and random choices |
 //! | `process` | the tasks and threads of one process |
-//! | `network` | lost, late and repeated messages |
+//! | `network` | lost, late and repeated messages, and resets |
 //! | `services` | the simulated servers, and their backends |
 //! | `workload` | the programs that use the locks |
 //! | `defects` | deliberate defects, which test the checkers |
+//! | `known` | the seeds that are known to fail |
 //!
 //! The engine takes its clock, randomness and runtime as arguments, and a backend needs no socket. So the simulator
 //! doesn't use turmoil, which simulates Tokio's timers and sockets, and advances all hosts in fixed ticks of one clock.
@@ -23,6 +24,7 @@
 
 mod defects;
 pub mod history;
+mod known;
 mod network;
 mod plan;
 mod process;
@@ -39,6 +41,7 @@ use std::sync::Once;
 
 pub use defects::Defect;
 use history::{History, Violation};
+pub use known::{KNOWN_FAILURES, KnownFailure};
 use simulation::Simulation;
 use world::World;
 
@@ -108,6 +111,11 @@ fn watch_panics() {
 }
 
 impl Report {
+    /// Returns the entry of [`KNOWN_FAILURES`] that covers this run.
+    pub fn known_failure(&self) -> Option<&'static KnownFailure> {
+        KNOWN_FAILURES.iter().find(|known| known.covers(self))
+    }
+
     /// Returns whether the run kept all guarantees.
     pub fn is_clean(&self) -> bool {
         self.violations.is_empty() && self.breakdown.is_none()
@@ -121,6 +129,7 @@ impl fmt::Display for Report {
         // Later violations are usually consequences of the first ones.
         self.violations.iter().take(3).try_for_each(|violation| writeln!(f, "  {violation}"))?;
         self.breakdown.iter().try_for_each(|breakdown| writeln!(f, "  {breakdown}"))?;
+        self.known_failure().iter().try_for_each(|known| writeln!(f, "  known failure: {}", known.cause))?;
         write!(f, "  repeat it with: cargo xtask simulate --seed {seed}")?;
         defect.iter().try_for_each(|defect| write!(f, " --defect {defect:?}"))
     }

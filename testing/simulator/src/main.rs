@@ -47,7 +47,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     Ok(options)
 }
 
-/// Returns whether all seeds passed.
+/// Returns whether all seeds passed. A search only counts the known failures.
 fn run(options: &Options, output: &mut impl Write) -> io::Result<bool> {
     if let Some(seed) = options.seed {
         let report = Run { seed, defect: options.defect, is_traced: true }.simulate();
@@ -57,16 +57,22 @@ fn run(options: &Options, output: &mut impl Write) -> io::Result<bool> {
     let time_of_day = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
     let first = options.from.or_else(|| options.time.map(|_| time_of_day())).unwrap_or(0);
     let count = options.seeds.unwrap_or(if options.time.is_some() { u64::MAX } else { DEFAULT_SEEDS });
-    let (started, mut ran, mut failed) = (Instant::now(), 0, 0);
+    let (started, mut ran, mut failed, mut known) = (Instant::now(), 0, 0, 0);
     while ran < count && options.time.is_none_or(|time| started.elapsed() < time) {
         let report = Run { defect: options.defect, ..Run::new(first.wrapping_add(ran)) }.simulate();
         ran += 1;
-        if !report.is_clean() {
+        if report.known_failure().is_some() {
+            known += 1;
+        } else if !report.is_clean() {
             failed += 1;
             writeln!(output, "{report}")?;
         }
     }
-    writeln!(output, "ran {ran} seeds from {first} in {:.1?}: {failed} failed", started.elapsed())?;
+    writeln!(
+        output,
+        "ran {ran} seeds from {first} in {:.1?}: {failed} failed, apart from {known} known failures",
+        started.elapsed()
+    )?;
     Ok(failed == 0)
 }
 

@@ -7,12 +7,15 @@ use std::time::Duration;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 
-use crate::history::Fault;
-use crate::plan::{MESSAGE_FAULTS_END, Plan};
+use crate::history::{Event, Fault};
+use crate::plan::Plan;
 use crate::world::{Mailbox, Timer, World, lock, ms};
 
 /// The longest extra delay of a late or repeated message.
 const MAX_DELAY: Duration = ms(2000);
+/// The longest time from a reset at the client until the server's end closes.
+pub(crate) const MAX_RESET_DELAY: Duration = ms(1000);
+const REJECTION: &str = "the server has no room for waiters";
 
 /// A time in which one process, or all, can't reach the server.
 #[derive(Debug)]
@@ -55,7 +58,7 @@ pub(crate) struct Link {
     pub(crate) process: usize,
     pub(crate) clock: Arc<dyn Clock>,
     /// The longest time that a message takes without a fault.
-    latency: Duration,
+    pub(crate) latency: Duration,
 }
 
 impl Link {
@@ -67,7 +70,7 @@ impl Link {
 
     /// Decides whether a message has a fault that happens to `percent` of them. Returns a time of up to `longest`.
     fn message_fault(&self, percent: u64, longest: Duration) -> Option<Duration> {
-        (self.world.now() < MESSAGE_FAULTS_END && self.world.chance(percent)).then(|| {
+        (self.world.now() + MAX_DELAY < self.network.plan.healed() && self.world.chance(percent)).then(|| {
             let length = self.world.up_to(longest / self.world.pick(&[1, 5]));
             self.world.fault(Some(self.process), Fault::Message, length);
             length
@@ -92,6 +95,26 @@ impl Link {
         self.message_fault(self.network.plan.repeated_percent, MAX_DELAY).map(|delay| self.latency + delay)
     }
 
+    /// Decides whether the client's end is reset at the next message. Returns how long the server's end then stays open.
+    pub(crate) fn reset(&self) -> Option<Duration> {
+        self.message_fault(self.network.plan.reset_percent, MAX_RESET_DELAY)
+    }
+
+    pub(crate) fn rejects_waits(&self) -> bool {
+        self.network.plan.rejects_waits
+    }
+
+    /// Records that the server has rejected a wait, and returns its error.
+    pub(crate) fn rejection(&self) -> Error {
+        self.world.record(Some(self.process), Event::WaitRejected(REJECTION));
+        Error::unavailable(REJECTION).no_effect(true)
+    }
+
+    /// Records the round trip to a server that needs up to `work` for a request.
+    pub(crate) fn record_round_trip(&self, work: Duration) {
+        self.world.record(Some(self.process), Event::RoundTrip(self.latency * 2 + work));
+    }
+
     /// Fails, after a round trip, if the server refuses connections.
     pub(crate) async fn check_accepted(&self) -> Result<()> {
         if !self.has_outage(|outage| outage.refuses) {
@@ -102,7 +125,7 @@ impl Link {
     }
 
     /// Sends a request, for which the server runs `answer` after `work`, and returns the first reply. If the request or
-    /// its reply is lost, the call hangs or fails.
+    /// its reply is lost, the call hangs or fails. After a reset, it fails before the request arrives.
     pub(crate) async fn call<T: fmt::Debug + Send + 'static>(
         self: &Arc<Self>,
         request: impl fmt::Debug + Clone + Send + 'static,
@@ -118,9 +141,13 @@ impl Link {
                 link.deliver(link.world.up_to(ms(300)), move || reply.put(Err(error)));
             }
         };
-        let first = self.transit();
+        let mut first = self.transit();
         if first.is_none() {
             on_loss(self, reply.clone());
+        } else if let Some(delay) = self.reset() {
+            first = first.map(|transit| transit + delay);
+            let reply = reply.clone();
+            self.deliver(self.latency / 2, move || reply.put(Err(Error::unavailable("the connection was reset"))));
         }
         for delay in first.into_iter().chain(self.repetition()) {
             let (link, reply, request, answer) = (self.clone(), reply.clone(), request.clone(), answer.clone());

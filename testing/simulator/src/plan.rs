@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use crate::world::{World, ms};
 
-/// Pauses, crashes and outages begin before this time.
-pub(crate) const FAULTS_END: Duration = ms(6000);
+/// In most runs, pauses, crashes and outages begin before this time.
+const FAULTS_END: Duration = ms(6000);
 /// The workers stop making calls at this time, until their last round.
 pub(crate) const WORK_END: Duration = ms(7000);
-pub(crate) const MESSAGE_FAULTS_END: Duration = ms(8000);
-/// All faults have ended by this time.
-pub(crate) const HEALED: Duration = ms(10_000);
 /// The longest pause or outage.
-pub(crate) const MAX_FAULT_LENGTH: Duration = HEALED.saturating_sub(FAULTS_END);
+pub(crate) const MAX_FAULT_LENGTH: Duration = ms(4000);
+/// The time between two ticks of a job.
+pub(crate) const TICK_PERIOD: Duration = ms(8000);
+/// The processes begin a tick within this time.
+pub(crate) const TICK_SPREAD: Duration = ms(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Workload {
@@ -23,6 +24,8 @@ pub(crate) enum Workload {
     Mutexes,
     /// A mutex that only one task uses, so that contention is never real.
     Private,
+    /// Each process waits once for each of a few mutexes, so that no later holder makes up for an old refusal.
+    SingleWaits,
     ReadersAndWriters,
     Permits,
     Election,
@@ -63,12 +66,20 @@ pub(crate) struct Plan {
     pub(crate) lost_percent: u64,
     pub(crate) late_percent: u64,
     pub(crate) repeated_percent: u64,
+    /// The share of messages at which the client's end of the connection is reset, before the server's end.
+    pub(crate) reset_percent: u64,
+    /// Whether the server answers attempts, but rejects every wait.
+    pub(crate) rejects_waits: bool,
     /// The share of acquires and releases whose futures are dropped.
     pub(crate) dropped_percent: u64,
     /// The share of holds that outlast a lease.
     pub(crate) long_percent: u64,
     /// The time of each job's first tick, and whether the job is skipped if it is held.
     pub(crate) jobs: Vec<(Duration, bool)>,
+    /// The ticks of each job before the last round.
+    pub(crate) ticks: u32,
+    /// Pauses, crashes and outages begin before this time.
+    pub(crate) faults_end: Duration,
     pub(crate) disruptions: Vec<(Duration, Disruption)>,
 }
 
@@ -76,7 +87,9 @@ impl Plan {
     pub(crate) fn choose(world: &World, seed: u64) -> Self {
         match seed % 20 {
             1..=7 => Self::quiet(world),
-            11..=13 => Self::restarts(world),
+            11..=12 => Self::restarts(world),
+            13..=14 => Self::many_ticks(world),
+            15 => Self::single_waits(world),
             _ => Self::mixed(world),
         }
     }
@@ -92,9 +105,13 @@ impl Plan {
             lost_percent: 0,
             late_percent: 0,
             repeated_percent: 0,
+            reset_percent: 0,
+            rejects_waits: false,
             dropped_percent: 0,
             long_percent: 0,
             jobs: Vec::new(),
+            ticks: 0,
+            faults_end: FAULTS_END,
             // The effects of each fault have time to show before the next one begins.
             disruptions: vec![
                 (ms(1500) + world.up_to(ms(500)), Disruption::Blip),
@@ -109,6 +126,37 @@ impl Plan {
         Self {
             workloads: vec![Workload::Jobs, Workload::Private],
             disruptions: (0..4).map(|_| (world.up_to(FAULTS_END), Disruption::Restart)).collect(),
+            ..Self::mixed(world)
+        }
+    }
+
+    /// One job has many ticks in a row. Most of them meet at most one fault, which must cost neither them nor the next.
+    fn many_ticks(world: &World) -> Self {
+        const TICKS: u32 = 10;
+        let (mixed, first_tick) = (Self::mixed(world), ms(100));
+        let during_a_tick =
+            || first_tick + TICK_PERIOD * world.below(TICKS.into()) as u32 + world.any_up_to(TICK_SPREAD);
+        let percent = || world.pick(&[0, 2, 5]);
+        Self {
+            processes: world.pick(&[1, 2, 2, 3]),
+            workloads: vec![Workload::Jobs],
+            lost_percent: percent(),
+            late_percent: percent(),
+            reset_percent: percent(),
+            jobs: vec![(first_tick, world.chance(85))],
+            ticks: TICKS,
+            faults_end: TICK_PERIOD * TICKS,
+            disruptions: mixed.disruptions.iter().map(|(_, kind)| (during_a_tick(), *kind)).collect(),
+            ..mixed
+        }
+    }
+
+    fn single_waits(world: &World) -> Self {
+        Self {
+            processes: 2,
+            workloads: vec![Workload::SingleWaits],
+            rejects_waits: world.chance(50),
+            long_percent: 20,
             ..Self::mixed(world)
         }
     }
@@ -131,11 +179,20 @@ impl Plan {
             lost_percent: percent(),
             late_percent: percent(),
             repeated_percent: percent(),
+            reset_percent: percent(),
+            rejects_waits: world.chance(15),
             dropped_percent: world.pick(&[0, 10, 40]),
             long_percent: world.pick(&[0, 20, 70]),
             jobs: (0..4).map(|_| (world.up_to(FAULTS_END), world.chance(75))).collect(),
+            ticks: 1,
+            faults_end: FAULTS_END,
             disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
         }
+    }
+
+    /// Returns the time by which all faults have ended.
+    pub(crate) fn healed(&self) -> Duration {
+        self.faults_end + MAX_FAULT_LENGTH
     }
 
     /// Returns how long a few requests in a row take without a fault.

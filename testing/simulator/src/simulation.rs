@@ -10,7 +10,7 @@ use pilotman_core::random::SeededRandom;
 use crate::defects::{self, Defect};
 use crate::history::{Event, Fault, Guarantees};
 use crate::network::Network;
-use crate::plan::{Disruption, FAULTS_END, HEALED, MAX_FAULT_LENGTH, Plan};
+use crate::plan::{Disruption, MAX_FAULT_LENGTH, Plan};
 use crate::process::Process;
 use crate::services::{self, Service};
 use crate::workload::{Program, Resource, fenced_resource};
@@ -69,7 +69,7 @@ impl Simulation {
             plan: plan.clone(),
             defect,
             members: Vec::new(),
-            last_round: HEALED + service.guarantees().recovery,
+            last_round: plan.healed() + service.guarantees().recovery,
             service,
             resource: fenced_resource(defect == Some(Defect::FenceForgets)),
             chores: BTreeMap::new(),
@@ -140,7 +140,7 @@ impl Simulation {
             return self.end(index, false);
         }
         match member.trap.take() {
-            Some((0, disruption)) if self.world.now() < FAULTS_END => self.disrupt(index, disruption),
+            Some((0, disruption)) if self.world.now() < self.plan.faults_end => self.disrupt(index, disruption),
             Some((steps @ 1.., disruption)) => member.trap = Some((steps - 1, disruption)),
             _ => {}
         }

@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep, Time};
-use pilotman_core::{Fence, FenceGate, Guard, Held, Locks, LossReason, Primitive, Result, Term};
+use pilotman_core::{Fence, FenceGate, Guard, Held, HoldState, Lock, Locks, LossReason, Primitive, Result, Term};
 
 use crate::history::{Answer, Event, Mode};
-use crate::plan::{Plan, WORK_END, Workload};
+use crate::plan::{Plan, TICK_PERIOD, TICK_SPREAD, WORK_END, Workload};
 use crate::world::{Timer, World, lock, ms};
 
 const PERMITS: u32 = 2;
@@ -25,18 +26,25 @@ const LONG_HOLD: Duration = ms(6000);
 /// The resource that all processes write to. Returns whether it accepts the fence.
 pub(crate) type Resource = Arc<dyn Fn(&Fence) -> bool + Send + Sync>;
 
-/// One call in the history. Dropping it records that the call was cancelled, or that its hold was released.
+/// One call in the history. Dropping it records that the call was cancelled, or that its hold has ended.
 struct Call {
     world: Arc<World>,
     process: Option<usize>,
     id: u64,
     on_drop: Option<Event>,
+    /// Tells a loss from a release, for work that is dropped in either case.
+    held: Option<Held>,
 }
 
 impl Call {
     fn answer(&mut self, answer: Answer) {
         self.on_drop = matches!(answer, Answer::Acquired(_)).then_some(Event::Released(self.id));
         self.world.record(self.process, Event::Answered(self.id, answer));
+    }
+
+    fn acquired(&mut self, held: Held) {
+        self.answer(Answer::Acquired(held.token()));
+        self.held = Some(held);
     }
 
     /// Records the result of an acquire, which is `None` if its future was dropped. Returns the guard, if any.
@@ -51,6 +59,10 @@ impl Call {
     }
 
     fn end(mut self, loss: Option<LossReason>) {
+        self.note_loss(loss);
+    }
+
+    fn note_loss(&mut self, loss: Option<LossReason>) {
         if loss.is_some_and(|reason| reason != LossReason::HoldLimit) {
             self.on_drop = Some(Event::Lost(self.id));
         }
@@ -59,6 +71,9 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
+        if let Some(held) = self.held.take().filter(|held| held.state() == HoldState::Lost) {
+            self.note_loss(held.lost().now_or_never());
+        }
         if let Some(event) = self.on_drop.take() {
             self.world.record(self.process, event);
         }
@@ -99,6 +114,11 @@ impl Program {
                 Workload::Jobs => {
                     (0..self.plan.jobs.len()).for_each(|job| tasks.push(Box::pin(self.clone().schedule(job))));
                 }
+                Workload::SingleWaits => {
+                    ["a", "b", "c", "d"]
+                        .into_iter()
+                        .for_each(|name| tasks.push(Box::pin(self.clone().wait_once(name))));
+                }
                 Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
                 _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
             }
@@ -132,7 +152,16 @@ impl Program {
     fn call(&self, lock: &str, mode: Mode, limit: Option<Duration>) -> Call {
         let (id, process) = (self.world.new_id(), Some(self.process));
         self.world.record(process, Event::Called { call: id, lock: lock.to_owned(), mode, limit });
-        Call { world: self.world.clone(), process, id, on_drop: Some(Event::Answered(id, Answer::Cancelled)) }
+        if let Some(lease) = self.locks.default_options().lease {
+            self.world.record(process, Event::Lease(id, lease));
+        }
+        Call {
+            world: self.world.clone(),
+            process,
+            id,
+            held: None,
+            on_drop: Some(Event::Answered(id, Answer::Cancelled)),
+        }
     }
 
     /// Runs `future`, or drops it after some time or instead of one of its first polls.
@@ -167,46 +196,54 @@ impl Program {
         }
     }
 
-    async fn work(self, workload: Workload) {
+    async fn work(mut self, workload: Workload) {
         // Most tasks keep their options, so that tasks of one process share a lock queue.
         let mut options = self.locks.default_options();
         options.token = self.world.chance(70);
         options.retry_unreachable = self.world.chance(10);
         options.hold_at_most = self.world.chance(10).then_some(ms(1000));
         options.lease = self.locks.capabilities().lease.filter(|_| self.world.chance(15)).map(|_| SHORT_LEASE);
-        let locks = self.locks.with_options(options);
+        self.locks = self.locks.with_options(options);
         if self.is_long_holder() {
-            self.use_lock(&locks, workload).await;
+            self.use_lock(workload).await;
         }
         loop {
             self.sleep(self.world.up_to(self.world.pick(&[ms(1), ms(1000), ms(2500)]))).await;
             if !self.is_working() {
                 break;
             }
-            self.use_lock(&locks, workload).await;
+            self.use_lock(workload).await;
         }
         self.sleep_until(self.last_round).await;
-        self.use_lock(&locks, workload).await;
+        self.use_lock(workload).await;
     }
 
-    async fn use_lock(&self, locks: &Locks, workload: Workload) {
+    async fn use_lock(&self, workload: Workload) {
+        let locks = &self.locks;
         let private = format!("private-{}", self.process);
-        let (name, lock, mode) = match (workload, self.world.below(10)) {
-            (Workload::Mutexes, 0) => return self.use_several_mutexes(locks).await,
-            (Workload::Mutexes, 1) if !self.plan.is_quiet => ("b", locks.lock("b", Primitive::Mutex), Mode::Exclusive),
-            (Workload::Mutexes, _) => ("a", locks.lock("a", Primitive::Mutex), Mode::Exclusive),
+        let (lock, mode) = match (workload, self.world.below(10)) {
+            (Workload::Mutexes, 0) => return self.use_several_mutexes().await,
+            (Workload::Mutexes, 1) if !self.plan.is_quiet => (locks.lock("b", Primitive::Mutex), Mode::Exclusive),
+            (Workload::Mutexes, _) => (locks.lock("a", Primitive::Mutex), Mode::Exclusive),
             (Workload::ReadersAndWriters, 0 | 1) if locks.capabilities().upgradeable => {
-                return self.read_and_upgrade(locks).await;
+                return self.read_and_upgrade().await;
             }
-            (Workload::ReadersAndWriters, 0..6) => ("rw", locks.lock("rw", Primitive::Read), Mode::Read),
-            (Workload::ReadersAndWriters, _) => ("rw", locks.lock("rw", Primitive::Write), Mode::Exclusive),
-            (Workload::Permits, _) => {
-                ("permits", (*locks.semaphore("permits", PERMITS)).clone(), Mode::Permit(PERMITS))
-            }
-            _ => (&*private, locks.lock(&private, Primitive::Mutex), Mode::Exclusive),
+            (Workload::ReadersAndWriters, 0..6) => (locks.lock("rw", Primitive::Read), Mode::Read),
+            (Workload::ReadersAndWriters, _) => (locks.lock("rw", Primitive::Write), Mode::Exclusive),
+            (Workload::Permits, _) => ((*locks.semaphore("permits", PERMITS)).clone(), Mode::Permit(PERMITS)),
+            _ => (locks.lock(&private, Primitive::Mutex), Mode::Exclusive),
         };
-        let limit = self.choose_limit();
-        let mut call = self.call(name, mode, limit);
+        self.acquire_and_hold(&lock, mode, self.choose_limit()).await;
+    }
+
+    async fn wait_once(self, name: &'static str) {
+        self.sleep(self.world.any_up_to(ms(100))).await;
+        let limit = ms(1000) + self.world.up_to(ms(3000));
+        self.acquire_and_hold(&self.locks.lock(name, Primitive::Mutex), Mode::Exclusive, Some(limit)).await;
+    }
+
+    async fn acquire_and_hold(&self, lock: &Lock, mode: Mode, limit: Option<Duration>) {
+        let mut call = self.call(lock.name(), mode, limit);
         let result = self.unless_dropped(lock.try_acquire_for(limit.unwrap_or(Duration::MAX))).await;
         let Some(guard) = call.answer_with(result, Guard::token) else { return };
         let fence = guard.fence().filter(|_| mode == Mode::Exclusive);
@@ -239,26 +276,27 @@ impl Program {
         self.world.after(self.world.any_up_to(ms(500)), Timer::Outside(Box::new(arrive)));
     }
 
-    async fn use_several_mutexes(&self, locks: &Locks) {
+    async fn use_several_mutexes(&self) {
         // The locks after the first are tried together. The lists overlap, so a call that kept a later lock during its
         // wait would deadlock.
         let names: &[&str] = self.world.pick(&[&["a", "b", "c"][..], &["a", "b", "c", "d"], &["b", "c", "d"]]);
         let limit = self.choose_limit();
         let mut calls: Vec<_> = names.iter().map(|name| self.call(name, Mode::Exclusive, limit)).collect();
-        let result = self.unless_dropped(locks.try_acquire_all_for(names, limit.unwrap_or(Duration::MAX))).await;
+        calls.iter().for_each(|call| self.world.record(call.process, Event::Combined(call.id)));
+        let result = self.unless_dropped(self.locks.try_acquire_all_for(names, limit.unwrap_or(Duration::MAX))).await;
         // `None` doesn't say which lock was taken, and an error may be the end of a `hold_at_most` during the wait. So
         // such calls count as cancelled.
         let Some(Ok(Some(guards))) = result else { return };
         for (call, guard) in calls.iter_mut().zip(guards.guards()) {
-            call.answer(Answer::Acquired(guard.token()));
+            call.acquired(guard.held());
         }
         self.hold(async { guards.lost().await.1 }).await;
         drop(calls);
         self.unless_dropped(guards.release()).await;
     }
 
-    async fn read_and_upgrade(&self, locks: &Locks) {
-        let (rw_lock, limit) = (locks.rw_lock("rw"), self.choose_limit());
+    async fn read_and_upgrade(&self) {
+        let (rw_lock, limit) = (self.locks.rw_lock("rw"), self.choose_limit());
         let mut read = self.call("rw", Mode::UpgradeableRead, limit);
         let result = self.unless_dropped(rw_lock.try_upgradeable_read_for(limit.unwrap_or(Duration::MAX))).await;
         let Some(mut guard) = read.answer_with(result, |_| None) else { return };
@@ -285,7 +323,7 @@ impl Program {
             let program = &self;
             async move {
                 let _next = next;
-                call.answer(Answer::Acquired(Some(term.token())));
+                call.acquired(Held::clone(&term));
                 program.write(&call, Some(term.fence()));
                 // The last term lasts until the end of the run.
                 let time = if program.is_working() { program.hold_time() + ms(300) } else { program.last_round * 2 };
@@ -309,16 +347,17 @@ impl Program {
         let (name, (first_tick, skips_if_held)) = (format!("job-{index}"), self.plan.jobs[index]);
         let job = self.locks.mutex(&name).job().at_least(AT_LEAST);
         let job = if skips_if_held { job.skip_if_held() } else { job };
-        for (tick, due) in [(0, first_tick), (1, self.last_round)] {
+        let times = (0..self.plan.ticks).map(|tick| first_tick + TICK_PERIOD * tick).chain([self.last_round]);
+        for (tick, due) in (0..).zip(times) {
             if self.world.now() > due {
                 continue;
             }
-            self.sleep_until(due + self.world.any_up_to(ms(300))).await;
+            self.sleep_until(due + self.world.any_up_to(TICK_SPREAD)).await;
             let mut unstarted = Some(self.call(&name, Mode::Job { tick, at_least: AT_LEAST }, None));
             let (program, started) = (&self, &mut unstarted);
             let work = move |held: Held| async move {
                 let mut call = started.take().expect("the work runs once");
-                call.answer(Answer::Acquired(held.token()));
+                call.acquired(held);
                 program.sleep(program.world.any_up_to(ms(1500))).await;
             };
             let outcome = job.run(work).await;

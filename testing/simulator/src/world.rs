@@ -11,7 +11,7 @@ use std::time::Duration;
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::random::{Random, SeededRandom};
 
-use crate::history::{Entry, Event, Fault};
+use crate::history::{Claim, Entry, Event, Fault};
 
 /// The time that one step of a process takes, in nanoseconds. No two steps see the same time.
 const STEP: u64 = 1000;
@@ -51,6 +51,8 @@ pub(crate) struct World {
     last_id: AtomicU64,
     clock_reads: AtomicU64,
     entries: Mutex<Vec<Entry>>,
+    /// What the history last said about each lock.
+    claims: Mutex<BTreeMap<String, Vec<Claim>>>,
     is_traced: bool,
     is_over: AtomicBool,
 }
@@ -65,6 +67,7 @@ impl World {
             last_id: AtomicU64::new(0),
             clock_reads: AtomicU64::new(0),
             entries: Mutex::default(),
+            claims: Mutex::default(),
             is_traced,
             is_over: AtomicBool::new(false),
         })
@@ -140,6 +143,13 @@ impl World {
 
     pub(crate) fn fault(&self, process: Option<usize>, fault: Fault, length: Duration) {
         self.record(process, Event::Fault(fault, length));
+    }
+
+    /// Records the server's claims on a lock, if they have changed.
+    pub(crate) fn record_claims(&self, name: &str, claims: Vec<Claim>) {
+        if lock(&self.claims).insert(name.to_owned(), claims.clone()).as_ref() != Some(&claims) {
+            self.record(None, Event::Claims(name.to_owned(), claims));
+        }
     }
 
     /// Adds a note to the history of a traced run. It must not change the run.

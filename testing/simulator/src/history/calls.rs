@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use super::server::ServerView;
 use super::{Answer, Event, Fault, Guarantees, History, Mode};
 
 /// The time of something that has not happened.
 const NEVER: Duration = Duration::MAX;
+/// A request for a record has a timeout of 2 s however short the lease is, and is repeated after a pause.
+const RECORD_REPAIR: Duration = Duration::from_millis(2250);
 
 /// One call, from its beginning to the end of its hold.
 pub(super) struct Call<'a> {
@@ -16,6 +19,8 @@ pub(super) struct Call<'a> {
     pub(super) lock: &'a str,
     pub(super) mode: Mode,
     pub(super) limit: Option<Duration>,
+    pub(super) lease: Option<Duration>,
+    pub(super) is_combined: bool,
     pub(super) begun: Duration,
     /// `None` if the call never returned. A crash cancels it.
     pub(super) answer: Option<&'a Answer>,
@@ -32,6 +37,18 @@ pub(super) struct Call<'a> {
 impl Call<'_> {
     pub(super) fn is_acquired(&self) -> bool {
         matches!(self.answer, Some(Answer::Acquired(_)))
+    }
+
+    pub(super) fn is_contended(&self) -> bool {
+        self.answer == Some(&Answer::Contended)
+    }
+
+    pub(super) fn error(&self) -> Option<&str> {
+        if let Some(Answer::Failed(error)) = self.answer { Some(error) } else { None }
+    }
+
+    pub(super) fn waits(&self) -> bool {
+        self.limit != Some(Duration::ZERO)
     }
 
     /// Returns whether the caller got a hold that was certainly still valid.
@@ -66,12 +83,17 @@ pub(super) struct Calls<'a> {
     positions: BTreeMap<u64, (&'a str, usize)>,
     /// In the order in which they began.
     pub(super) faults: Vec<FaultSpan>,
+    pub(super) server: ServerView<'a>,
+    round_trips: BTreeMap<usize, Duration>,
+    /// When each process crashed or had closed its locks.
+    exits: BTreeMap<usize, Duration>,
 }
 
 impl<'a> Calls<'a> {
     pub(super) fn new(history: &'a History) -> Self {
-        let (by_lock, positions, faults) = Default::default();
-        let mut calls = Self { history, guarantees: history.guarantees, by_lock, positions, faults };
+        let (by_lock, positions, faults, server, round_trips, exits) = Default::default();
+        let mut calls =
+            Self { history, guarantees: history.guarantees, by_lock, positions, faults, server, round_trips, exits };
         for entry in &history.entries {
             calls.add(entry.at, entry.process, &entry.event);
         }
@@ -93,6 +115,8 @@ impl<'a> Calls<'a> {
                     lock,
                     mode: *mode,
                     limit: *limit,
+                    lease: self.guarantees.lease,
+                    is_combined: false,
                     begun: at,
                     answer: None,
                     answered: NEVER,
@@ -102,6 +126,11 @@ impl<'a> Calls<'a> {
                     occupies_until: NEVER,
                 });
             }
+            Event::Lease(id, lease) => self.get_mut(*id).lease = Some(*lease),
+            Event::Combined(id) => self.get_mut(*id).is_combined = true,
+            Event::Claims(lock, claims) => self.server.add(at, lock, claims),
+            Event::RoundTrip(time) => self.round_trips.extend(process.map(|process| (process, *time))),
+            Event::Closed(_) => self.exits.extend(process.map(|process| (process, at))),
             Event::Answered(id, answer) => {
                 let call = self.get_mut(*id);
                 (call.answer, call.answered) = (Some(answer), at);
@@ -115,6 +144,7 @@ impl<'a> Calls<'a> {
                 self.faults.push(FaultSpan { kind: *kind, process, from: at, to: at + *length });
                 if *kind == Fault::Crashed {
                     self.end_calls_of(process, at);
+                    self.exits.extend(process.map(|process| (process, at)));
                 }
             }
             _ => {}
@@ -155,9 +185,45 @@ impl<'a> Calls<'a> {
         self.faults.iter().filter(move |fault| fault.process.is_none_or(|affected| affected == process))
     }
 
-    /// Returns the faults whose effects `process` may feel at some time from `from` to `to`.
-    pub(super) fn causes(&self, process: usize, from: Duration, to: Duration) -> impl Iterator<Item = &FaultSpan> {
-        self.faults_of(process).filter(move |fault| fault.from <= to && fault.to + self.guarantees.linger >= from)
+    /// Returns the faults that hit `process` at some time from `from` to `to`.
+    pub(super) fn faults_during(
+        &self,
+        process: usize,
+        from: Duration,
+        to: Duration,
+    ) -> impl Iterator<Item = &FaultSpan> {
+        self.faults_of(process).filter(move |fault| fault.from <= to && fault.to >= from)
+    }
+
+    /// Returns the events of `process` from `from` to `to`.
+    pub(super) fn events(&self, process: usize, from: Duration, to: Duration) -> impl Iterator<Item = &Event> {
+        let entries = &self.history.entries;
+        let later = entries[entries.partition_point(|entry| entry.at < from)..].iter();
+        let own = later.take_while(move |entry| entry.at <= to).filter(move |entry| entry.process == Some(process));
+        own.map(|entry| &entry.event)
+    }
+
+    /// Returns how many races for the call's lock its process lost, from `from` to the end of the call.
+    pub(super) fn lost_races(&self, call: &Call<'_>, from: Duration) -> u32 {
+        let events = self.events(call.process, from, call.ended);
+        events.filter(|event| matches!(event, Event::LostRace(lock) if lock == call.lock)).count() as u32
+    }
+
+    /// Returns how long one bad reply may hold up this call.
+    pub(super) fn repair(&self, call: &Call<'_>) -> Duration {
+        match call.mode {
+            Mode::Leader | Mode::Job { .. } => self.guarantees.repair.max(RECORD_REPAIR),
+            _ => self.guarantees.repair,
+        }
+    }
+
+    pub(super) fn round_trip(&self, process: usize) -> Duration {
+        self.round_trips.get(&process).copied().unwrap_or(self.guarantees.cleanup / 8)
+    }
+
+    /// Returns the time for a login, an earlier call's cleanup, an attempt and its token.
+    pub(super) fn few_round_trips(&self, process: usize) -> Duration {
+        self.round_trip(process) * 8
     }
 
     /// Returns the time `allowed` after `from`. Each fault that `delays` the process starts that time again.
@@ -180,19 +246,30 @@ impl<'a> Calls<'a> {
             Fault::Paused => {
                 call.ended <= self.deadline(call.process, fault.to, reaction, |kind| kind == Fault::Paused)
             }
-            Fault::Revoked => call.ended <= self.deadline(call.process, fault.to, loss_notice, |_| true),
+            Fault::Revoked => {
+                call.ended <= self.deadline(call.process, fault.to, loss_notice, |kind| kind != Fault::HalfOpen)
+            }
             _ => false,
         };
         let excuse = self.faults_of(call.process).find(|fault| fault.from <= call.ended && stops_in_time(fault));
         excuse.map_or(call.ended, |fault| fault.from)
     }
 
-    /// Whatever a call was granted is released in the background. After a fault, it may last until its lease or its
-    /// session ends.
+    /// Whatever a call was granted is released in the background, and each fault delays that by one repair. The lock is
+    /// left to expire only if its lease was lost, or if the faults last for a lease or until the process's end.
     fn occupies_until(&self, call: &Call<'_>) -> Duration {
-        let Guarantees { cleanup, linger, .. } = self.guarantees;
-        self.causes(call.process, call.begun, NEVER).fold(call.ended.saturating_add(cleanup), |end, fault| {
-            if fault.from <= end { end.max(fault.to.max(call.ended).saturating_add(linger)) } else { end }
-        })
+        let (Guarantees { cleanup, linger, .. }, repair) = (self.guarantees, self.repair(call));
+        let mut released = call.ended.saturating_add(cleanup);
+        let mut healed = None;
+        for fault in self.faults_during(call.process, call.begun.saturating_sub(repair), NEVER) {
+            if fault.from <= released {
+                healed = healed.max(Some(fault.to.max(call.ended)));
+                released = released.max(fault.to.max(call.ended).saturating_add(linger.min(repair + cleanup)));
+            }
+        }
+        let Some(healed) = healed else { return released };
+        let is_left = call.lease.is_some_and(|lease| call.is_lost || healed - call.ended + repair >= lease)
+            || self.exits.get(&call.process).is_some_and(|exit| *exit <= released);
+        if is_left { healed.saturating_add(linger) } else { released }
     }
 }

@@ -1,11 +1,14 @@
 //! What some processes did with their locks, and the checkers that compare it with the documented guarantees.
 //!
-//! This module knows neither the simulator nor a backend. A history contains only what a client, an inspection or the
-//! injector of a fault can see, so real processes can record one too. All times are on one clock.
+//! This module knows neither the simulator nor a backend. Real processes can record a history too. The checkers are
+//! stricter if it also has the events that only a simulated server can report. All times are on one clock.
 
 mod calls;
+mod contention;
 mod progress;
 mod safety;
+mod server;
+mod ticks;
 
 use std::fmt;
 use std::time::Duration;
@@ -36,10 +39,8 @@ pub struct Guarantees {
     pub recovery: Duration,
     /// How long a process that resumes after a pause may take to notice a loss.
     pub reaction: Duration,
-    /// Whether a process may run out of sessions. Only a wait without a limit must then succeed.
-    pub may_run_out_of_sessions: bool,
-    /// Whether the backend runs each wait itself, and can't tell others' holds from a grant whose reply it lost.
-    pub has_server_queue: bool,
+    /// How long a process may take to notice a bad reply, and to repeat or undo its request.
+    pub repair: Duration,
     /// Whether clients race to write one record, so that readers can keep a reader out until its timeout.
     pub has_races: bool,
 }
@@ -69,6 +70,10 @@ pub enum Event {
         /// The timeout, if any. Zero means one attempt.
         limit: Option<Duration>,
     },
+    /// The call asks for this lease instead of the longest one.
+    Lease(u64, Duration),
+    /// The call is part of an acquire of several locks, so it may hold its lock before it returns.
+    Combined(u64),
     /// A call has returned, or its work has begun.
     Answered(u64, Answer),
     /// The holder has stopped its work, and is about to release the lock.
@@ -81,6 +86,14 @@ pub enum Event {
     WriteRefused(u64),
     /// An inspection of the server shows the process as a holder of this lock.
     Found(String),
+    /// The server now has these holds and queue entries on this lock. A history has all such changes, or none.
+    Claims(String, Vec<Claim>),
+    /// The server has rejected a wait of the process with this message. It still answers attempts.
+    WaitRejected(&'static str),
+    /// Whether the process now has as many sessions as it may open.
+    PoolFull(bool),
+    /// The longest round trip of the process without a fault. The default is an eighth of [`Guarantees::cleanup`].
+    RoundTrip(Duration),
     /// A store has refused the process's write to this lock, because another write came first.
     LostRace(String),
     /// `close` has returned after this time.
@@ -89,6 +102,15 @@ pub enum Event {
     Fault(Fault, Duration),
     /// A remark for the reader. The checkers ignore it.
     Note(String),
+}
+
+/// A hold or a queue entry on the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Claim {
+    /// The process that asked for it.
+    pub process: usize,
+    /// Whether the server has granted the lock.
+    pub is_hold: bool,
 }
 
 /// What a call asks for.
@@ -139,6 +161,8 @@ pub enum Fault {
     Message,
     /// The server has ended a hold or a session of the process: by a force release, a restart or a broken connection.
     Revoked,
+    /// One end of a connection has not yet learned that it is broken.
+    HalfOpen,
     /// The server has lost the records of jobs and elections.
     RecordsLost,
 }
@@ -166,6 +190,8 @@ pub enum Checker {
     Leftovers,
     /// Each tick of a job runs once, or some process gets an error.
     Ticks,
+    /// An error costs a tick only if the faults outlast its winner's retries.
+    Retries,
 }
 
 /// A guarantee that a history breaks.
@@ -185,17 +211,18 @@ impl History {
     /// If an event refers to a call that has not begun, or a call belongs to no process.
     pub fn check(&self) -> Vec<Violation> {
         type Check = fn(&Calls<'_>) -> Vec<String>;
-        let checks: [(Checker, Check); 10] = [
+        let checks: [(Checker, Check); 11] = [
             (Checker::Overlap, safety::overlap),
             (Checker::Tokens, safety::tokens),
             (Checker::Fence, safety::fence),
             (Checker::Timeouts, safety::timeouts),
-            (Checker::Contention, safety::contention),
+            (Checker::Contention, contention::contention),
             (Checker::Losses, progress::losses),
             (Checker::Served, progress::served),
             (Checker::Leader, progress::leader),
             (Checker::Leftovers, progress::leftovers),
-            (Checker::Ticks, progress::ticks),
+            (Checker::Ticks, ticks::ticks),
+            (Checker::Retries, ticks::retries),
         ];
         let calls = Calls::new(self);
         let run = |(checker, check): (Checker, Check)| {

@@ -106,18 +106,15 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
             found.push(format!("{call} had a timeout of {limit:?}, and returned after {took:?}"));
         }
     }
-    // A session that hangs is given up after a heartbeat, which ends its releases and so counts as progress.
-    let heartbeat = if calls.guarantees.lease.is_none() { calls.guarantees.loss_notice / 2 } else { Duration::ZERO };
-    let allowed = CLOSE_LIMIT + heartbeat + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
+    let allowed = CLOSE_LIMIT + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
     // `close` goes on while a server answers some of its requests, if only with a lost race.
-    let prolongs_close = |kind| matches!(kind, Fault::Paused | Fault::Message);
     let mut last_races = BTreeMap::new();
     for entry in &calls.history.entries {
         match (&entry.event, entry.process) {
             (Event::LostRace(_), Some(process)) => _ = last_races.insert(process, entry.at),
             (&Event::Closed(took), Some(process)) => {
                 let from = (entry.at - took).max(last_races.get(&process).copied().unwrap_or_default());
-                if entry.at > calls.deadline(process, from, allowed, prolongs_close) {
+                if entry.at > calls.deadline(process, from, allowed, is_pause) {
                     found.push(format!("p{process} took {took:?} to close"));
                 }
             }
@@ -125,22 +122,4 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
         }
     }
     found
-}
-
-/// A rival need not have acquired the lock: it may have been granted the lock without learning of it, and a waiting
-/// writer keeps readers out. The checker for ticks judges skipped jobs.
-pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
-    let is_unexplained = |call: &&Call<'_>| {
-        let may_lose_races = calls.guarantees.has_races && call.limit != Some(Duration::ZERO);
-        let is_rival = |other: &Call<'_>| {
-            other.id != call.id && (may_lose_races || (other.mode, call.mode) != (Mode::Read, Mode::Read))
-        };
-        let may_be_own_rival = calls.guarantees.has_server_queue
-            && call.limit != Some(Duration::ZERO)
-            && calls.causes(call.process, call.begun, call.answered).any(|fault| fault.to >= call.begun);
-        !may_be_own_rival && !calls.occupying(call.lock, call.begun, call.answered).any(is_rival)
-    };
-    let contended =
-        calls.all().filter(|call| call.answer == Some(&Answer::Contended) && !matches!(call.mode, Mode::Job { .. }));
-    contended.filter(is_unexplained).map(|call| format!("{call} found the lock taken, but nobody had it")).collect()
 }

@@ -1,7 +1,7 @@
 //! A database whose holds end with their sessions, and the connections to it.
 //!
 //! As with TCP, the messages of a connection arrive once and in order. If one is lost, the connection falls silent,
-//! and each end finds that out by its own timer.
+//! and each end finds that out by its own timer. A reset closes the client's end at once, and the server's end later.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,12 +13,13 @@ use pilotman_core::{Error, Result};
 use super::table::Table;
 use crate::history::Fault;
 use crate::network::Link;
-use crate::world::{Mailbox, Timer, lock};
+use crate::world::{Mailbox, Timer, World, lock};
 
 /// After this many heartbeats, the client's system closes a silent connection. The server does so sooner.
 pub(super) const KEEPALIVE_HEARTBEATS: u32 = 4;
+const TO_SERVER: usize = 0;
+const TO_CLIENT: usize = 1;
 
-#[derive(Default)]
 pub(super) struct Database {
     /// The upper half of a claim's id is its session.
     pub(super) table: Table,
@@ -26,6 +27,10 @@ pub(super) struct Database {
 }
 
 impl Database {
+    pub(super) fn new(world: &Arc<World>) -> Self {
+        Self { table: Table::new(world), sessions: BTreeMap::new() }
+    }
+
     pub(super) fn end_session(&mut self, id: u64) {
         if let Some(connection) = self.sessions.remove(&id) {
             connection.link.note(format_args!("the server ends session {id}"));
@@ -48,7 +53,8 @@ pub(super) struct Connection {
 
 #[derive(Default)]
 struct State {
-    is_silent: bool,
+    /// Once the connection is broken, the time at which the server notices that.
+    server_ends: Option<Duration>,
     is_closed: bool,
     /// When the last message arrives, for each direction.
     arrivals: [Duration; 2],
@@ -80,14 +86,47 @@ impl Connection {
     }
 
     pub(super) fn fall_silent(self: &Arc<Self>) {
-        if std::mem::replace(&mut lock(&self.state).is_silent, true) {
+        let at_server = self.link.world.up_to(self.heartbeat * (KEEPALIVE_HEARTBEATS - 1));
+        self.break_off("falls silent", self.heartbeat * KEEPALIVE_HEARTBEATS, at_server);
+    }
+
+    /// Closes the client's end now, and the server's end after `delay`.
+    pub(super) fn reset(self: &Arc<Self>, delay: Duration) {
+        self.break_off("is reset", Duration::ZERO, delay);
+        self.record_half_open();
+    }
+
+    /// Loses all later messages, and closes each end after its time.
+    fn break_off(self: &Arc<Self>, how: &str, at_client: Duration, at_server: Duration) {
+        if self.is_broken() {
             return;
         }
         let (world, client) = (&self.link.world, self.clone());
-        self.link.note(format_args!("session {} falls silent", self.id));
+        lock(&self.state).server_ends = Some(world.now() + at_server);
+        self.link.note(format_args!("session {} {how}", self.id));
         world.fault(Some(self.link.process), Fault::Revoked, Duration::ZERO);
-        self.end_at_server(world.up_to(self.heartbeat * (KEEPALIVE_HEARTBEATS - 1)));
-        self.link.deliver(self.heartbeat * KEEPALIVE_HEARTBEATS, move || client.close());
+        self.end_at_server(at_server);
+        self.link.deliver(at_client, move || client.close());
+    }
+
+    fn is_broken(&self) -> bool {
+        lock(&self.state).server_ends.is_some()
+    }
+
+    /// Records how long the server will keep this session, if it is broken. The client can't shorten that time.
+    pub(super) fn record_half_open(&self) {
+        let world = &self.link.world;
+        if let Some(time) = lock(&self.state).server_ends.and_then(|end| end.checked_sub(world.now())) {
+            world.fault(Some(self.link.process), Fault::HalfOpen, time);
+        }
+    }
+
+    /// Notes that the client sends a statement. On a connection that broke while it was idle, the fault shows only now.
+    pub(super) fn begin(&self, statement: impl fmt::Debug) {
+        self.link.note(format_args!("session {} sends {statement:?}", self.id));
+        if self.is_broken() {
+            self.link.world.fault(Some(self.link.process), Fault::HalfOpen, Duration::ZERO);
+        }
     }
 
     /// Ends the session after `delay`, without using its connection.
@@ -98,13 +137,20 @@ impl Connection {
 
     /// Returns how long the next message in this direction takes, or `None` if it is lost.
     fn transit(self: &Arc<Self>, direction: usize) -> Option<Duration> {
-        if lock(&self.state).is_silent {
+        if self.is_broken() {
             return None;
         }
         let Some(delay) = self.link.transit() else {
             self.fall_silent();
             return None;
         };
+        if let Some(open_for) = self.link.reset() {
+            self.reset(open_for);
+            // A request is already on its way.
+            if direction == TO_CLIENT {
+                return None;
+            }
+        }
         let (now, arrival) = (self.link.world.now(), &mut lock(&self.state).arrivals[direction]);
         *arrival = (now + delay).max(*arrival);
         Some(*arrival - now)
@@ -112,7 +158,7 @@ impl Connection {
 
     /// Runs `action` on the server, unless the session ends first.
     pub(super) fn send_to_server(self: &Arc<Self>, action: impl FnOnce(&mut Database) + Send + 'static) {
-        let Some(delay) = self.transit(0) else { return };
+        let Some(delay) = self.transit(TO_SERVER) else { return };
         let (database, id) = (self.database.clone(), self.id);
         let arrive = move || {
             let mut database = lock(&database);
@@ -124,7 +170,7 @@ impl Connection {
     }
 
     fn send_to_client(self: Arc<Self>, action: impl FnOnce() + Send + 'static) {
-        if let Some(delay) = self.transit(1) {
+        if let Some(delay) = self.transit(TO_CLIENT) {
             self.link.deliver(delay, action);
         }
     }
@@ -152,7 +198,7 @@ impl Connection {
         statement: impl fmt::Debug + Send,
         run: impl FnOnce(&mut Table) -> T + Send + 'static,
     ) -> Result<T> {
-        self.link.note(format_args!("session {} sends {statement:?}", self.id));
+        self.begin(statement);
         let reply = Mailbox::new();
         let (connection, sent_reply) = (self.clone(), reply.clone());
         self.send_to_server(move |database| connection.answer(sent_reply, run(&mut database.table)));

@@ -15,8 +15,8 @@ use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Name, Result, Target, Waiting,
 };
 
-use super::Service;
 use super::table::{Claim, Table};
+use super::{LEASE_REPAIR, Service};
 use crate::history::{Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::Plan;
@@ -26,8 +26,8 @@ use crate::world::{Mailbox, World, lock, ms};
 const LEASE: Duration = ms(3000);
 /// The first lease of a hold that is handed off to a waiter, which may be dead. A place in the queue lasts as long.
 const SHORT_LEASE: Duration = ms(1500);
-/// How often a waiter confirms its place in the queue.
-const CONFIRM_INTERVAL: Duration = ms(700);
+/// How often a waiter confirms its place in the queue: after a third of its time, as on Redis.
+const CONFIRM_INTERVAL: Duration = ms(500);
 
 #[derive(Debug, Clone, Copy)]
 struct Settings {
@@ -121,8 +121,8 @@ impl LeaseService {
             is_direct: world.chance(50),
         };
         world.note(None, format_args!("leases: {settings:?}"));
-        let (table, ended, watchers) = Default::default();
-        let server = Arc::new(Mutex::new(Server { world: world.clone(), table, ended, watchers }));
+        let (ended, watchers) = Default::default();
+        let server = Arc::new(Mutex::new(Server { world: world.clone(), table: Table::new(world), ended, watchers }));
         Self { world: world.clone(), server, settings, cleanup: plan.cleanup(), backends: Mutex::default() }
     }
 
@@ -143,13 +143,13 @@ impl Service for LeaseService {
             cleanup: self.cleanup,
             recovery: linger + self.cleanup,
             reaction: ms(2),
-            may_run_out_of_sessions: false,
-            has_server_queue: false,
+            repair: LEASE_REPAIR,
             has_races: false,
         }
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
+        link.record_round_trip(Duration::ZERO);
         let (server, settings) = (self.server.clone(), self.settings);
         let backend = Arc::new(LeaseBackend { server, link, settings, events: OnceLock::new() });
         lock(&self.backends).push(Arc::downgrade(&backend));
@@ -247,12 +247,16 @@ impl LeaseBackend {
         loop {
             let valid_from = Some(clock.now());
             events.asking(attempt.id);
-            let reply = within(clock, operation_limit(attempt.spec.lease), self.attempt(attempt, Some(pushed.clone())));
+            let place = (!self.link.rejects_waits()).then(|| pushed.clone());
+            let reply = within(clock, operation_limit(attempt.spec.lease), self.attempt(attempt, place));
             let pause = match reply.await.ok_or_else(|| Error::unavailable("the server gave no answer"))?? {
                 Outcome::Granted(grant) => return Ok(Grant { valid_from, ..grant }),
                 Outcome::Contended { retry_after } => retry_after.unwrap_or(LEASE).min(CONFIRM_INTERVAL),
             };
             events.contended(attempt.id);
+            if self.link.rejects_waits() {
+                return Err(self.link.rejection());
+            }
             if let Some(token) = within(clock, pause, pushed.take()).await {
                 return Ok(Grant { valid_from, lease: Some(SHORT_LEASE), ..self.grant(attempt, token) });
             }
@@ -307,6 +311,9 @@ impl Backend for LeaseBackend {
                 server.watchers.push(watcher.clone());
             };
             self.call(("watch", attempt.id), watch).await?;
+            if self.link.rejects_waits() {
+                return Err(self.link.rejection());
+            }
             Ok(Box::new(Changes(changed)) as Box<dyn Watch>)
         })
     }

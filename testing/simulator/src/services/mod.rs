@@ -7,6 +7,7 @@ mod store;
 mod table;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pilotman_core::backend::Backend;
 
@@ -14,7 +15,10 @@ use crate::Defect;
 use crate::history::Guarantees;
 use crate::network::Link;
 use crate::plan::Plan;
-use crate::world::World;
+use crate::world::{World, ms};
+
+/// With a lease of 3 s, a request times out after 0.5 s. The engine pauses for up to 1 s before it repeats one.
+const LEASE_REPAIR: Duration = ms(1550);
 
 /// A simulated server, and the backend through which processes use it.
 pub(crate) trait Service {

@@ -1,11 +1,13 @@
 //! A driver and a backend for the simulated database, on the real session pool.
 
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Inspection, NewRecord, Prepared, Record, RecordKey, RecordStore, within,
+    Backend, BoxFuture, Environment, Inspection, NewRecord, OPERATION_LIMIT, Prepared, Record, RecordKey, RecordStore,
+    within,
 };
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
@@ -14,8 +16,8 @@ use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOpti
 use super::Service;
 use super::connection::{Connection, Database, KEEPALIVE_HEARTBEATS};
 use super::table::{Claim, Table};
-use crate::history::{Fault, Guarantees};
-use crate::network::Link;
+use crate::history::{Event, Fault, Guarantees};
+use crate::network::{Link, MAX_RESET_DELAY};
 use crate::plan::Plan;
 use crate::world::{Mailbox, World, lock, ms};
 
@@ -31,6 +33,8 @@ struct Settings {
     options: SessionOptions,
     shares_sessions: bool,
     watches_socket: bool,
+    /// Behind a pooler, one session can't end another.
+    ends_remotely: bool,
     attempts_at_once: usize,
 }
 
@@ -53,10 +57,16 @@ impl SessionService {
             options,
             shares_sessions,
             watches_socket: world.chance(70),
+            ends_remotely: world.chance(70),
             attempts_at_once: world.pick(&[1, 2]),
         };
         world.note(None, format_args!("sessions: {settings:?}"));
-        Self { world: world.clone(), database: Arc::default(), settings, cleanup: plan.cleanup() }
+        Self {
+            world: world.clone(),
+            database: Arc::new(Mutex::new(Database::new(world))),
+            settings,
+            cleanup: plan.cleanup(),
+        }
     }
 
     fn connections(&self, process: Option<usize>) -> Vec<Arc<Connection>> {
@@ -84,14 +94,20 @@ impl Service for SessionService {
             cleanup,
             recovery: linger + cleanup,
             reaction: ms(2),
-            may_run_out_of_sessions,
-            has_server_queue: false,
+            // A statement may take a heartbeat, and a tenth more.
+            repair: OPERATION_LIMIT.max(options.heartbeat) * 9 / 8,
             has_races: false,
         }
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
-        let driver = SimulatedDriver { database: self.database.clone(), link, settings: self.settings.clone() };
+        link.record_round_trip(Duration::ZERO);
+        let driver = SimulatedDriver {
+            database: self.database.clone(),
+            link,
+            open: Arc::default(),
+            settings: self.settings.clone(),
+        };
         let sessions = Sessions::new(driver, self.settings.options.clone()).expect("the options are valid");
         Arc::new(SessionBackend { sessions })
     }
@@ -102,9 +118,10 @@ impl Service for SessionService {
 
     fn revoke(&self, process: usize) {
         for connection in self.connections(Some(process)) {
-            match self.world.below(3) {
+            match self.world.below(4) {
                 0 => self.kill(&connection),
                 1 => connection.fall_silent(),
+                2 => connection.reset(self.world.up_to(MAX_RESET_DELAY)),
                 _ => {}
             }
         }
@@ -112,7 +129,7 @@ impl Service for SessionService {
 
     fn restart(&self) {
         // No waiter may get a lock from a server that is going down.
-        lock(&self.database).table.claims.clear();
+        lock(&self.database).table.remove(|_| true, Duration::MAX);
         self.connections(None).iter().for_each(|connection| self.kill(connection));
     }
 
@@ -126,7 +143,7 @@ impl Service for SessionService {
 impl Drop for SessionService {
     fn drop(&mut self) {
         // Connections and the database refer to each other.
-        let database = std::mem::take(&mut *lock(&self.database));
+        let database = std::mem::replace(&mut *lock(&self.database), Database::new(&self.world));
         drop(database);
     }
 }
@@ -139,6 +156,8 @@ fn hang_up(connection: &Arc<Connection>) {
 struct SimulatedDriver {
     database: Arc<Mutex<Database>>,
     link: Arc<Link>,
+    /// The number of sessions that this process has.
+    open: Arc<AtomicUsize>,
     settings: Settings,
 }
 
@@ -155,7 +174,15 @@ impl Driver for SimulatedDriver {
         Box::pin(async {
             self.link.check_accepted().await?;
             let connection = Connection::open(&self.database, &self.link, self.settings.options.heartbeat);
-            let session = SimulatedSession { connection, settings: self.settings.clone(), is_hung: false };
+            let session = SimulatedSession {
+                connection,
+                settings: self.settings.clone(),
+                open: self.open.clone(),
+                is_hung: false,
+            };
+            if self.open.fetch_add(1, Relaxed) + 1 == self.settings.options.max_sessions {
+                self.link.world.record(Some(self.link.process), Event::PoolFull(true));
+            }
             match within(&self.link.clock, CONNECT_TIMEOUT, session.connection.query("login", |_| ())).await {
                 Some(Ok(())) => Ok(session),
                 _ => Err(Error::unavailable("can't connect to the database").no_effect(true)),
@@ -197,6 +224,7 @@ impl Request for LockRequest {
 struct SimulatedSession {
     connection: Arc<Connection>,
     settings: Settings,
+    open: Arc<AtomicUsize>,
     is_hung: bool,
 }
 
@@ -228,7 +256,11 @@ impl Session for SimulatedSession {
 
     async fn lock(&mut self, request: &LockRequest, mut stop: Stop) -> Result<Option<Granted<u128>>> {
         let (connection, reply, claim) = (&self.connection, Mailbox::new(), self.new_claim(request));
-        connection.link.note(format_args!("session {} waits for {:?}", connection.id, request.target));
+        if connection.link.rejects_waits() {
+            connection.query(("wait", &request.target), |_| "rejected").await?;
+            return Err(connection.link.rejection());
+        }
+        connection.begin(("wait", &request.target));
         let answer = |is_granted: bool| {
             let (connection, reply) = (connection.clone(), reply.clone());
             move || connection.answer(reply, is_granted)
@@ -241,17 +273,18 @@ impl Session for SimulatedSession {
             }
         });
         let is_granted = tokio::select! {
-            biased;
-            is_granted = connection.receive(&reply) => is_granted?,
-            () = stop.requested() => {
-                connection.send_to_server(move |database| {
-                    if !database.table.remove(|claim| claim.id == id && !claim.is_hold(), Duration::MAX).is_empty() {
-                        cancel();
+                    biased;
+                    is_granted = connection.receive(&reply) => is_granted?,
+                    () = stop.requested() => {
+        connection.begin("cancel");
+                        connection.send_to_server(move |database| {
+                            if !database.table.remove(|claim| claim.id == id && !claim.is_hold(), Duration::MAX).is_empty() {
+                                cancel();
+                            }
+                        });
+                        connection.receive(&reply).await?
                     }
-                });
-                connection.receive(&reply).await?
-            }
-        };
+                };
         Ok(is_granted.then_some(Granted { cookie: id, token: None }))
     }
 
@@ -307,13 +340,22 @@ impl Session for SimulatedSession {
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
-        let connection = self.connection.clone();
+        let terminated = self.terminate();
+        Box::pin(async { _ = terminated.await })
+    }
+
+    fn terminate(&self) -> BoxFuture<'static, bool> {
+        let (connection, ends_remotely) = (self.connection.clone(), self.settings.ends_remotely);
         Box::pin(async move {
             // This takes another connection.
-            if let Some(delay) = connection.link.transit() {
-                connection.end_at_server(delay * 3);
-                Sleep::new(connection.link.clock.clone(), delay * 4).await;
-            }
+            let Some(delay) = ends_remotely.then(|| connection.link.transit()).flatten() else {
+                connection.record_half_open();
+                return false;
+            };
+            let latency = connection.link.latency;
+            connection.end_at_server(delay + latency * 2);
+            Sleep::new(connection.link.clock.clone(), delay + delay / 50 + latency * 3).await;
+            true
         })
     }
 
@@ -323,6 +365,10 @@ impl Session for SimulatedSession {
 impl Drop for SimulatedSession {
     fn drop(&mut self) {
         hang_up(&self.connection);
+        if self.open.fetch_sub(1, Relaxed) == self.settings.options.max_sessions {
+            let link = &self.connection.link;
+            link.world.record(Some(link.process), Event::PoolFull(false));
+        }
     }
 }
 

@@ -12,12 +12,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Name, Result};
+use serde::Deserialize;
 use serde_json::Value;
 
 use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
-use super::Service;
+use super::{LEASE_REPAIR, Service};
 use crate::Defect;
-use crate::history::{Event, Fault, Guarantees};
+use crate::history::{Claim, Event, Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::Plan;
 use crate::world::{Mailbox, World, lock, ms};
@@ -53,6 +54,8 @@ struct Server {
     backup: BTreeMap<String, Object<Version>>,
     /// The process and the time of each write, by nonce.
     writes: BTreeMap<String, (usize, Duration)>,
+    /// The process of each attempt, by id.
+    attempts: BTreeMap<String, usize>,
     watchers: Vec<Watcher>,
     down_until: Duration,
 }
@@ -76,6 +79,24 @@ impl Server {
             }
         }
         self.objects.insert(key.to_owned(), object);
+        self.record_claims(key);
+    }
+
+    fn record_claims(&self, key: &str) {
+        #[derive(Default, Deserialize)]
+        struct Record {
+            holds: Vec<Entry>,
+            next: Option<Entry>,
+        }
+        #[derive(Deserialize)]
+        struct Entry {
+            id: String,
+        }
+        let parse = |object: &Object<Version>| serde_json::from_str(&object.body).expect("a record is JSON");
+        let Record { holds, next } = self.objects.get(key).map(parse).unwrap_or_default();
+        let entries = holds.iter().map(|hold| (hold, true)).chain(next.iter().map(|claim| (claim, false)));
+        let claims = entries.map(|(entry, is_hold)| Claim { process: self.attempts[&entry.id], is_hold });
+        self.world.record_claims(key, claims.collect());
     }
 
     fn put(&mut self, process: usize, key: &str, body: Version, expected: Option<&Version>) -> PutOutcome<Version> {
@@ -85,6 +106,9 @@ impl Server {
         }
         let nonce = body.split(r#""nonce":""#).nth(1).and_then(|rest| rest.split('"').next());
         self.writes.insert(nonce.expect("a record has a nonce").to_owned(), (process, self.world.now()));
+        for id in body.split(r#""id":""#).skip(1).filter_map(|rest| rest.split('"').next()) {
+            self.attempts.entry(id.to_owned()).or_insert(process);
+        }
         self.write(key, body.clone());
         PutOutcome::Written { version: body, time: Some(self.time()) }
     }
@@ -119,8 +143,9 @@ impl StoreService {
         let watches = world.chance(50);
         world.note(None, format_args!("store: watches = {watches}"));
         let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
-        let (objects, backup, writes, watchers, down_until) = Default::default();
-        let server = Server { world: world.clone(), resolution, objects, backup, writes, watchers, down_until };
+        let (objects, backup, writes, attempts, watchers, down_until) = Default::default();
+        let server =
+            Server { world: world.clone(), resolution, objects, backup, writes, attempts, watchers, down_until };
         let commit = if plan.is_quiet { Duration::ZERO } else { world.pick(&[Duration::ZERO, ms(120), ms(120)]) };
         // A change can lose a few races.
         let cleanup = plan.cleanup() * 2 + commit * 8;
@@ -139,13 +164,13 @@ impl Service for StoreService {
             cleanup: self.cleanup,
             recovery: linger + self.cleanup + ms(3000),
             reaction: ms(2),
-            may_run_out_of_sessions: false,
-            has_server_queue: false,
+            repair: LEASE_REPAIR,
             has_races: true,
         }
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
+        link.record_round_trip(self.commit);
         let (server, commit) = (self.server.clone(), self.commit);
         match self.watches {
             true => Arc::new(StoreBackend::new(Client::<true> { server, link, commit })),
@@ -178,7 +203,9 @@ impl Service for StoreService {
     fn restart(&self) {
         let mut server = lock(&self.server);
         if self.world.chance(70) {
-            server.objects = if self.world.chance(50) { server.backup.clone() } else { BTreeMap::new() };
+            let restored = if self.world.chance(50) { server.backup.clone() } else { BTreeMap::new() };
+            let lost = std::mem::replace(&mut server.objects, restored);
+            lost.keys().chain(server.objects.keys()).for_each(|key| server.record_claims(key));
             server.down_until = self.world.now() + RESTORE_TIME;
             self.world.fault(None, Fault::Unreachable, RESTORE_TIME);
             self.world.fault(None, Fault::Revoked, Duration::ZERO);
@@ -264,6 +291,7 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
             current => Some(current.cloned()),
         };
         match self.call(("watch", key.to_owned()), Duration::ZERO, watch).await? {
+            _ if self.link.rejects_waits() => Err(self.link.rejection()),
             Some(current) => Ok(current),
             None => Ok(Some(changed.take().await)),
         }

@@ -1,9 +1,13 @@
 //! The data of a simulated server: holds, waiters, tokens and records.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{Holder, Inspection, NewRecord, Record, RecordKey};
-use pilotman_core::{Primitive, Target};
+use pilotman_core::{Name, Primitive, Target};
+
+use crate::history;
+use crate::world::World;
 
 /// A hold, or a place in the queue.
 pub(super) struct Claim {
@@ -28,15 +32,25 @@ struct StoredRecord {
     expires: Duration,
 }
 
-#[derive(Default)]
 pub(super) struct Table {
+    world: Arc<World>,
     /// In order of arrival.
-    pub(super) claims: Vec<Claim>,
+    claims: Vec<Claim>,
     last_token: u64,
     records: Vec<StoredRecord>,
 }
 
 impl Table {
+    pub(super) fn new(world: &Arc<World>) -> Self {
+        Self { world: world.clone(), claims: Vec::new(), last_token: 0, records: Vec::new() }
+    }
+
+    fn record_claims(&self, name: &Name) {
+        let claims = self.claims.iter().filter(|claim| claim.target.name == *name);
+        let shown = claims.map(|claim| history::Claim { process: claim.process, is_hold: claim.is_hold() });
+        self.world.record_claims(name.as_str(), shown.collect());
+    }
+
     pub(super) fn next_token(&mut self) -> u64 {
         self.last_token += 1;
         self.last_token
@@ -73,10 +87,12 @@ impl Table {
             false if claim.is_hold() => return false,
             false => claim.expires = waits_until,
         }
+        let name = claim.target.name.clone();
         match self.claims.iter_mut().find(|known| known.id == claim.id) {
             Some(known) => *known = claim,
             None => self.claims.push(claim),
         }
+        self.record_claims(&name);
         is_granted
     }
 
@@ -94,6 +110,7 @@ impl Table {
                 claim.on_grant.take().into_iter().for_each(|on_grant| on_grant(token));
             }
         }
+        removed.iter().for_each(|claim| self.record_claims(&claim.target.name));
         removed
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_simulator::history::{Answer, Checker, Entry, Event, Fault, Guarantees, History, Mode};
+use pilotman_simulator::history::{Answer, Checker, Claim, Entry, Event, Fault, Guarantees, History, Mode};
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -15,10 +15,10 @@ const GUARANTEES: Guarantees = Guarantees {
     cleanup: ms(100),
     recovery: ms(4000),
     reaction: ms(10),
-    may_run_out_of_sessions: false,
-    has_server_queue: false,
+    repair: ms(1000),
     has_races: false,
 };
+const SESSIONS: Guarantees = Guarantees { lease: None, loss_notice: ms(2000), ..GUARANTEES };
 const JOB: Mode = Mode::Job { tick: 0, at_least: ms(5000) };
 
 /// Events with their time and process. Each process makes one call, which has the process's number.
@@ -47,12 +47,44 @@ fn fault(process: usize, fault: Fault, at: u64, length: u64) -> Events {
     event(process, at, Event::Fault(fault, ms(length)))
 }
 
+fn message(process: usize, at: u64) -> Events {
+    fault(process, Fault::Message, at, 0)
+}
+
+fn refused(process: usize, at: u64) -> Events {
+    call(process, Mode::Exclusive, Some(0), (at, at + 10), Answer::Contended)
+}
+
+fn down() -> Answer {
+    Answer::Failed("down".to_owned())
+}
+
+fn lost(at: u64) -> Events {
+    [&mutex(0, 0, 0)[..2], &event(0, at, Event::Lost(0))].concat()
+}
+
+/// The server has only this claim from `from` to `to`.
+fn claim(process: usize, is_hold: bool, from: u64, to: u64) -> Events {
+    let claims = |claims| Event::Claims("x".to_owned(), claims);
+    vec![(from, process, claims(vec![Claim { process, is_hold }])), (to, process, claims(Vec::new()))]
+}
+
+/// Makes a call a second one of process 0.
+fn in_process_0(events: Events) -> Events {
+    events.into_iter().map(|(at, _, event)| (at, 0, event)).collect()
+}
+
 #[track_caller]
 fn expect(expected: Option<Checker>, events: &[Events]) {
+    expect_with(GUARANTEES, expected, events);
+}
+
+#[track_caller]
+fn expect_with(guarantees: Guarantees, expected: Option<Checker>, events: &[Events]) {
     let entry = |(at, process, event)| Entry { at: ms(at), process: Some(process), event };
     let mut entries: Vec<_> = events.concat().into_iter().map(entry).collect();
     entries.sort_by_key(|entry| entry.at);
-    let violations = History { guarantees: GUARANTEES, entries }.check();
+    let violations = History { guarantees, entries }.check();
     let checkers: Vec<_> = violations.iter().map(|violation| violation.checker).collect();
     assert_eq!(checkers, expected.as_slice(), "{violations:?}");
 }
@@ -108,30 +140,101 @@ fn only_a_pause_excuses_a_late_timeout() {
 }
 
 #[test]
-fn lock_lingers_only_after_a_fault() {
-    let attempt = |at| call(1, Mode::Exclusive, Some(0), (at, at), Answer::Contended);
+fn lock_lingers_only_until_a_lost_release_is_repeated() {
     let found = |at| event(0, at, Event::Found("x".to_owned()));
-    for (checker, sign) in [(Checker::Contention, attempt as fn(u64) -> Events), (Checker::Leftovers, found)] {
-        expect(None, &[mutex(0, 0, 100), sign(200)]);
-        expect(Some(checker), &[mutex(0, 0, 100), sign(201)]);
-        expect(None, &[mutex(0, 0, 100), fault(0, Fault::Message, 100, 0), sign(3100)]);
-        expect(Some(checker), &[mutex(0, 0, 100), fault(0, Fault::Message, 100, 0), sign(3101)]);
+    let attempt: fn(u64) -> Events = |at| refused(1, at);
+    for (checker, sign) in [(Checker::Contention, attempt), (Checker::Leftovers, found)] {
+        for (faults, last_moment) in [
+            (vec![], 200),
+            (vec![message(0, 100)], 1200),
+            (vec![message(0, 100), message(0, 1000)], 2100),
+            (vec![fault(0, Fault::Crashed, 100, 0)], 3100),
+            (vec![fault(0, Fault::Unreachable, 100, 3000)], 6100),
+        ] {
+            expect(None, &[mutex(0, 0, 100), faults.concat(), sign(last_moment)]);
+            expect(Some(checker), &[mutex(0, 0, 100), faults.concat(), sign(last_moment + 1)]);
+        }
     }
 }
 
 #[test]
-fn errors_and_losses_need_a_fault() {
-    let failed = call(0, Mode::Exclusive, None, (5000, 5001), Answer::Failed("down".to_owned()));
-    expect(None, &[failed.clone(), fault(0, Fault::Unreachable, 0, 2000)]);
-    expect(Some(Checker::Served), &[failed.clone(), fault(0, Fault::Unreachable, 0, 1999)]);
-    expect(Some(Checker::Served), &[failed[..1].to_vec()]);
-    let lost = [&mutex(0, 0, 0)[..2], &event(0, 5000, Event::Lost(0))].concat();
-    let message = |at| fault(0, Fault::Message, at, 0);
-    expect(Some(Checker::Losses), &[lost.clone(), message(3000)]);
+fn call_of_another_process_is_a_rival_only_if_it_was_granted_or_queued() {
+    let contention = Some(Checker::Contention);
+    expect(contention, &[mutex(2, 0, 10), refused(1, 100), refused(0, 150)]);
+    let failed = [call(1, Mode::Exclusive, None, (0, 500), down()), message(1, 0)].concat();
+    for is_hold in [true, false] {
+        expect(None, &[failed.clone(), claim(1, is_hold, 5, 100), refused(0, 100)]);
+        expect(contention, &[failed.clone(), claim(1, is_hold, 5, 99), refused(0, 100)]);
+    }
+}
+
+#[test]
+fn own_unsettled_request_is_no_rival() {
+    let check = |expected, other| {
+        expect(expected, &[in_process_0(other), message(0, 5), claim(0, true, 5, 900), refused(0, 600)]);
+    };
+    check(Some(Checker::Contention), Vec::new());
+    check(Some(Checker::Contention), call(1, Mode::Exclusive, Some(0), (0, 500), down()));
+    check(Some(Checker::Contention), call(1, Mode::Exclusive, Some(0), (0, 700), down()));
+    check(Some(Checker::Contention), mutex(1, 0, 500));
+    check(None, mutex(1, 0, 700));
+    check(None, call(1, Mode::Exclusive, None, (0, 700), Answer::Cancelled));
+}
+
+#[test]
+fn old_refusal_proves_nothing() {
+    let wait = call(1, Mode::Exclusive, Some(4000), (0, 4000), Answer::Contended);
+    expect(Some(Checker::Contention), &[mutex(0, 0, 1000), wait.clone(), event(1, 5, Event::WaitRejected("full"))]);
+    expect(None, &[mutex(0, 0, 3000), wait.clone()]);
+    expect(None, &[mutex(0, 0, 1000), wait, message(1, 1000)]);
+}
+
+#[test]
+fn error_needs_a_recent_fault() {
+    let (failed, served) = (call(0, Mode::Exclusive, None, (5000, 5001), down()), Some(Checker::Served));
+    expect(None, &[failed.clone(), fault(0, Fault::Unreachable, 0, 4000)]);
+    expect(served, &[failed.clone(), fault(0, Fault::Unreachable, 0, 3999)]);
+    let holder = |until| [mutex(1, 0, until), claim(1, true, 0, until)].concat();
+    expect(None, &[failed.clone(), holder(6000), message(0, 2000)]);
+    expect(served, &[failed.clone(), holder(6000), message(0, 1999)]);
+    expect(served, &[failed.clone(), holder(4000), message(0, 2000)]);
+    expect(served, &[failed[..1].to_vec()]);
+}
+
+#[test]
+fn error_without_a_fault_needs_a_full_pool_a_rejection_or_a_short_timeout() {
+    let (failed, served) = (call(0, Mode::Exclusive, Some(200), (100, 300), down()), Some(Checker::Served));
+    let full = |from, to| [event(0, from, Event::PoolFull(true)), event(0, to, Event::PoolFull(false))].concat();
+    expect(None, &[failed.clone(), full(0, 400)]);
+    expect(None, &[failed.clone(), full(150, 160)]);
+    expect(served, &[failed.clone(), full(0, 99)]);
+    expect(None, &[failed.clone(), event(0, 150, Event::WaitRejected("down"))]);
+    expect(served, &[failed.clone(), event(0, 150, Event::WaitRejected("another message"))]);
+    expect(None, &[failed.clone(), event(0, 0, Event::RoundTrip(ms(26)))]);
+    expect(served, &[failed, event(0, 0, Event::RoundTrip(ms(25))), event(1, 0, Event::RoundTrip(ms(26)))]);
+}
+
+#[test]
+fn lease_survives_two_lost_messages_or_a_short_outage() {
+    let losses = Some(Checker::Losses);
+    expect(losses, &[lost(5000)]);
+    expect(losses, &[lost(1000), message(0, 100)]);
+    expect(losses, &[lost(5000), message(0, 3000), message(0, 4000)]);
+    expect(None, &[lost(5000), message(0, 3000), message(0, 4000), message(0, 4800)]);
+    let outage = fault(0, Fault::Unreachable, 3500, 1000);
+    expect(losses, &[lost(5000), outage.clone()]);
+    expect(None, &[lost(5000), outage, event(0, 0, Event::Lease(0, ms(2000)))]);
     let race = |process, at| event(process, at, Event::LostRace("x".to_owned()));
-    expect(Some(Checker::Losses), &[lost.clone(), race(0, 100), race(1, 4100), race(0, 4300), race(0, 4600)]);
-    expect(None, &[lost.clone(), race(0, 4100), race(0, 4300), race(0, 4600)]);
-    expect(None, &[lost, message(3000), message(4000)]);
+    expect(losses, &[lost(5000), race(0, 100), race(1, 4100), race(0, 4300), race(0, 4600)]);
+    expect(None, &[lost(5000), race(0, 4100), race(0, 4300), race(0, 4600)]);
+}
+
+#[test]
+fn session_is_lost_only_if_it_broke_or_hung_for_a_heartbeat() {
+    expect_with(SESSIONS, None, &[lost(5000), fault(0, Fault::Revoked, 3000, 0)]);
+    expect_with(SESSIONS, None, &[lost(5000), fault(0, Fault::Message, 4000, 1000)]);
+    expect_with(SESSIONS, Some(Checker::Losses), &[lost(5000), fault(0, Fault::Revoked, 2900, 0)]);
+    expect_with(SESSIONS, Some(Checker::Losses), &[lost(5000), fault(0, Fault::Message, 4000, 900)]);
 }
 
 #[test]
@@ -145,17 +248,60 @@ fn candidates_need_a_leader_after_the_faults() {
 }
 
 #[test]
-fn tick_runs_once_or_somebody_gets_an_error() {
+fn tick_runs_only_once() {
     let (run, ticks) = (|process, at| hold(process, JOB, None, at, at + 10), Some(Checker::Ticks));
-    let attempt = |process, answer| call(process, JOB, None, (1000, 1010), answer);
     expect(ticks, &[run(0, 0), run(1, 4999)]);
     expect(None, &[run(0, 0), run(1, 5000)]);
     expect(None, &[run(0, 0), fault(0, Fault::RecordsLost, 50, 0), run(1, 100)]);
     expect(ticks, &[run(0, 0), fault(0, Fault::Revoked, 5, 0), run(1, 100)]);
     expect(None, &[run(0, 0), fault(0, Fault::Revoked, 0, 0), run(1, 100)]);
-    let (skipped, outage) = (attempt(0, Answer::Contended), fault(1, Fault::Unreachable, 0, 2000));
-    expect(ticks, &[skipped.clone(), attempt(1, Answer::Contended), outage.clone()]);
-    expect(None, &[skipped.clone(), attempt(1, Answer::Failed("down".to_owned())), outage]);
-    expect(None, &[skipped.clone(), attempt(1, Answer::Contended)[..1].to_vec(), fault(1, Fault::Crashed, 1005, 0)]);
-    expect(None, &[skipped, hold(1, Mode::Job { tick: 7, at_least: ms(5000) }, None, 0, 10)]);
+}
+
+/// Process 0 skips a tick, because the server has granted the lock to process 1.
+fn skipped_for_winner(answered: u64, answer: Answer) -> Events {
+    let skipped = call(0, JOB, None, (1010, 1020), Answer::Contended);
+    [call(1, JOB, None, (1000, answered), answer), claim(1, true, 1005, 1500), skipped].concat()
+}
+
+#[test]
+fn one_bad_reply_excuses_no_missed_tick() {
+    let (reply, retries) = (message(1, 1005), Some(Checker::Retries));
+    expect(Some(Checker::Ticks), &[skipped_for_winner(1500, Answer::Contended), reply.clone()]);
+    expect(retries, &[skipped_for_winner(1500, down()), reply.clone()]);
+    expect(retries, &[skipped_for_winner(7000, down()), reply.clone()]);
+    expect(retries, &[call(1, JOB, None, (1000, 1500), down()), claim(1, true, 1005, 1500), reply]);
+}
+
+#[test]
+fn faults_excuse_a_missed_tick_only_if_they_outlast_the_retries() {
+    let (outage, retries) = (|length| fault(1, Fault::Unreachable, 1005, length), Some(Checker::Retries));
+    expect(None, &[skipped_for_winner(6100, down()), outage(5000)]);
+    expect(retries, &[skipped_for_winner(6100, down()), outage(2500)]);
+    expect(retries, &[skipped_for_winner(5000, down()), outage(5000)]);
+    expect(Some(Checker::Ticks), &[skipped_for_winner(6100, Answer::Contended), outage(5000)]);
+    // Nobody has skipped for a process that never reached the server.
+    expect(None, &[call(1, JOB, None, (1010, 1020), down()), outage(100)]);
+}
+
+#[test]
+fn only_the_winners_crash_or_pause_excuses_a_missed_tick() {
+    let missed = [skipped_for_winner(1500, down()), message(1, 1005)].concat();
+    for (kind, answer) in [(Fault::Crashed, Answer::Cancelled), (Fault::Paused, down()), (Fault::RecordsLost, down())] {
+        expect(None, &[skipped_for_winner(1500, answer.clone()), fault(1, kind, 1500, 0)]);
+        let loser = call(2, JOB, None, (1000, 1500), answer);
+        expect(Some(Checker::Retries), &[missed.clone(), loser, fault(2, kind, 1500, 0)]);
+    }
+}
+
+#[test]
+fn earlier_tick_excuses_a_skip_only_if_it_may_have_run() {
+    let earlier = Mode::Job { tick: 7, at_least: ms(5000) };
+    let (run, skipped) = (hold(1, earlier, None, 0, 10), |at| call(0, JOB, None, (at, at + 10), Answer::Contended));
+    expect(None, &[run.clone(), skipped(5000)]);
+    expect(Some(Checker::Ticks), &[run.clone(), skipped(5001)]);
+    for (answer, expected) in
+        [(down(), Some(Checker::Ticks)), (Answer::Contended, Some(Checker::Ticks)), (Answer::Cancelled, None)]
+    {
+        expect(expected, &[run.clone(), call(2, earlier, None, (0, 5500), answer), message(2, 5400), skipped(6000)]);
+    }
 }

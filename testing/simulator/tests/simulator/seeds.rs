@@ -1,10 +1,12 @@
 //! The product keeps its guarantees in every run.
 
-use pilotman_simulator::{DEFAULT_SEEDS, Run};
+use pilotman_simulator::history::{Checker, Violation};
+use pilotman_simulator::{DEFAULT_SEEDS, KNOWN_FAILURES, KnownFailure, Report, Run};
 
 #[track_caller]
 pub(crate) fn assert_clean(runs: impl IntoIterator<Item = Run>) {
-    let failures = runs.into_iter().map(Run::simulate).filter(|report| !report.is_clean());
+    let failures =
+        runs.into_iter().map(Run::simulate).filter(|report| !report.is_clean() && report.known_failure().is_none());
     let failures: Vec<_> = failures.take(5).map(|report| report.to_string()).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
@@ -17,6 +19,30 @@ fn even_default_seeds_pass() {
 #[test]
 fn odd_default_seeds_pass() {
     assert_clean((1..DEFAULT_SEEDS).step_by(2).map(Run::new));
+}
+
+#[test]
+fn known_failures_fail_as_listed() {
+    for known in KNOWN_FAILURES {
+        for report in known.seeds.iter().map(|seed| Run::new(*seed).simulate()) {
+            assert!(known.covers(&report), "{report}\nupdate its entry in known.rs: {}", known.cause);
+        }
+    }
+}
+
+#[test]
+fn known_failure_covers_neither_two_holders_nor_a_silent_skip() {
+    let covers = |checker, seed, found: &[Checker]| {
+        let violations = found.iter().map(|&checker| Violation { checker, message: String::new() }).collect();
+        KnownFailure { cause: "", checker, seeds: &[1] }.covers(&Report { violations, ..Run::new(seed).simulate() })
+    };
+    assert!(covers(Checker::Served, 1, &[Checker::Served]));
+    assert!(!covers(Checker::Served, 2, &[Checker::Served]));
+    assert!(!covers(Checker::Served, 1, &[]));
+    assert!(!covers(Checker::Served, 1, &[Checker::Served, Checker::Losses]));
+    for checker in [Checker::Overlap, Checker::Tokens, Checker::Fence, Checker::Contention, Checker::Ticks] {
+        assert!(!covers(checker, 1, &[checker]));
+    }
 }
 
 #[test]

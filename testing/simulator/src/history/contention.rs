@@ -1,0 +1,49 @@
+//! The checker for `None`: a call is told of a rival only if it had one. The checker for ticks judges skipped jobs.
+
+use std::time::Duration;
+
+use super::Mode;
+use super::calls::{Call, Calls};
+
+/// A waiter checks its lock at least this often, unless the server notifies it.
+const LONGEST_POLL: Duration = Duration::from_secs(1);
+
+pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
+    let has_no_rival = |call: &&Call<'_>| {
+        let from = oldest_valid_refusal(calls, call);
+        !calls.occupying(call.lock, from, call.answered).any(|other| is_rival(calls, call, other, from))
+    };
+    let contended = calls.all().filter(|call| call.is_contended() && !matches!(call.mode, Mode::Job { .. }));
+    contended.filter(has_no_rival).map(|call| format!("{call} found the lock taken, but had no rival")).collect()
+}
+
+/// A rival that left long before the end of a wait is no reason for `None`, unless a fault hid that from the waiter.
+fn oldest_valid_refusal(calls: &Calls<'_>, call: &Call<'_>) -> Duration {
+    let faults = calls.faults_during(call.process, call.begun, call.answered);
+    let informed_until = faults.map(|fault| fault.from).fold(call.answered, Ord::min);
+    informed_until.saturating_sub(LONGEST_POLL + calls.few_round_trips(call.process)).max(call.begun)
+}
+
+/// A rival held the lock, was granted it in another process, or was queued ahead, at some time since `from`.
+fn is_rival(calls: &Calls<'_>, call: &Call<'_>, other: &Call<'_>, from: Duration) -> bool {
+    let may_lose_races = calls.guarantees.has_races && call.waits();
+    if other.id == call.id || ((other.mode, call.mode) == (Mode::Read, Mode::Read) && !may_lose_races) {
+        return false;
+    }
+    if (other.is_acquired() || other.is_combined) && other.ended >= from {
+        return true;
+    }
+    let claims = calls.server.claims(call.lock, other.process, from, call.answered);
+    if other.process == call.process {
+        // What else the server still has of this process is the process's own unsettled request.
+        let is_ahead = other.begun <= call.begun || claims.is_none_or(|mut claims| claims.any(|claim| !claim.is_hold));
+        return other.waits() && other.answered >= from && is_ahead;
+    }
+    match claims {
+        Some(mut claims) => claims.next().is_some(),
+        None => {
+            let has_fault = calls.faults_during(other.process, other.begun, other.answered).next().is_some();
+            other.waits() || !other.is_contended() || has_fault
+        }
+    }
+}
