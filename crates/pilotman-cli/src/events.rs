@@ -34,7 +34,7 @@ pub(crate) enum Event<'a> {
     Overdue { held: Duration },
     /// The lock was released.
     Released { held: Duration },
-    /// The backend refused the release or didn't answer.
+    /// The backend has not confirmed the release, or the end of an attempt that may have been granted.
     Unreleased { held: Duration, reason: &'a str },
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },

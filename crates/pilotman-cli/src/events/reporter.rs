@@ -159,9 +159,7 @@ impl Reporter {
                 Some(format!("can't kill the command that holds '{name}'; it may be running as another user"))
             }
             Event::Released { held } if verbose => Some(format!("released '{name}' after {}", format_duration(*held))),
-            Event::Unreleased { reason, .. } if !quiet => {
-                Some(format!("warning: the lock is not released yet: {reason}"))
-            }
+            Event::Unreleased { reason, .. } => Some(format!("warning: the lock is not released yet: {reason}")),
             Event::NotAcquired { waited, inspection } if !quiet && self.skip_if_held => {
                 let waited =
                     if waited.is_zero() { String::new() } else { format!(" after {}", format_duration(*waited)) };

@@ -34,23 +34,17 @@ pub(crate) async fn acquire(client: &Client<'_>, request: &LockRequest, wait: Wa
     // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
-    let mut acquire = Acquire { client, request, wait, deadline, holders: None, outage: None };
+    let mut acquire = Acquire { client, request, wait, deadline, holders: None, is_refused: false, outage: None };
     let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquire.run())).await?;
-    let silence = match answer {
+    match answer {
         Some(Ok(Some(hold))) => return Ok(hold),
-        Some(Ok(None)) => None,
-        Some(Err(error)) if is_unavailable(&error) && !client.capabilities.local && now() >= wait.end() => {
-            Some(error.into())
-        }
+        Some(Ok(None)) => {}
         Some(Err(error)) => return Err(error.into()),
+        None if acquire.is_refused => {}
         None => {
             let message = format!("the {} backend did not answer before the timeout", client.locks.backend_kind());
-            Some(Failure::new(Code::Unavailable, message))
+            return Err(acquire.outage.unwrap_or_else(|| Failure::new(Code::Unavailable, message)).into());
         }
-    };
-    // A wait that runs out during an outage counts as contention only if the server has reported a holder.
-    if let Some(failure) = silence.filter(|_| !client.is_contended.get()) {
-        return Err(acquire.outage.unwrap_or(failure).into());
     }
     let holders = acquire.current_holders().await.map(Box::new);
     nested.inspect(|nested| client.reporter.warn(nested.warning));
@@ -65,7 +59,9 @@ struct Acquire<'a> {
     deadline: Time,
     /// The holders at the start of the wait, and when they were reported.
     holders: Option<(Inspection, Time)>,
-    /// The first failure to reach the backend.
+    /// Whether the last answer was that others hold the lock. Silence leaves that standing, but an error does not.
+    is_refused: bool,
+    /// The error to report if the backend is silent at the deadline.
     outage: Option<Failure>,
 }
 
@@ -85,15 +81,18 @@ impl Acquire<'_> {
             main_loop.sleep(until.min(now().after(RETRY_INTERVAL))).await;
         }
         self.client.is_contended.set(true);
+        self.is_refused = true;
         let inspection = self.query_holders().await;
         reporter.report(&Event::Waiting { backend: locks.backend_kind(), inspection: inspection.as_ref() });
         self.holders = inspection.map(|inspection| (inspection, now()));
         self.wait_for_lock().await
     }
 
-    /// The library does the waiting. The loop is for `wait`, which polls, and for an `--all` that starts over.
-    async fn wait_for_lock(&self) -> Result<Option<Hold>, Error> {
-        let (end, mut pause, mut outage_began) = (self.wait.end(), RETRY_INTERVAL / 32, None);
+    /// The library does the waiting. The loop is for `wait`, which polls, for an `--all` that starts over, and for an
+    /// outage that begins before the library's wait has seen the holder.
+    async fn wait_for_lock(&mut self) -> Result<Option<Hold>, Error> {
+        let (end, mut pause, mut last_refusal) = (self.wait.end(), RETRY_INTERVAL / 32, now());
+        let retries_outages = self.request.only_waits_until_free || !self.client.capabilities.local;
         loop {
             // Zero would mean a single attempt, which may block.
             let left = if end == Time::NEVER { Duration::MAX } else { end.since(now()).max(Duration::from_nanos(1)) };
@@ -101,12 +100,19 @@ impl Acquire<'_> {
                 Ok(None) => None,
                 // One lock was lost during the wait for another, and all have been released.
                 Err(error) if error.kind() == ErrorKind::Lost && self.request.is_all => None,
-                Err(error) if is_outage(&error) && self.request.only_waits_until_free => Some(error),
+                Err(error) if now() >= end && is_silence(&error) => {
+                    let earlier = self.outage.take().and_then(|failure| failure.cause);
+                    return if self.is_refused { Ok(None) } else { Err(earlier.unwrap_or(error)) };
+                }
+                Err(error) if is_outage(&error) && retries_outages => Some(error),
                 result => return result,
             };
-            outage_began = outage.as_ref().map(|_| outage_began.unwrap_or_else(now));
-            let is_long_outage = outage_began.is_some_and(|began| now().since(began) >= SHORT_OUTAGE);
-            if now() >= end || is_long_outage && !self.wait.retries_unreachable {
+            match &outage {
+                None => (self.is_refused, last_refusal) = (true, now()),
+                Some(error) if is_silence(error) => {}
+                Some(error) => (self.is_refused, self.outage) = (false, Some(error.clone().into())),
+            }
+            if now() >= end || now().since(last_refusal) >= SHORT_OUTAGE && !self.wait.retries_unreachable {
                 return outage.map_or(Ok(None), Err);
             }
             self.client.main_loop.sleep(end.min(now().after(pause))).await;
@@ -172,12 +178,13 @@ fn retry_deadline(error: &Error, wait: WaitPlan) -> Time {
     }
 }
 
-fn is_unavailable(error: &Error) -> bool {
-    Code::of(error.kind()) == Code::Unavailable
+fn is_outage(error: &Error) -> bool {
+    Code::of(error.kind()) == Code::Unavailable && error.is_retryable()
 }
 
-fn is_outage(error: &Error) -> bool {
-    is_unavailable(error) && error.is_retryable()
+/// Returns whether a request has only timed out. A server's rejection has a cause, or is known to have had no effect.
+fn is_silence(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unavailable && !error.has_no_effect() && std::error::Error::source(error).is_none()
 }
 
 /// Returns whether a query for the holders failed because the backend can't show them, or not to this user.

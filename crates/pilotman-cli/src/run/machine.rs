@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::{Guard, LossReason, Release};
+use pilotman::{Error, Guard, JobClaim, LossReason, Release};
 
 use super::acquire::acquire;
 use super::client::{Client, Stop, interruptible};
@@ -17,7 +17,7 @@ use super::main_loop::MainLoop;
 use super::nested::{self, OuterHolds};
 use super::plan::{Plan, WaitPlan};
 use super::program;
-use super::record::Record;
+use super::record::{self, Record};
 use super::release::Cleanup;
 use super::restart::{Backoff, with_jitter};
 use super::supervise::{Outcome, Rules, Supervisor};
@@ -124,6 +124,14 @@ impl<'a> Setup<'a> {
     }
 }
 
+/// A job that has just started.
+struct Started<'a> {
+    job: Job<'a>,
+    waited: Duration,
+    /// The hold limit, counted from the grant.
+    at_most: Option<Duration>,
+}
+
 /// What the phases leave for the release.
 struct Round<'a> {
     setup: &'a Setup<'a>,
@@ -131,13 +139,14 @@ struct Round<'a> {
     hold: Hold,
     /// When the locks were granted. Until then, when the wait began.
     acquired: Time,
+    claim: Option<JobClaim>,
     record: Record,
     has_started: bool,
     /// A loss that is noticed later must correct such a record.
     has_recorded_success: bool,
     /// Whether the server still listed the hold when the job ended. Only `--hold-at-least` asks.
     was_held_at_exit: Option<bool>,
-    /// Whether a loss has been reported, after which no release is.
+    /// Whether a loss has been reported, after which a successful release is not.
     is_loss_reported: bool,
     cleanup: Cleanup<'a>,
 }
@@ -145,17 +154,20 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
         setup.client.is_contended.set(false);
+        let claim = record::claim(setup.plan, &setup.client.locks, setup.client.main_loop.host.pid());
+        let patience = claim.as_ref().and_then(JobClaim::end_timeout);
         Self {
             setup,
             wait,
             hold: Hold::Nothing,
             acquired: wait.start,
+            claim,
             record: Record::Nothing,
             has_started: false,
             has_recorded_success: false,
             was_held_at_exit: None,
             is_loss_reported: false,
-            cleanup: Cleanup::new(&setup.client, &setup.plan.request, Some(wait)),
+            cleanup: Cleanup::new(&setup.client, &setup.plan.request, Some(wait)).with_patience(patience),
         }
     }
 
@@ -163,8 +175,60 @@ impl<'a> Round<'a> {
     async fn work(&mut self) -> Result<Outcome, Stop> {
         let Setup { plan, client, grace, .. } = self.setup;
         interruptible(client.main_loop, client.main_loop.sleep(self.wait.start)).await?;
+        let Started { job, waited, at_most } = self.start().await?;
+
+        let on_lost = plan.args.on_lost;
+        let watchdog =
+            Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(self.setup.url_limit.map(|_| waited));
+        let allows_daemons = plan.leader_value.is_none();
+        let rules = Rules { watchdog, on_lost, grace: *grace, allows_daemons, acquired: self.acquired };
+        let mut outcome = Supervisor::new(client, job, &mut self.hold, rules).run().await?;
+        self.is_loss_reported = outcome.lost;
+        if outcome.was_asked_to_end || outcome.wrapper_died {
+            self.cleanup.hurry();
+        }
+
+        let succeeded = ending(outcome) == Ending::Child(0);
+        self.record_end(Some(succeeded), "the end of the command").await;
+        self.has_recorded_success = succeeded && matches!(self.record, Record::Job(_));
+        if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
+            self.keep_lock(self.acquired.after(least), &mut outcome).await?;
+        }
+        Ok(outcome)
+    }
+
+    /// Acquires the lock and starts the job, and begins again after each error that the claim allows.
+    async fn start(&mut self) -> Result<Started<'a>, Stop> {
+        let Client { main_loop, reporter, .. } = &self.setup.client;
+        let mut has_warned = false;
+        loop {
+            let failure = match self.try_start().await {
+                Err(Stop::Failed(failure)) => failure,
+                result => return result,
+            };
+            let claim = self.claim.as_mut().zip(failure.cause.clone());
+            let pause = claim.and_then(|(claim, error)| claim.pause_after(error).ok());
+            let Some(pause) = pause.filter(|pause| now().after(*pause) < self.wait.end()) else {
+                return Err(failure.into());
+            };
+            if !pause.is_zero() && !std::mem::replace(&mut has_warned, true) {
+                reporter.warn(&format!("trying again: {}", failure.message));
+            }
+            (self.hold, self.record) = (Hold::Nothing, Record::Nothing);
+            interruptible(main_loop, main_loop.sleep(now().after(pause))).await?;
+        }
+    }
+
+    async fn try_start(&mut self) -> Result<Started<'a>, Stop> {
+        let Setup { plan, client, .. } = self.setup;
         let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
-        self.hold = acquire(client, &plan.request, self.wait).await?;
+        let acquired = acquire(client, &plan.request, self.wait).await;
+        if let (Err(Stop::NotAcquired { .. }), Some(claim)) = (&acquired, &self.claim) {
+            let confirmed = client.main_loop.within(self.wait.overrun(2), claim.confirm_refusal());
+            let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
+            interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)??;
+        }
+        self.hold = acquired?;
         self.acquired = now();
 
         // The library measures the URL's hold limit from the grant of the first lock, and with `--all` that grant can
@@ -177,22 +241,7 @@ impl<'a> Round<'a> {
         self.record_start(limit_end).await?;
         let waited = now().since(self.wait.start);
         let job = self.start_job(held_variable, waited, limit_end)?;
-
-        let on_lost = plan.args.on_lost;
-        let watchdog =
-            Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(self.setup.url_limit.map(|_| waited));
-        let allows_daemons = plan.leader_value.is_none();
-        let rules = Rules { watchdog, on_lost, grace: *grace, allows_daemons, acquired: self.acquired };
-        let mut outcome = Supervisor::new(client, job, &mut self.hold, rules).run().await?;
-        self.is_loss_reported = outcome.lost;
-
-        let succeeded = ending(outcome) == Ending::Child(0);
-        self.record_end(succeeded, "the end of the command").await;
-        self.has_recorded_success = succeeded && matches!(self.record, Record::Job(_));
-        if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
-            self.keep_lock(self.acquired.after(least), &mut outcome).await?;
-        }
-        Ok(outcome)
+        Ok(Started { job, waited, at_most })
     }
 
     /// Waits for the first renewal if the lease is so short that the job would be signalled at once. A hand-off may
@@ -227,12 +276,14 @@ impl<'a> Round<'a> {
         let Setup { plan, client, .. } = self.setup;
         let main_loop = client.main_loop;
         let deadline = client.allow_for_distance(self.wait.end().min(limit_end)).max(now().after(MIN_START_TIMEOUT));
-        let mut write = pin!(Record::begin(plan, &client.locks, &self.hold, main_loop.host.pid()));
+        let mut write = pin!(Record::begin(plan, &client.locks, &self.hold, self.claim.as_mut()));
         let written = match interruptible(main_loop, main_loop.within(deadline, write.as_mut())).await {
             Ok(written) => written.ok_or_else(|| not_started(Code::Unavailable, "timed out recording its start"))??,
             Err(stop) => {
-                // Only a record that is known can be withdrawn.
-                if let Some(Ok(Ok(record))) = self.cleanup.step(write).await {
+                // Only a term that is known can be withdrawn.
+                if plan.leader_value.is_some()
+                    && let Some(Ok(Ok(record))) = self.cleanup.step(write).await
+                {
                     self.record = record;
                 }
                 return Err(stop);
@@ -266,7 +317,8 @@ impl<'a> Round<'a> {
         variables.extend((inheritance != Inheritance::Kept).then_some((VARIABLE, None)));
         // This process may have been stopped, or recording the start may have been slow.
         if let Some(reason) = self.hold.loss().or((now() >= limit_end).then_some(LossReason::HoldLimit)) {
-            return Err(not_started(Code::Lost, &reason.to_string()));
+            let failure = not_started(Code::Lost, &reason.to_string());
+            return Err(Failure { cause: Some(Error::lost(reason)), ..failure });
         }
         let (command, may_restart) = (&plan.args.command, plan.restarts);
         let inherited = if plan.args.close { &[] } else { self.hold.guards() };
@@ -276,22 +328,23 @@ impl<'a> Round<'a> {
             StartError::Other(failure) => failure,
         })?;
         self.has_started = true;
-        self.cleanup = Cleanup::new(client, &plan.request, None);
+        self.cleanup.restart();
         Ok(job)
     }
 
-    async fn record_end(&mut self, succeeded: bool, what: &str) {
-        let why = match self.cleanup.step(self.record.end(Some(succeeded))).await {
+    async fn record_end(&mut self, succeeded: Option<bool>, what: &str) {
+        let why = match self.cleanup.patient_step(self.record.end(succeeded, self.claim.as_ref())).await {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
             None => "the backend did not answer in time".into(),
         };
+        self.cleanup.hurry();
         self.setup.client.reporter.warn(&format!("can't record {what}: {why}"));
     }
 
     /// Waits for `--hold-at-least`.
     async fn keep_lock(&mut self, until: Time, outcome: &mut Outcome) -> Result<(), Failure> {
-        let Setup { plan, client, .. } = self.setup;
+        let client = &self.setup.client;
         if now() < until {
             // A lock on a server may be lost long before a renewal or the release detects the loss. Query the server
             // now, to learn whether such a loss happened before or after the command exited.
@@ -301,8 +354,9 @@ impl<'a> Round<'a> {
             let rest = client.main_loop.sleep(until);
             if let Err(signal) = client.main_loop.unless_interrupted(Suspend::Wrapper, rest).await? {
                 outcome.ending = Ending::Signal(signal);
+                self.cleanup.hurry();
             }
-            self.cleanup = Cleanup::new(client, &plan.request, None);
+            self.cleanup.restart();
         }
         if let Some(reason) = self.hold.loss() {
             outcome.lost = self.was_held_at_exit == Some(false);
@@ -333,14 +387,24 @@ impl<'a> Round<'a> {
                 std::mem::forget(take(&mut self.hold))
             }
             Ok(_) => {}
-            // If this write fails, the run counts as unfinished. The reason for the stop matters more.
-            Err(_) => _ = self.cleanup.step(self.record.end(self.has_started.then_some(false))).await,
+            Err(stop) => {
+                if matches!(stop, Stop::Exit(Ending::Signal(_))) {
+                    self.cleanup.hurry();
+                }
+                match self.has_started {
+                    true => self.record_end(Some(false), "the end of the command").await,
+                    false => self.record_end(None, "that the command was not started").await,
+                }
+                if matches!(stop, Stop::Failed(Failure { code: Code::Unavailable, .. })) {
+                    self.cleanup.hurry();
+                }
+            }
         }
         let released = self.cleanup.release(take(&mut self.hold), is_last).await;
         let held = now().since(self.acquired);
         match (released, &mut result) {
-            _ if self.is_loss_reported => {}
             (Err(reason), _) => reporter.report(&Event::Unreleased { held, reason: &reason }),
+            _ if self.is_loss_reported => {}
             (Ok(_), Err(_)) => {}
             (Ok(Release::Released), Ok(_)) => reporter.report(&Event::Released { held }),
             (Ok(Release::AlreadyLost(reason)), Ok(outcome)) => {
@@ -349,7 +413,7 @@ impl<'a> Round<'a> {
             }
         }
         if self.has_recorded_success && result.as_ref().is_ok_and(|outcome| outcome.lost) {
-            self.record_end(false, "that the run lost its lock").await;
+            self.record_end(Some(false), "that the run lost its lock").await;
         }
         if is_last {
             self.cleanup.close().await;

@@ -85,6 +85,21 @@ impl MainLoop {
         .await
     }
 
+    /// Like [`Self::unless_interrupted`], but returns `None` and leaves the signal to a later phase.
+    pub(super) async fn until_interrupted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            while let Some(notice) = self.take_notice() {
+                if !matches!(self.host.interruption(notice, Suspend::Wrapper), Ok(None)) {
+                    self.inbox.borrow_mut().push_front(notice);
+                    return Poll::Ready(None);
+                }
+            }
+            work.as_mut().poll(context).map(Some)
+        })
+        .await
+    }
+
     /// Waits until anything happens, or until `deadline`.
     pub(super) async fn next_wakeup(&self, deadline: Time) {
         let mut has_slept = !self.inbox.borrow().is_empty();

@@ -8,7 +8,9 @@
 //! | start | awaits a full lease, writes the [`record`], starts the job | `-w`, and the hold limit | ends the wait |
 //! | [`supervise`] | watches the job and the [`hold`] | the end of the hold, minus the grace period | goes to the job |
 //! | stop | signals and then kills the job's processes, as [`loss`] decides | the end of the hold | goes to the job |
-//! | [`release`] | releases the lock, closes the connection | 375 ms | waits |
+//! | [`release`] | releases the lock, closes the connection | 375 ms, or longer for a job with a record | ends the extra time |
+//!
+//! The library's `JobClaim` decides whether a scheduled job or a candidate repeats the first two phases after an error.
 //!
 //! A phase that ends early returns a [`Stop`](client::Stop), and the release follows all the same. With `--restart`,
 //! the next round begins after the pause that [`restart`] chooses.

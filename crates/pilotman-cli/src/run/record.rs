@@ -1,6 +1,6 @@
 //! Stores the start and end of a scheduled run or leadership term in the backend.
 
-use pilotman::{JobRun, JobStart, LastRun, Locks, Result, Term};
+use pilotman::{JobClaim, JobRun, JobStart, LastRun, Locks, Result, Term};
 
 use super::hold::Hold;
 use super::plan::Plan;
@@ -14,34 +14,47 @@ pub(super) enum Record {
     Term(Term),
 }
 
+/// Returns the claim of a command that others skip for, or of a candidate that has only one round. A plain `run` has
+/// none, and so ends at its first error.
+///
+/// `pid` is that of the wrapper: once the guardian has exited, readers can't find the wrapper from the guardian's.
+pub(super) fn claim(plan: &Plan, locks: &Locks, pid: u32) -> Option<JobClaim> {
+    let args = &plan.args;
+    (args.skip_if_held || args.at_least.is_some() || plan.leader_value.is_some() && !plan.restarts).then(|| {
+        let job = locks.mutex(plan.request.shown()).job().owner_pid(pid);
+        let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
+        JobClaim::new(if args.retry_failed { job.retry_failed() } else { job })
+    })
+}
+
 impl Record {
     /// Records the start. The inner `Err` is the previous run, which is so recent that the job is skipped.
-    ///
-    /// `pid` is that of the wrapper: once the guardian has exited, readers can't find the wrapper from the guardian's.
-    pub(super) async fn begin(plan: &Plan, locks: &Locks, hold: &Hold, pid: u32) -> Result<Result<Self, LastRun>> {
-        Ok(match (hold, &plan.leader_value, plan.args.at_least) {
-            (Hold::Fenced(guard), Some(value), _) => {
-                Ok(Self::Term(locks.election(guard.name()).lead(guard, value).await?))
+    pub(super) async fn begin(
+        plan: &Plan,
+        locks: &Locks,
+        hold: &Hold,
+        claim: Option<&mut JobClaim>,
+    ) -> Result<Result<Self, LastRun>> {
+        if let Some((claim, guard)) = claim.zip(hold.guards().first()) {
+            match claim.start(guard).await? {
+                JobStart::Started(run) if plan.args.at_least.is_some() => return Ok(Ok(Self::Job(run))),
+                JobStart::Started(_) => {}
+                JobStart::Recent(last) => return Ok(Err(last)),
             }
-            (Hold::Fenced(guard), None, Some(interval)) => {
-                let job = locks.mutex(guard.name()).job().at_least(interval).owner_pid(pid);
-                let job = if plan.args.retry_failed { job.retry_failed() } else { job };
-                match job.start(guard).await? {
-                    JobStart::Started(run) => Ok(Self::Job(run)),
-                    JobStart::Recent(last) => Err(last),
-                }
-            }
-            _ => Ok(Self::Nothing),
-        })
+        }
+        Ok(Ok(match (hold, &plan.leader_value) {
+            (Hold::Fenced(guard), Some(value)) => Self::Term(locks.election(guard.name()).lead(guard, value).await?),
+            _ => Self::Nothing,
+        }))
     }
 
     /// Records the end. `None` means that the command never started, so that the next scheduled run isn't skipped.
-    pub(super) async fn end(&self, succeeded: Option<bool>) -> Result<()> {
-        match (self, succeeded) {
-            (Self::Nothing, _) => {}
-            (Self::Job(run), None) => run.clone().withdraw().await?,
-            (Self::Job(run), Some(succeeded)) => run.clone().finish(succeeded).await?,
-            (Self::Term(term), _) => term.withdraw().await,
+    pub(super) async fn end(&self, succeeded: Option<bool>, claim: Option<&JobClaim>) -> Result<()> {
+        match (self, succeeded, claim) {
+            (Self::Term(term), ..) => term.withdraw().await,
+            (Self::Job(run), Some(succeeded), _) => run.clone().finish(succeeded).await?,
+            (_, None, Some(claim)) => claim.withdraw().await?,
+            _ => {}
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
 //! The last phase, however the round has ended: releases the lock and closes the connection, under one deadline.
+//! For a job with a record, that deadline begins only when a signal arrives or the server has had its time.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -12,12 +13,13 @@ use super::hold::Hold;
 use super::lock_request::LockRequest;
 use super::plan::WaitPlan;
 use crate::duration::format_duration;
+use crate::events::Event;
 use crate::platform::now;
 
 /// The time for all requests after a job or a signal. `pilotman` promises to have exited after 500 ms.
 const CLEANUP_TIMEOUT: Duration = Duration::from_millis(375);
 
-/// How long closing waits for background work that nobody is told about, such as the cleanup of a cancelled wait.
+/// How long closing waits for background work that leaves no lock, such as a logout.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What a busy machine needs for each name of `--all`, before the first answer to a release can be read.
@@ -31,12 +33,38 @@ pub(crate) struct Cleanup<'a> {
     /// Set by the first step.
     deadline: Option<Time>,
     close_timeout: Duration,
+    /// How long a job with a record waits for a silent server. A lock that stayed would skip its next run.
+    patience: Option<Duration>,
     is_closed: bool,
+    has_release_failed: bool,
 }
 
 impl<'a> Cleanup<'a> {
     pub(crate) fn new(client: &'a Client<'a>, request: &'a LockRequest, wait: Option<WaitPlan>) -> Self {
-        Self { client, request, wait, deadline: None, close_timeout: CLOSE_TIMEOUT, is_closed: false }
+        Self {
+            client,
+            request,
+            wait,
+            deadline: None,
+            close_timeout: CLOSE_TIMEOUT,
+            patience: None,
+            is_closed: false,
+            has_release_failed: false,
+        }
+    }
+
+    pub(super) fn with_patience(self, patience: Option<Duration>) -> Self {
+        Self { patience, ..self }
+    }
+
+    /// Applies the short deadline to all further steps.
+    pub(super) fn hurry(&mut self) {
+        self.patience = None;
+    }
+
+    /// Forgets the deadline and the `-w` limit, because the job has started or the lock was kept.
+    pub(super) fn restart(&mut self) {
+        (self.wait, self.deadline) = (None, None);
     }
 
     fn time_left(&mut self) -> Duration {
@@ -50,6 +78,26 @@ impl<'a> Cleanup<'a> {
         self.client.main_loop.within(self.client.allow_for_distance(deadline), request).await
     }
 
+    /// Like [`Self::step`], but a job with a record leaves the time limit to the library.
+    pub(super) async fn patient_step<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
+        let mut request = pin!(request);
+        match self.while_patient(request.as_mut()).await {
+            None => self.step(request).await,
+            answer => answer,
+        }
+    }
+
+    /// Returns `None` if there is no patience, or if a signal or the `-w` limit ends it.
+    async fn while_patient<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
+        self.patience?;
+        let (main_loop, end) = (self.client.main_loop, self.wait.map_or(Time::NEVER, WaitPlan::end));
+        let answer = main_loop.until_interrupted(main_loop.within(end, request)).await.flatten();
+        if answer.is_none() {
+            self.hurry();
+        }
+        answer
+    }
+
     /// Releases the hold, or else what a failed `--all` had acquired. `Err` says why that isn't confirmed. `is_last`
     /// means that the connection is no longer needed.
     pub(crate) async fn release(&mut self, hold: Hold, is_last: bool) -> Result<Release, String> {
@@ -61,7 +109,7 @@ impl<'a> Cleanup<'a> {
             _ => self.client.lease(self.request.lease),
         };
         let mut release = pin!(hold.release());
-        let answer = match self.step(release.as_mut()).await {
+        let answer = match self.patient_step(release.as_mut()).await {
             Some(_) if !is_held && self.request.names.len() > 1 => {
                 self.drain(count).await.then_some(Ok(Release::Released))
             }
@@ -69,8 +117,13 @@ impl<'a> Cleanup<'a> {
             None if is_last && self.drain(count).await => {
                 main_loop.within(Time::ZERO, release).await.or(Some(Ok(Release::Released)))
             }
+            // The library repeats the release in the background.
+            Some(Err(error)) if is_last && error.is_retryable() && !capabilities.local => {
+                Some(if self.drain(count).await { Ok(Release::Released) } else { Err(error) })
+            }
             answer => answer,
         };
+        self.has_release_failed = !matches!(answer, Some(Ok(_)));
         if is_held && matches!(answer, Some(Ok(_))) && !capabilities.slow_close {
             // Only the slower nodes of a quorum are left, and a hung one must not delay the exit.
             self.close_timeout = CLOSE_TIMEOUT / 10;
@@ -85,24 +138,35 @@ impl<'a> Cleanup<'a> {
     /// releases are confirmed.
     async fn drain(&mut self, count: usize) -> bool {
         self.is_closed = true;
+        let locks = &self.client.locks;
+        if let Some(patience) = self.patience
+            && let Some(left) = self.while_patient(locks.close_and_report(patience)).await
+        {
+            return left.is_empty();
+        }
         // On a busy machine, merely starting thousands of releases can use up the time.
         let least = match u32::try_from(self.request.names.len()).unwrap_or(u32::MAX) {
             0 | 1 => Duration::ZERO,
             names => CLEANUP_TIMEOUT / 3 + TIME_PER_NAME * names,
         };
-        let (patience, locks) = (self.time_left().max(least), &self.client.locks);
-        match locks.close_and_report(patience).await.len() {
+        match locks.close_and_report(self.time_left().max(least)).await.len() {
             0 => true,
             // The server has confirmed some, so it is only slow.
             left => left < count && locks.close_and_report(OPERATION_LIMIT).await.is_empty(),
         }
     }
 
+    /// Closes the connection. Reports a lock that an unanswered attempt or an earlier hold may have left.
     pub(crate) async fn close(mut self) {
-        if !self.is_closed {
-            let patience = self.time_left().min(self.close_timeout);
-            // Whatever is unconfirmed now has been reported, or was never a hold.
-            self.client.locks.close_and_report(patience).await;
+        if self.is_closed {
+            return;
+        }
+        let Client { locks, reporter, capabilities, .. } = self.client;
+        let is_settled = locks.close_and_report(self.time_left().min(self.close_timeout)).await.is_empty();
+        // The caller has reported a failed release.
+        if !is_settled && !self.has_release_failed && !self.drain(0).await {
+            let reason = describe_silence(self.client.lease(self.request.lease), capabilities.lease.is_some());
+            reporter.report(&Event::Unreleased { held: Duration::ZERO, reason: &reason });
         }
     }
 }
