@@ -13,6 +13,7 @@ mod own_stack;
 mod servers;
 mod shell;
 mod simulate;
+mod sweep;
 mod test;
 mod workspace;
 
@@ -39,6 +40,8 @@ enum Task {
     Bench(bench::Options),
     /// Run real processes against real servers under faults, and update the table in docs/testing.md.
     Faults(faults::Options),
+    /// Break each exchange between the command and a real server, and judge the result.
+    Sweep(sweep::Options),
     /// Run the seeded simulator.
     Simulate(simulate::Options),
     /// Fuzz the parsers.
@@ -63,6 +66,7 @@ fn main() -> ExitCode {
         Task::Servers(options) => servers::run(&options),
         Task::Bench(options) => bench::run(&options),
         Task::Faults(options) => faults::run(&options),
+        Task::Sweep(options) => sweep::run(&options),
         Task::Simulate(options) => simulate::run(&options),
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Compat(options) => compat::run(&options),

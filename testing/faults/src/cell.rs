@@ -46,8 +46,7 @@ fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
         cleanup,
         recovery: linger + pause + cleanup,
         reaction,
-        may_run_out_of_sessions: false,
-        has_server_queue: false,
+        repair: linger,
         has_races: backend.is_store,
     }
 }

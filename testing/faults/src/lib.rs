@@ -31,7 +31,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 
 use backends::{BACKENDS, Backend, CONTROL, Fault};
-pub use table::HEADER;
+use table::HEADER;
 
 /// Runs real processes against real servers under faults, and updates their rows in docs/testing.md.
 #[derive(Parser)]
@@ -40,7 +40,7 @@ struct Options {
     /// The backends to run (default: all). `memory` is a control that must fail, because processes don't share it.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(selectable().map(|b| b.name)))]
     backend: Vec<String>,
-    /// The faults to inject (default: all that apply).
+    /// The faults to inject (default: all that apply). A row is updated only if all its faults run.
     #[arg(long, value_delimiter = ',')]
     fault: Vec<Fault>,
     /// Leave the table as it is, and by default inject only kill, cut and restart.
@@ -65,9 +65,9 @@ fn cells(backends: impl Iterator<Item = &'static Backend>) -> Vec<(&'static Back
     backends.flat_map(|backend| backend.faults().map(move |fault| (backend, fault))).collect()
 }
 
-/// Returns how many cells have failed. Each updates its row at once, so that an interrupted run keeps its results.
+/// Returns how many cells have failed. A backend's last cell updates its row.
 fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> Result<usize> {
-    let (next, page) = (AtomicUsize::new(0), Mutex::new(&options.page));
+    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || -> Result<usize> {
         let mut failed = 0;
         while let Some(&(backend, fault)) = selected.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -75,9 +75,10 @@ fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> Resul
             let findings: String = outcome.findings.iter().map(|finding| format!("    {finding}\n")).collect();
             print!("{}{findings}", table::row(&outcome));
             failed += usize::from(!findings.is_empty());
-            if !options.quick {
-                let page = page.lock().expect("no update panics");
-                table::update(&page, &cells(BACKENDS.iter()), &outcome)?;
+            if !options.quick && backend.name != CONTROL.name {
+                let mut outcomes = outcomes.lock().expect("no update panics");
+                outcomes.push(outcome);
+                table::update(&options.page, backend, &outcomes)?;
             }
         }
         Ok(failed)

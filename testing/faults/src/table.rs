@@ -1,51 +1,49 @@
-//! The table in the documentation. A run replaces the rows of its cells, and keeps the others.
+//! The figures of the cells: a row for each in the output, and their sums in the documentation.
 
-use std::fs;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use crate::backends::{Backend, Fault};
+use crate::backends::Backend;
 use crate::outcome::Outcome;
 
-/// The first two lines of the table.
-pub const HEADER: &str = "\
-| backend | fault | acquired | lost | overlaps | ticks missed/doubled | recovery (s) | exception |
+/// The first two lines of the output.
+pub(crate) const HEADER: &str = "\
+| backend | fault | acquired | lost | overlaps | ticks missed/doubled | recovery (s) | exceptions |
 |---|---|--:|--:|--:|--:|--:|---|";
 
-/// Returns the first two columns of a cell's row.
-fn key(backend: &Backend, fault: Fault) -> String {
-    let fault = clap::ValueEnum::to_possible_value(&fault).expect("no fault is hidden");
-    format!("| {} | {} |", backend.name, fault.get_name())
+/// Returns the columns from `acquired` on, for these cells together.
+fn figures(outcomes: &[&Outcome]) -> Vec<String> {
+    let sum = |figure: fn(&Outcome) -> usize| outcomes.iter().copied().map(figure).sum::<usize>().to_string();
+    let recovery = outcomes.iter().filter_map(|outcome| outcome.recovery).max();
+    let exceptions: BTreeSet<_> = outcomes.iter().flat_map(|outcome| &outcome.exceptions).copied().collect();
+    vec![
+        sum(|outcome| outcome.acquisitions),
+        sum(|outcome| outcome.losses),
+        sum(|outcome| outcome.overlaps),
+        format!("{}/{}", sum(|outcome| outcome.missed_ticks), sum(|outcome| outcome.doubled_ticks)),
+        recovery.map_or(String::new(), |time| format!("{:.1}", time.as_secs_f64())),
+        match outcomes.iter().find_map(|outcome| outcome.findings.first()?.split(':').next()) {
+            Some(check) => format!("**failed: {check}**"),
+            None => Vec::from_iter(exceptions).join(", "),
+        },
+    ]
 }
 
 /// Returns a cell's row, with its line break.
 pub(crate) fn row(outcome: &Outcome) -> String {
-    let Outcome { backend, fault, acquisitions, losses, overlaps, missed_ticks, doubled_ticks, .. } = *outcome;
-    let recovery = outcome.recovery.map_or(String::new(), |time| format!("{:.1}", time.as_secs_f64()));
-    let verdict = match outcome.findings.first().and_then(|finding| finding.split(':').next()) {
-        Some(check) => format!("**failed: {check}**"),
-        None => Vec::from_iter(outcome.exceptions.iter().copied()).join(", "),
-    };
-    let key = key(backend, fault);
-    format!(
-        "{key} {acquisitions} | {losses} | {overlaps} | {missed_ticks}/{doubled_ticks} | {recovery} | {verdict} |\n"
-    )
+    let fault = clap::ValueEnum::to_possible_value(&outcome.fault).expect("no fault is hidden");
+    format!("| {} | {} | {} |\n", outcome.backend.name, fault.get_name(), figures(&[outcome]).join(" | "))
 }
 
-/// Puts the outcome's row into the table on the page, whose rows are in the order of `cells`.
-pub(crate) fn update(page: &Path, cells: &[(&Backend, Fault)], outcome: &Outcome) -> Result<()> {
-    let text = fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
-    let (before, rest) = text
-        .split_once(&format!("{HEADER}\n"))
-        .with_context(|| format!("{} has no table that begins with\n{HEADER}", page.display()))?;
-    let old_rows: Vec<_> = rest.split_inclusive('\n').take_while(|line| line.starts_with('|')).collect();
-    let after = &rest[old_rows.concat().len()..];
-    let new_row = row(outcome);
-    let candidates = || [new_row.as_str()].into_iter().chain(old_rows.iter().copied());
-    let find_row =
-        |&(backend, fault): &(&Backend, Fault)| candidates().find(|row| row.starts_with(&key(backend, fault)));
-    let rows: String = cells.iter().filter_map(find_row).collect();
-    fs::write(page, format!("{before}{HEADER}\n{rows}{after}"))
-        .with_context(|| format!("cannot write {}", page.display()))
+/// Updates the backend's row on the page, if all its faults have run.
+pub(crate) fn update(page: &Path, backend: &Backend, outcomes: &[Outcome]) -> Result<()> {
+    let own: Vec<_> = outcomes.iter().filter(|outcome| outcome.backend.name == backend.name).collect();
+    if own.len() < backend.faults().count() {
+        return Ok(());
+    }
+    let values = [vec![own.len().to_string()], figures(&own)].concat();
+    pilotman_sweep::table::update(page, backend.name, "fault runs", &values)
+        .with_context(|| format!("cannot update {}", page.display()))
 }

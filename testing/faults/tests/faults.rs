@@ -6,8 +6,6 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use pilotman_faults::HEADER;
-
 /// Runs the harness. It keeps the histories of failed runs in `directory`.
 fn faults(directory: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_faults")).args(arguments).env("TMPDIR", directory).output().unwrap()
@@ -22,18 +20,23 @@ fn backend_that_excludes_nobody_fails() {
 }
 
 #[test]
-fn run_replaces_only_its_own_rows() {
+fn only_a_run_of_all_faults_replaces_the_figures_of_its_backend() {
     let directory = tempfile::tempdir().unwrap();
     let page = directory.path().join("testing.md");
-    let old =
-        format!("Before.\n\n{HEADER}\n| file | kill | old |\n| file | pause | old |\n| os | kill | old |\n\nAfter.\n");
+    let old = include_str!("../../../docs/testing.md").replace("| file |  |  |  | 2 |", "| file | kept |  |  | old |");
     fs::write(&page, &old).unwrap();
 
+    faults(directory.path(), &["--backend=file", "--fault=kill", "--page", page.to_str().unwrap()]);
+    assert_eq!(fs::read_to_string(&page).unwrap(), old);
+
     // The verdict depends on the machine's load, but the row is written either way.
-    let output = faults(directory.path(), &["--backend=file", "--fault=kill", "--page", page.to_str().unwrap()]);
+    let output = faults(directory.path(), &["--backend=file", "--page", page.to_str().unwrap()]);
     let new = fs::read_to_string(&page).unwrap();
     let changed: Vec<_> = old.lines().zip(new.lines()).filter(|(old, new)| old != new).collect();
-    assert!(matches!(changed[..], [(_, row)] if row.starts_with("| file | kill |")), "{changed:?}, {output:?}");
+    assert!(
+        matches!(changed[..], [(_, row)] if row.starts_with("| file | kept |  |  | 2 |")),
+        "{changed:?}, {output:?}"
+    );
     assert_eq!(old.lines().count(), new.lines().count());
 }
 

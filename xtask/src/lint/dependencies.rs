@@ -50,7 +50,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "sqlx" => Role::Adapter,
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
-            "testkit" => Role::Testkit,
+            "sweep" | "testkit" => Role::Testkit,
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
             "simulator" => Role::Simulator,

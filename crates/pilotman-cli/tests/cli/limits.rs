@@ -55,7 +55,14 @@ fn waiter_exits_soon_after_sigterm_if_server_is_silent_in_real_time() {
 #[cfg(feature = "redis")]
 #[test]
 fn frozen_server_does_not_delay_exit_after_job_in_real_time() {
-    check_exit_after_job("run", SLACK);
+    check_exit_after_job("run -q", SLACK);
+}
+
+/// The end gets two operation timeouts and one login.
+#[cfg(feature = "redis")]
+#[test]
+fn frozen_server_delays_exit_after_job_with_a_record_by_its_timeouts_in_real_time() {
+    check_exit_after_job("run --at-least 1m", Duration::from_secs(2 * 2 + 5) + SLACK);
 }
 
 /// Checks that the command exits within `limit` after its job ends, although the server is frozen.
@@ -65,7 +72,8 @@ pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
         return;
     }
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
-    let mut command = pilotman_command(&[subcommand, "x", "--", "sh", "-c", "echo held; read line; exit 0"]);
+    let mut command = pilotman_command(&[]);
+    command.args(subcommand.split(' ')).args(["x", "--", "sh", "-c", "echo held; read line; exit 0"]);
     command.env("PILOTMAN_BACKEND", server.url()).stdin(Stdio::piped()).stderr(Stdio::piped());
     let mut holder = Running::start(command, "held");
     server.freeze().unwrap();

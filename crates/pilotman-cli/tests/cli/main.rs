@@ -2,6 +2,8 @@
 
 #[cfg(all(target_os = "linux", feature = "azure"))]
 mod azure;
+#[cfg(all(target_os = "linux", feature = "mysql", feature = "postgres", feature = "redis"))]
+mod bad_replies;
 #[cfg(unix)]
 mod common;
 #[cfg(unix)]

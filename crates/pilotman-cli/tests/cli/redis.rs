@@ -303,7 +303,7 @@ fn job_is_killed_before_lease_expires_if_server_freezes_in_real_time() {
     assert_eq!(holder.finish().0.code(), Some(76), "a hung server does not keep pilotman from exiting");
     let events = events(&std::io::read_to_string(stderr).unwrap());
     let kinds = kinds(&events);
-    assert_eq!(kinds, ["acquired", "at-risk", "lost", "exit"]);
+    assert_eq!(kinds, ["acquired", "at-risk", "lost", "unreleased", "exit"]);
     assert_eq!(events[2]["reason"], "expired");
     server.thaw().unwrap();
     let next = command_for(&server.url(), &["run", "-w", "20s", "x", "--", "true"]).output().unwrap();

@@ -1,5 +1,8 @@
 //! Tests the command on kube-apiserver and MinIO. `cargo xtask test --stores` selects this module by its name.
 
+mod faults;
+mod gateway;
+
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -116,4 +119,19 @@ fn kube_scheduler_and_elect_never_lead_together() {
     elect.kill().unwrap();
     assert!(spec()["holderIdentity"].as_str().unwrap().contains("pilotman/"), "{}", scratch.read("log"));
     until("the scheduler takes over", || has_logged(&scheduler, leads));
+}
+
+#[test]
+fn password_of_a_proxy_is_not_shown_on_kubernetes() {
+    let Some((cluster, _)) = cluster() else { return };
+    let (scratch, config) = (Scratch::new(), std::fs::read_to_string(cluster.kubeconfig()).unwrap());
+    let config = scratch.write("kubeconfig", &config.replace("{server:", "{tls-server-name: localhost, server:"));
+    for scheme in ["http://", "socks5://", ""] {
+        let mut command = pilotman_command(&["--backend", "kubernetes://", "run", "-n", "x", "--", "true"]);
+        command
+            .env("KUBECONFIG", &config)
+            .env("HTTPS_PROXY", format!("{scheme}me:SECRET@127.0.0.1:{}", cluster.port()));
+        let text = err(&command.output().unwrap());
+        assert!(text.contains("***@127.0.0.1") && !text.contains("SECRET"), "{text}");
+    }
 }
