@@ -13,8 +13,8 @@ const FAULTS_END: Duration = ms(6000);
 pub(crate) const WORK_END: Duration = ms(7000);
 /// The longest pause or outage.
 pub(crate) const MAX_FAULT_LENGTH: Duration = ms(4000);
-/// The time between two ticks of a job.
-pub(crate) const TICK_PERIOD: Duration = ms(8000);
+/// The time between two ticks of a job. Even a start that faults delay leaves time for its interval to end.
+pub(crate) const TICK_PERIOD: Duration = ms(24_000);
 /// The processes begin a tick within this time.
 pub(crate) const TICK_SPREAD: Duration = ms(300);
 

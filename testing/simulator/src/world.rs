@@ -155,7 +155,9 @@ impl World {
     /// Adds a note to the history of a traced run. It must not change the run.
     pub(crate) fn note(&self, process: Option<usize>, note: fmt::Arguments<'_>) {
         if self.is_traced {
-            self.record(process, Event::Note(note.to_string()));
+            // A job's record names the real process, which must stay out of the history.
+            let note = note.to_string().replace(&format!(" pid {}", std::process::id()), "");
+            self.record(process, Event::Note(note));
         }
     }
 

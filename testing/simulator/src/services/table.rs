@@ -144,10 +144,7 @@ impl Table {
         let age = old.filter(|old| old.version.token == record.version.token).map(|old| old.age).unwrap_or_default();
         let expires = record.keep.map_or(Duration::MAX, |keep| now.saturating_add(keep));
         self.records.retain(|stored| stored.key != *key);
-        // The rest of a job's record has the id of the real process, which must stay out of the history.
-        let value = record.value.split(" pid ").next().unwrap_or_default().to_owned();
-        let record = NewRecord { value, ..record.clone() };
-        self.records.push(StoredRecord { key: key.clone(), record, first_written: now - age, expires });
+        self.records.push(StoredRecord { key: key.clone(), record: record.clone(), first_written: now - age, expires });
         true
     }
 
