@@ -46,8 +46,12 @@ impl Protocol {
     /// Returns whether the request is about the lock. The first such request ends the client's first login.
     pub(crate) fn mentions(self, request: &[u8], lock: &str) -> bool {
         let text = printable(request);
-        // An advisory lock's key is a hash.
-        text.contains(lock) || self == Self::Postgres && text.contains("pg_try_advisory")
+        match self {
+            // The login has the lock's name as a label, and an advisory lock's key is a hash.
+            Self::Postgres => request.first() != Some(&0) && (text.contains(lock) || text.contains("pg_try_advisory")),
+            Self::MySql => text.contains("GET_LOCK("),
+            _ => text.contains(lock),
+        }
     }
 
     /// Returns whether a part of the request is missing. Only HTTP clients send a request in several writes.

@@ -71,6 +71,8 @@ mod stops;
 mod stores;
 #[cfg(unix)]
 mod surroundings;
+#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis"))]
+mod sweep;
 #[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
 mod table;
 #[cfg(unix)]
