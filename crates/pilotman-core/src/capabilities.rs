@@ -134,6 +134,9 @@ pub struct Capabilities {
     /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
     #[doc(hidden)]
     pub default_timeout: Option<Duration>,
+    /// How often to make an attempt during a queued wait, if the backend can't notice that the wait has fallen silent.
+    #[doc(hidden)]
+    pub wait_probe_interval: Option<Duration>,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }

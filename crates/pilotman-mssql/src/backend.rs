@@ -78,6 +78,7 @@ impl Backend for MsSqlBackend {
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
+        capabilities.wait_probe_interval = Some(self.connector.mssql.sessions.heartbeat.saturating_mul(2));
         capabilities.loss = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;

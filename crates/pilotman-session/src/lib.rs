@@ -20,7 +20,6 @@
 //! | `sessions` | the functions that a backend calls: attempts, releases, upgrades |
 //! | `waits` | waiting for a lock on the server, and resuming after a failure |
 //! | `force_release` | waits until killed sessions have lost their lock |
-//! | `contention` | tells other holders from the pool's own grants that still lack a token |
 //! | `pool` | all sessions: choosing one, opening more |
 //! | `registry` | the open sessions, shared by the pool and their tasks |
 //! | `connect_gate` | decides who may open a session |

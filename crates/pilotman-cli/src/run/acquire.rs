@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use pilotman::backend::{Inspection, SHORT_OUTAGE};
+use pilotman::backend::{Inspection, OPERATION_LIMIT, SHORT_OUTAGE};
 use pilotman::clock::Time;
 use pilotman::{Error, ErrorKind};
 
@@ -102,7 +102,9 @@ impl Acquire<'_> {
                 Err(error) if error.kind() == ErrorKind::Lost && self.request.is_all => None,
                 Err(error) if now() >= end && is_silence(&error) => {
                     let earlier = self.outage.take().and_then(|failure| failure.cause);
-                    return if self.is_refused { Ok(None) } else { Err(earlier.unwrap_or(error)) };
+                    // The library's last refusal stands only if the rest of the wait was too short for another answer.
+                    let is_recent = end.since(last_refusal) < OPERATION_LIMIT;
+                    return if self.is_refused && is_recent { Ok(None) } else { Err(earlier.unwrap_or(error)) };
                 }
                 Err(error) if is_outage(&error) && retries_outages => Some(error),
                 result => return result,

@@ -10,7 +10,7 @@ use super::budget::{Call, CallKind};
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::queue::{Queue, TaskAction, Ticketed};
-use super::select::{Either, either};
+use super::select::{Either, either, within};
 use super::single_attempt::Step;
 use super::wait_group::Pending;
 use super::{LockQueue, closed_during_wait};
@@ -186,7 +186,14 @@ impl AcquireTask {
         let call = Call::new(&engine.pace, CallKind::Unlimited, attempt.spec.operation_timeout());
         let _reports = engine.report_contention_to(lock_queue, attempt.id, &call);
         let sent = engine.clock.now();
-        let granted = self.while_needed(call.scope(engine.backend.enqueue(attempt))).await;
+        let mut granted = pin!(self.while_needed(call.scope(engine.backend.enqueue(attempt))));
+        let interval = engine.capabilities.wait_probe_interval.unwrap_or(Duration::MAX);
+        let granted = loop {
+            match within(&engine.clock, interval, granted.as_mut()).await {
+                Some(granted) => break granted,
+                None => lock_queue.probe_in_background(),
+            }
+        };
         let Some(grant) = granted.transpose()? else { return Ok(Round::Unwanted) };
         if !lock_queue.was_contended_since(sent) {
             call.measure();

@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::sync::Notify;
 
 use crate::Name;
-use crate::backend::{Attempt, AttemptId};
+use crate::backend::AttemptId;
 use crate::clock::Time;
 use crate::sync::lock;
 
@@ -32,6 +31,7 @@ struct Entries {
     by_name_hash: BTreeSet<(u64, AttemptId)>,
     /// Orders requests and replies.
     sequence: u64,
+    unanswered: u64,
 }
 
 enum Entry {
@@ -68,18 +68,13 @@ impl Stray {
         Self { since: Time::ZERO, lapses, reported_until: Time::ZERO, spares_waits: false }
     }
 
-    pub(super) fn undoing(attempt: &Attempt, now: Time) -> Self {
-        Self { reported_until: Time::NEVER, ..Self::lapsing(lapse(attempt, now)) }
+    pub(super) fn undoing(lapses: Time) -> Self {
+        Self { reported_until: Time::NEVER, ..Self::lapsing(lapses) }
     }
 
     fn rival_until(&self, is_for_wait: bool, now: Time) -> Time {
         if now >= self.lapses || self.spares_waits && is_for_wait { Time::NEVER } else { self.since }
     }
-}
-
-/// Returns when an attempt that is given up `now` stops counting.
-pub(super) fn lapse(attempt: &Attempt, now: Time) -> Time {
-    now.after(attempt.spec.lease.unwrap_or(Duration::from_secs(60)))
 }
 
 impl Entries {
@@ -179,6 +174,7 @@ impl Ledger {
                 entries.by_name_hash.retain(|(_, id)| entries.by_id.contains_key(id));
                 entries.by_id.reserve(entries.by_id.len());
             }
+            entries.unanswered += u64::from(stray.rival_until(true, now) == Time::ZERO);
             entries.insert(id, name, Entry::Stray(stray));
             entries.overlap(name, stray);
         });
@@ -197,6 +193,11 @@ impl Ledger {
                 entries.by_name_hash.remove(&(entries.by_id.hasher().hash_one(&name), id));
             }
         });
+    }
+
+    /// Returns how many strays so far may have been grants that no caller got.
+    pub(crate) fn unanswered(&self) -> u64 {
+        lock(&self.entries).unanswered
     }
 
     pub(super) fn is_empty(&self) -> bool {

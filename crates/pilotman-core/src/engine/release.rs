@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::adapter::Route;
 use super::budget::{Call, CallKind, no_answer};
-use super::ledger::{Stray, lapse};
+use super::ledger::Stray;
 use super::queue::Queue;
 use super::releaser::ReleaseJob;
 use super::request::Answer;
@@ -37,7 +37,7 @@ impl LockQueue {
 
     fn note_release(&self, hold: &Hold, had_holder: bool) {
         let now = self.engine.clock.now();
-        let stray = Stray::undoing(&hold.holding().attempt, now);
+        let stray = Stray::undoing(self.engine.lapse(&hold.holding().attempt, now));
         let stray = if had_holder { Stray { since: now, ..stray } } else { stray };
         self.engine.ledger.add_stray(hold.id(), self.name(), stray, now);
     }
@@ -57,7 +57,7 @@ impl LockQueue {
                 if engine.adapter.releases_inline {
                     self.note_release(hold, true);
                 }
-                engine.ledger.fail(attempt.id, lapse(attempt, engine.clock.now()));
+                engine.ledger.fail(attempt.id, engine.lapse(attempt, engine.clock.now()));
             }
         }
         if !engine.adapter.releases_inline {

@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use super::batches::Batches;
 use super::budget::CallKind;
-use super::ledger::{Stray, lapse};
+use super::ledger::Stray;
 use super::wait_group::{Pending, WaitGroup};
 use super::{Engine, ExitDelay};
 use crate::backend::{Attempt, Holding, Released, Spec};
@@ -101,6 +101,11 @@ impl Releaser {
 }
 
 impl Engine {
+    /// Returns when the backend has freed, at the latest, the lock of an attempt that is given up `now`.
+    pub(super) fn lapse(&self, attempt: &Attempt, now: Time) -> Time {
+        now.after(attempt.spec.lease.unwrap_or(MAX_RETRY_PERIOD)).after(self.capabilities.frees_dead_holder_within)
+    }
+
     pub(super) fn release_in_background(self: &Arc<Self>, job: Box<dyn ReleaseJob>) {
         self.push_job(|jobs| jobs.releases.push(job));
     }
@@ -108,14 +113,15 @@ impl Engine {
     /// Removes what is left of a hold that is lost, or whose grant came too late.
     pub(super) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
         let (attempt, now) = (&holding.attempt, self.clock.now());
-        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, Stray::lapsing(lapse(attempt, now)), now);
+        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, Stray::lapsing(self.lapse(attempt, now)), now);
         let job = (holding, (self.releaser.begin(), self.delay_exit()));
         self.push_job(|jobs| jobs.clean_ups.push(job));
     }
 
     pub(super) fn abandon(self: &Arc<Self>, attempt: Attempt, metrics: LockMetrics, delays_exit: bool) {
         let now = self.clock.now();
-        let stray = Stray { spares_waits: !self.ledger.is_asking(attempt.id), ..Stray::undoing(&attempt, now) };
+        let stray =
+            Stray { spares_waits: !self.ledger.is_asking(attempt.id), ..Stray::undoing(self.lapse(&attempt, now)) };
         self.ledger.add_stray(attempt.id, &attempt.spec.target.name, stray, now);
         let _delays = (self.releaser.begin(), if delays_exit { self.delay_exit_for_cleanup() } else { None });
         self.push_job(|jobs| jobs.abandons.push(Abandon { attempt, metrics, _delays }));
@@ -296,7 +302,7 @@ async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Abando
                         strays.push(stray);
                     }
                     Err(error) => {
-                        engine.ledger.fail(stray.attempt.id, lapse(&stray.attempt, engine.clock.now()));
+                        engine.ledger.fail(stray.attempt.id, engine.lapse(&stray.attempt, engine.clock.now()));
                         stray.metrics.background_error("abandon");
                         tracing::warn!(
                             %error,

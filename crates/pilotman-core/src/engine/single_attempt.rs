@@ -38,13 +38,7 @@ impl LockQueue {
                 Step::Done(answer) => return Ok(answer),
                 Step::Refused(refused) => refused,
                 Step::Ask(attempt) => {
-                    let asked = self.ask(attempt, caller.as_deref_mut()).await;
-                    // An earlier request of the call may have been granted, as on a session that broke.
-                    let is_unsettled = |error: &Error| {
-                        error.is_outage() && engine.ledger.has_stray(self.name(), Time::ZERO, engine.clock.now())
-                    };
-                    step = asked
-                        .map_err(|error| if is_unsettled(&error) { error.may_have_taken_effect() } else { error })?;
+                    step = self.ask(attempt, caller.as_deref_mut()).await?;
                     continue;
                 }
             };

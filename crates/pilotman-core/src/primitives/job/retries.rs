@@ -20,6 +20,8 @@ pub(super) struct StartRetries {
     engine: Arc<Engine>,
     /// An error from this time on is final. Set by the first error that may have cost a grant.
     deadline: Option<Time>,
+    /// The ledger's count before the first attempt. An error tells only of the last request of its call.
+    unanswered: u64,
     has_failed: bool,
     has_won: bool,
     has_lost: bool,
@@ -27,7 +29,14 @@ pub(super) struct StartRetries {
 
 impl StartRetries {
     pub(super) fn new(engine: &Arc<Engine>) -> Self {
-        Self { engine: engine.clone(), deadline: None, has_failed: false, has_won: false, has_lost: false }
+        Self {
+            engine: engine.clone(),
+            deadline: None,
+            unanswered: engine.ledger.unanswered(),
+            has_failed: false,
+            has_won: false,
+            has_lost: false,
+        }
     }
 
     pub(super) fn note_grant(&mut self) {
@@ -53,7 +62,8 @@ impl StartRetries {
             self.deadline = None;
         }
         let is_first = !std::mem::replace(&mut self.has_failed, true);
-        if self.deadline.is_none() && !self.has_won && !may_have_won(error) {
+        let has_unanswered = self.engine.ledger.unanswered() > self.unanswered;
+        if self.deadline.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
             return (is_first && self.engine.backend.ready().is_none()).then_some(Duration::ZERO);
@@ -64,8 +74,8 @@ impl StartRetries {
 }
 
 /// Returns whether a failed attempt may have kept other clients out.
-fn may_have_won(error: &Error) -> bool {
-    let Some(votes) = error.votes() else { return !error.has_no_effect() };
+fn may_have_won(error: &Error, has_unanswered: bool) -> bool {
+    let Some(votes) = error.votes() else { return has_unanswered || !error.has_no_effect() };
     let voters = votes.nodes.iter().filter(|node| match &node.vote {
         Vote::Failed(error) => !error.has_no_effect(),
         Vote::SetAside => false,
