@@ -309,8 +309,8 @@ async fn waiter_polls_if_the_server_rejects_every_wait() {
         $$begin perform nextval('public.waits'); raise 'out of shared memory' using errcode='53200'; end$$";
     admin.batch_execute(reject).await.unwrap();
     let options = || options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = TIMEOUT));
-    let guard = locks(options()).mutex("m").acquire().await.unwrap();
-    let mutex = locks(options()).mutex("m");
+    let guard = locks(options()).mutex("name with a 64-bit key").acquire().await.unwrap();
+    let mutex = locks(options()).mutex("name with a 64-bit key");
     let waiter = tokio::spawn(async move { mutex.try_acquire_for(TIMEOUT / 2).await });
     let is_rejected = || async { value(&admin, "select 1 from waits where last_value>1").await.is_some() };
     eventually("two waits are rejected", is_rejected).await;
