@@ -33,6 +33,7 @@ struct State {
 #[derive(Clone, Copy)]
 struct Entry {
     began: Time,
+    /// How many acquires may have been granted.
     acquires: u32,
     /// How many of the acquires may still reach the service.
     unanswered: u32,
@@ -84,7 +85,12 @@ impl Unsettled {
         let answer = blob.acquire(id, lease).await;
         // After a broken connection or a gateway's answer, the request may still be on its way.
         if !answer.as_ref().is_err_and(|error| matches!(error.kind(), SdkKind::Io)) {
-            self.update(blob, id, |entry| entry.unanswered = entry.unanswered.saturating_sub(1));
+            let is_rejected =
+                answer.as_ref().is_err_and(|error| error.http_status().is_some_and(|status| status.is_client_error()));
+            self.update(blob, id, |entry| {
+                entry.unanswered = entry.unanswered.saturating_sub(1);
+                entry.acquires = entry.acquires.saturating_sub(is_rejected.into());
+            });
         }
         answer
     }

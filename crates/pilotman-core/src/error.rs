@@ -11,6 +11,8 @@ use crate::{LossReason, redact};
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+const UNSETTLED: &str = "an earlier request of this client got no answer, and may be what holds the lock";
+
 /// The kind of an [`Error`], which says what the caller can do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -154,6 +156,18 @@ impl Error {
         let mut error = Self::new(ErrorKind::Lost, reason.message());
         error.inner_mut().loss = Some(reason);
         error
+    }
+
+    /// Creates the error for a refusal that proves no rival.
+    pub(crate) fn unsettled() -> Self {
+        Self::unavailable(UNSETTLED)
+            .with_advice("try again in a few seconds, and check the network and the server's load")
+    }
+
+    /// Returns whether the server refused the lock, perhaps because of this client's own request. That passes.
+    #[doc(hidden)]
+    pub fn is_unsettled(&self) -> bool {
+        self.0.message == UNSETTLED
     }
 
     fn inner_mut(&mut self) -> &mut Inner {

@@ -120,6 +120,9 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 if clock.now().since(since) >= RETRY_PERIOD || failure::is_rejection(&error) {
                     return Err(error.no_effect(!may_have_state));
                 }
+                if error.has_no_effect() {
+                    node.environment()?.events.request_failed(attempt.id);
+                }
                 tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
                 outage = Some((since, (pause * 2).min(RETRY_LONGEST)));
                 Sleep::new(clock.clone(), pause).await;

@@ -169,6 +169,9 @@ impl Acquire<'_> {
 
 /// Returns until when to repeat a first attempt that has failed with `error`.
 fn retry_deadline(error: &Error, wait: WaitPlan) -> Time {
+    if error.is_unsettled() && wait.limit.is_some() {
+        return wait.end();
+    }
     let is_passing = error.is_quarantine() || wait.retries_unreachable && is_outage(error);
     // Enough nodes of a quorum have voted, but no client is known to have won.
     let is_split_vote = error.kind() == ErrorKind::NoQuorum
@@ -186,7 +189,10 @@ fn is_outage(error: &Error) -> bool {
 
 /// Returns whether a request has only timed out. A server's rejection has a cause, or is known to have had no effect.
 fn is_silence(error: &Error) -> bool {
-    error.kind() == ErrorKind::Unavailable && !error.has_no_effect() && std::error::Error::source(error).is_none()
+    error.kind() == ErrorKind::Unavailable
+        && !error.is_unsettled()
+        && !error.has_no_effect()
+        && std::error::Error::source(error).is_none()
 }
 
 /// Returns whether a query for the holders failed because the backend can't show them, or not to this user.

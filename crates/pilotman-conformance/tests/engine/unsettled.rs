@@ -97,3 +97,17 @@ fn refusal_from_before_an_outage_is_not_contention() {
     drop(guard);
     assert_eq!(result(&world, call), Err(ErrorKind::Unavailable));
 }
+
+#[test]
+fn lost_hold_stops_counting_once_the_server_is_back() {
+    let world = world_with_backend(Faulty::new(MemoryBackend::shared("lost hold")));
+    let guard = world.take("a");
+    Operation::ALL.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+    world.advance(LEASE + SECOND);
+    drop(guard);
+    world.advance(MILLI);
+    world.faults.heal();
+    let rival = Locks::builder(MemoryBackend::shared("lost hold")).clock(world.clock.clone()).build();
+    let _guard = world.run(rival.mutex("a").try_acquire()).unwrap().unwrap();
+    assert_eq!(result(&world, start(&world, Duration::ZERO)), Ok(false));
+}

@@ -31,10 +31,10 @@ impl LockQueue {
     /// what it proves to them. Returns `None` while that depends on the reply to another request.
     pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Option<bool> {
         let until = match id {
-            Some(id) if !self.is_leaving() => self.engine.ledger.rival_until(id, self.name()),
-            _ => Some(Time::ZERO),
+            Some(id) if !self.is_leaving() => self.engine.ledger.rival_until(id, self.name())?,
+            _ => Time::ZERO,
         };
-        let until = if until != Some(Time::NEVER) && self.is_held_here() { Time::NEVER } else { until? };
+        let until = if until != Time::NEVER && self.is_held_here() { Time::NEVER } else { until };
         self.note_rival(until);
         Some(until > since)
     }
@@ -189,7 +189,12 @@ impl Engine {
             (_, None) => {}
             (Report::RivalShown, Some((lock_queue, _))) => lock_queue.note_rival(Time::NEVER),
             (Report::Asking, Some((lock_queue, _))) => self.ledger.ask(id, lock_queue.name(), true, self.clock.now()),
-            (Report::Failed, Some((lock_queue, _))) => self.ledger.answer(id, lock_queue.name(), true),
+            (Report::Failed, Some((lock_queue, _))) => {
+                self.ledger.answer(id, lock_queue.name(), true);
+                if lock_queue.contention.last_seen_taken.swap(0, Ordering::AcqRel) > 0 {
+                    lock_queue.probe_in_background();
+                }
+            }
             (Report::Refused, Some((lock_queue, call))) => {
                 call.measure();
                 self.ledger.answer(id, lock_queue.name(), false);

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use foldhash::HashMap;
 use tokio::sync::Notify;
@@ -22,24 +22,34 @@ pub(crate) struct Ledger {
     entries: Mutex<Entries>,
     /// Spares a local backend the mutex.
     has_entries: AtomicBool,
+    unanswered: AtomicU64,
     pub(super) changed: Notify,
 }
 
 #[derive(Default)]
 struct Entries {
     by_id: HashMap<AttemptId, (Name, Entry)>,
-    by_name_hash: BTreeSet<(u64, AttemptId)>,
+    /// Sorted by the name's hash, the kind and the age, so that a crowd on one lock needs no search.
+    index: BTreeSet<(u64, Kind, u64, AttemptId)>,
     /// Orders requests and replies.
     sequence: u64,
-    unanswered: u64,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Asking,
+    Answered,
+    Stray,
+}
+
+#[derive(Clone, Copy)]
 enum Entry {
     Open(Request),
     Stray(Stray),
 }
 
 /// The latest request of an attempt.
+#[derive(Clone, Copy)]
 struct Request {
     is_for_wait: bool,
     is_answered: bool,
@@ -72,44 +82,53 @@ impl Stray {
         Self { reported_until: Time::NEVER, ..Self::lapsing(lapses) }
     }
 
-    fn rival_until(&self, is_for_wait: bool, now: Time) -> Time {
-        if now >= self.lapses || self.spares_waits && is_for_wait { Time::NEVER } else { self.since }
+    fn counts(&self, is_for_wait: bool, now: Time) -> bool {
+        now < self.lapses && !(self.spares_waits && is_for_wait)
     }
 }
 
 impl Entries {
-    fn insert(&mut self, id: AttemptId, name: &Name, entry: Entry) {
-        self.by_name_hash.insert((self.by_id.hasher().hash_one(name), id));
-        self.by_id.insert(id, (name.clone(), entry));
+    /// Adds, replaces or removes an entry.
+    fn set(&mut self, id: AttemptId, new: Option<(&Name, Entry)>) {
+        let old = self.by_id.remove(&id);
+        let key = |name: &Name, entry| match (self.by_id.hasher().hash_one(name), entry) {
+            (hash, Entry::Open(request)) if request.is_answered => (hash, Kind::Answered, 0, id),
+            (hash, Entry::Open(request)) => (hash, Kind::Asking, request.sequence, id),
+            (hash, Entry::Stray(stray)) => (hash, Kind::Stray, stray.since.as_nanos(), id),
+        };
+        if let Some((name, entry)) = old {
+            self.index.remove(&key(&name, entry));
+        }
+        if let Some((name, entry)) = new {
+            self.index.insert(key(name, entry));
+            self.by_id.insert(id, (name.clone(), entry));
+        }
     }
 
-    fn for_each(&mut self, name: &Name, mut visit: impl FnMut(&mut Entry)) {
+    fn oldest_first(&self, name: &Name, kind: Kind) -> impl Iterator<Item = (u64, AttemptId)> {
         let hash = self.by_id.hasher().hash_one(name);
-        for (_, id) in self.by_name_hash.range((hash, AttemptId(0))..=(hash, AttemptId(u128::MAX))) {
-            self.by_id.get_mut(id).into_iter().for_each(|(_, entry)| visit(entry));
-        }
+        self.index.range((hash, kind, 0, AttemptId(0))..(hash, kind, u64::MAX, AttemptId(0))).map(|key| (key.2, key.3))
     }
 
     fn request(&mut self, id: AttemptId) -> Option<&mut Request> {
         if let (_, Entry::Open(request)) = self.by_id.get_mut(&id)? { Some(request) } else { None }
     }
 
-    fn rival_until(&mut self, name: &Name, is_for_wait: bool, now: Time) -> Time {
-        let mut until = Time::NEVER;
-        self.for_each(name, |entry| {
-            if let Entry::Stray(stray) = entry {
-                until = until.min(stray.rival_until(is_for_wait, now));
-            }
-        });
-        until
+    fn rival_until(&self, name: &Name, is_for_wait: bool, now: Time) -> Time {
+        let counts = |id| matches!(self.by_id[&id].1, Entry::Stray(stray) if stray.counts(is_for_wait, now));
+        self.oldest_first(name, Kind::Stray)
+            .find(|key| counts(key.1))
+            .map_or(Time::NEVER, |key| Time::from_nanos(key.0))
     }
 
     fn overlap(&mut self, name: &Name, stray: Stray) {
-        self.for_each(name, |entry| {
-            if let Entry::Open(request) = entry {
-                request.rival_until = request.rival_until.min(stray.rival_until(request.is_for_wait, Time::ZERO));
+        let open: Vec<_> =
+            self.oldest_first(name, Kind::Asking).chain(self.oldest_first(name, Kind::Answered)).collect();
+        for (_, id) in open {
+            if let Some(request) = self.request(id).filter(|request| stray.counts(request.is_for_wait, Time::ZERO)) {
+                request.rival_until = request.rival_until.min(stray.since);
             }
-        });
+        }
     }
 }
 
@@ -128,17 +147,17 @@ impl Ledger {
         self.update(|entries| {
             let (sequence, rival_until) = (entries.sequence, entries.rival_until(name, is_for_wait, now));
             let request = Request { is_for_wait, is_answered: false, sequence, rival_until, is_rival_shown: false };
-            entries.insert(id, name, Entry::Open(request));
+            entries.set(id, Some((name, Entry::Open(request))));
         });
     }
 
     /// Records that the request holds nothing. If it `has_failed`, it may have held the lock for a moment.
     pub(super) fn answer(&self, id: AttemptId, name: &Name, has_failed: bool) {
         self.update(|entries| {
-            let sequence = entries.sequence;
-            let Some(request) = entries.request(id) else { return };
-            request.sequence = sequence;
-            if !std::mem::replace(&mut request.is_answered, true) && has_failed {
+            let Some(&mut request) = entries.request(id) else { return };
+            let answered = Request { is_answered: true, sequence: entries.sequence, ..request };
+            entries.set(id, Some((name, Entry::Open(answered))));
+            if has_failed && !request.is_answered {
                 entries.overlap(name, Stray::lapsing(Time::NEVER));
             }
         });
@@ -158,10 +177,7 @@ impl Ledger {
     pub(super) fn rival_until(&self, id: AttemptId, name: &Name) -> Option<Time> {
         let mut entries = lock(&self.entries);
         let &mut Request { sequence, rival_until, is_rival_shown, .. } = entries.request(id)?;
-        let mut is_open = false;
-        entries.for_each(name, |entry| {
-            is_open |= matches!(entry, Entry::Open(other) if !other.is_answered && other.sequence < sequence);
-        });
+        let is_open = entries.oldest_first(name, Kind::Asking).next().is_some_and(|(sent, _)| sent < sequence);
         if is_rival_shown { Some(Time::NEVER) } else { (!is_open).then_some(rival_until) }
     }
 
@@ -171,11 +187,11 @@ impl Ledger {
             if entries.by_id.len() == entries.by_id.capacity() {
                 let is_over = |stray: &Stray| now >= stray.lapses.max(stray.reported_until);
                 entries.by_id.retain(|_, (_, entry)| !matches!(entry, Entry::Stray(stray) if is_over(stray)));
-                entries.by_name_hash.retain(|(_, id)| entries.by_id.contains_key(id));
+                entries.index.retain(|(.., id)| entries.by_id.contains_key(id));
                 entries.by_id.reserve(entries.by_id.len());
             }
-            entries.unanswered += u64::from(stray.rival_until(true, now) == Time::ZERO);
-            entries.insert(id, name, Entry::Stray(stray));
+            self.unanswered.fetch_add((stray.counts(true, now) && stray.since == Time::ZERO).into(), Ordering::Relaxed);
+            entries.set(id, Some((name, Entry::Stray(stray))));
             entries.overlap(name, stray);
         });
     }
@@ -188,16 +204,12 @@ impl Ledger {
     }
 
     pub(super) fn settle(&self, id: AttemptId) {
-        self.update(|entries| {
-            if let Some((name, _)) = entries.by_id.remove(&id) {
-                entries.by_name_hash.remove(&(entries.by_id.hasher().hash_one(&name), id));
-            }
-        });
+        self.update(|entries| entries.set(id, None));
     }
 
     /// Returns how many strays so far may have been grants that no caller got.
     pub(crate) fn unanswered(&self) -> u64 {
-        lock(&self.entries).unanswered
+        self.unanswered.load(Ordering::Relaxed)
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -196,7 +196,7 @@ impl Flush {
         for (limits, jobs) in group_by_limits(clean_ups, |(hold, _)| &hold.attempt.spec) {
             spawn(engine, "clean_up", jobs.len(), clean_up_all(engine.clone(), limits, jobs));
         }
-        for (limits, jobs) in group_by_limits(abandons, |stray| &stray.attempt.spec) {
+        for (limits, jobs) in group_by_limits(abandons, |job| &job.attempt.spec) {
             spawn(engine, "abandon", jobs.len(), abandon_all(engine.clone(), limits, jobs));
         }
     }
@@ -270,43 +270,55 @@ async fn release_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Box<dyn 
     }
 }
 
-/// Removes the remains of lost holds. Doesn't retry, because any leftovers expire with their lease.
+/// Removes the remains of lost holds. They expire anyway, so `close` and the exit wait only for the first try.
 async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
-    let (holds, _pending): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+    let (mut holds, mut delays): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+    let mut retries = Retries::new(&engine, limits);
     let finish = |hold: &Holding, reply: Result<Released>| match reply {
         Ok(_) => engine.ledger.settle(hold.attempt.id),
         Err(error) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
     };
-    let needs_request = |hold: &Arc<Holding>| engine.release_if_local(hold).map(|reply| finish(hold, reply)).is_none();
-    let holds = holds.into_iter().filter(needs_request).collect();
-    let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, holds);
-    while let Some(batch) = batches.next_batch() {
-        let replies = batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
-        batch.iter().zip(replies).for_each(|(hold, reply)| finish(hold, reply));
+    holds.retain(|hold| engine.release_if_local(hold).map(|reply| finish(hold, reply)).is_none());
+    loop {
+        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut holds));
+        while let Some(batch) = batches.next_batch() {
+            let replies = batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
+            for (hold, reply) in batch.into_iter().zip(replies) {
+                match reply {
+                    Err(error) if retries.allow(&error) => holds.push(hold),
+                    reply => finish(&hold, reply),
+                }
+            }
+        }
+        if holds.is_empty() || engine.is_closed() {
+            return;
+        }
+        delays.clear();
+        retries.pause().await;
     }
 }
 
-async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Abandon>) {
+async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Abandon>) {
     let mut retries = Retries::new(&engine, limits);
     loop {
-        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut strays));
+        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut jobs));
         while let Some(batch) = batches.next_batch() {
-            let attempts: Vec<_> = batch.iter().map(|stray| stray.attempt.clone()).collect();
+            let attempts: Vec<_> = batch.iter().map(|job| job.attempt.clone()).collect();
             let answers = batches.send(batch.len(), |()| false, || engine.backend.abandon(&attempts)).await;
             retries.note(&answers);
-            for (stray, answer) in batch.into_iter().zip(answers) {
+            for (job, answer) in batch.into_iter().zip(answers) {
                 match answer {
-                    Ok(()) => engine.ledger.settle(stray.attempt.id),
+                    Ok(()) => engine.ledger.settle(job.attempt.id),
                     Err(error) if retries.allow(&error) => {
-                        engine.ledger.fail(stray.attempt.id, Time::NEVER);
-                        strays.push(stray);
+                        engine.ledger.fail(job.attempt.id, Time::NEVER);
+                        jobs.push(job);
                     }
                     Err(error) => {
-                        engine.ledger.fail(stray.attempt.id, engine.lapse(&stray.attempt, engine.clock.now()));
-                        stray.metrics.background_error("abandon");
+                        engine.ledger.fail(job.attempt.id, engine.lapse(&job.attempt, engine.clock.now()));
+                        job.metrics.background_error("abandon");
                         tracing::warn!(
                             %error,
-                            lock.name = stray.attempt.spec.target.name.as_str(),
+                            lock.name = job.attempt.spec.target.name.as_str(),
                             lock.backend = engine.kind,
                             "an abandoned attempt could not be released; leaving it to the backend to free the lock"
                         );
@@ -314,7 +326,7 @@ async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut strays: Vec<Abando
                 }
             }
         }
-        if strays.is_empty() {
+        if jobs.is_empty() {
             return;
         }
         retries.pause().await;

@@ -58,7 +58,7 @@ impl LockQueue {
                 return Ok(None);
             }
             engine.check_open()?;
-            let error = self.add_context(own_request_error());
+            let error = self.add_context(Error::unsettled());
             match caller {
                 Some(_) if engine.clock.now() >= deadline => return Err(error),
                 None if !self.has_failed_since(since) => self.note_failure(error),
@@ -134,9 +134,4 @@ impl Drop for ProbeGuard {
     fn drop(&mut self) {
         self.0.contention.is_probing.store(false, Ordering::Release);
     }
-}
-
-fn own_request_error() -> Error {
-    Error::unavailable("an earlier request of this client got no answer, and may be what holds the lock")
-        .with_advice("try again in a few seconds, and check the network and the server's load")
 }

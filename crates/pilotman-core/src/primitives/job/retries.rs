@@ -10,6 +10,8 @@ use crate::primitives::records::Records;
 use crate::{Error, LossReason, Result, Vote};
 
 const PAUSE: Duration = Duration::from_millis(100);
+/// How much longer a job tries while the server answers, but its own request may hold the lock.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// The number of operation timeouts that the end of a run gets. The first may be spent on a silent connection.
 pub(super) const END_TIMEOUTS: u32 = 2;
 
@@ -66,11 +68,17 @@ impl StartRetries {
         if self.deadline.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
-            return (is_first && self.engine.backend.ready().is_none()).then_some(Duration::ZERO);
+            return (is_first && self.engine.backend.ready().is_none()).then(|| requested_pause(error));
         }
         let now = self.engine.clock.now();
-        (now < *self.deadline.get_or_insert(now.after(SHORT_OUTAGE))).then_some(PAUSE)
+        let deadline = *self.deadline.get_or_insert(now.after(SHORT_OUTAGE));
+        let deadline = if error.is_unsettled() { deadline.after(SETTLE_TIME) } else { deadline };
+        (now < deadline).then(|| requested_pause(error).max(PAUSE))
     }
+}
+
+fn requested_pause(error: &Error) -> Duration {
+    error.retry_after().unwrap_or_default().min(SHORT_OUTAGE)
 }
 
 /// Returns whether a failed attempt may have kept other clients out.
@@ -95,11 +103,12 @@ where
         Err(error) if error.is_outage() && records.engine.adapter.has_outages => error,
         result => return result,
     };
-    let mut has_no_effect = first_error.has_no_effect();
+    let (mut has_no_effect, mut pause) = (first_error.has_no_effect(), requested_pause(&first_error));
     loop {
-        Sleep::new(clock.clone(), PAUSE).await;
+        Sleep::new(clock.clone(), pause.min(deadline.since(clock.now())).max(PAUSE)).await;
         let Err(error) = request().await else { return Ok(()) };
         has_no_effect &= error.has_no_effect();
+        pause = requested_pause(&error);
         if !error.is_outage() || clock.now() >= deadline {
             return Err(error.no_effect(has_no_effect));
         }
