@@ -133,14 +133,16 @@ fn possible_holds<'a>(lock: &QuorumLock, views: &'a [NodeView]) -> BTreeMap<&'a 
     holds
 }
 
-/// Merges the copies of a hold into one with their largest token and earliest start.
+/// Merges the copies of a hold into one with their agreed token and earliest start.
 fn merge(needed: usize, copies: &[&Holder]) -> Option<Holder> {
     let mut holder = (*copies.last()?).clone();
     let mut times_left: Vec<_> = copies.iter().filter_map(|holder| holder.remaining).collect();
     // The hold lasts until fewer than `needed` grants remain, so the `needed`-th longest time is the hold's.
     times_left.sort_unstable_by(|a, b| b.cmp(a));
     holder.remaining = times_left.get(needed.min(copies.len()) - 1).copied();
-    holder.token = copies.iter().filter_map(|holder| holder.token).max();
+    // A node that got the hold late has a larger token than the one that the holder and a quorum have.
+    let tokens = || copies.iter().filter_map(|holder| holder.token);
+    holder.token = tokens().max_by_key(|token| (tokens().filter(|other| other == token).count() >= needed, *token));
     holder.since = copies.iter().filter_map(|holder| holder.since).min();
     Some(holder)
 }
@@ -205,4 +207,20 @@ pub(super) async fn force_release(
     // The first nodes to end a hold notify its holder, which may then release the hold on the other nodes. So the
     // replies don't show who ended a hold, and all selected holders are returned.
     Ok(holders.into_iter().map(|(_, holder)| holder).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_copy_does_not_change_the_token() {
+        let copy = |token| {
+            let mut holder = Holder::default();
+            holder.token = Some(token);
+            holder
+        };
+        assert_eq!(merge(2, &[&copy(9), &copy(5), &copy(5)]).unwrap().token, Some(5));
+        assert_eq!(merge(2, &[&copy(9), &copy(5)]).unwrap().token, Some(9));
+    }
 }
