@@ -177,7 +177,7 @@ fn job_succeeds_after_a_reset_instead_of_the_grant_on_pgbouncer() {
 
 #[test]
 fn job_succeeds_after_a_reset_instead_of_the_grant_on_mariadb() {
-    for _ in 0..3 {
+    for _ in 0..8 {
         Relay::new("mariadb", "get_lock(", Fault::Reset).assert_job_succeeds();
     }
 }

@@ -116,10 +116,9 @@ impl AcquireTask {
     fn outlasts(&self, error: &Error, retry_until: &mut Time) -> bool {
         let (lock_queue, now) = (&self.lock_queue, self.lock_queue.engine.clock.now());
         let waits_since = lock_queue.queue().first_waiter().map_or(now, |waiter| waiter.since);
-        if lock_queue.was_contended_since(waits_since) {
+        if lock_queue.note_outage(error.clone(), waits_since) {
             *retry_until = now.after(SHORT_OUTAGE);
         }
-        lock_queue.note_outage(error.clone());
         lock_queue.should_retry(error) || error.is_outage() && now < *retry_until
     }
 

@@ -16,6 +16,8 @@ use crate::{Error, Primitive, Target};
 pub(super) struct Contention {
     /// When the lock was last seen taken, in nanoseconds plus 1, so that 0 can mean "never".
     last_seen_taken: AtomicU64,
+    /// What `last_seen_taken` was before a failure that the backend retries by itself.
+    seen_before_failure: AtomicU64,
     /// The number of this process's holds that are neither lost nor released.
     live_holds: AtomicU32,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
@@ -125,9 +127,17 @@ impl LockQueue {
     }
 
     /// Records that the wait at the backend has failed. The rival may leave unnoticed, so older refusals stop counting.
-    pub(super) fn note_outage(&self, error: Error) {
+    /// Returns whether there was one at or after `since`.
+    pub(super) fn note_outage(&self, error: Error, since: Time) -> bool {
         self.note_failure(self.add_context(error));
-        self.contention.last_seen_taken.store(0, Ordering::Release);
+        self.forget_refusals();
+        self.contention.seen_before_failure.swap(0, Ordering::AcqRel) > since.as_nanos()
+    }
+
+    fn forget_refusals(&self) -> bool {
+        let seen = self.contention.last_seen_taken.swap(0, Ordering::AcqRel);
+        self.contention.seen_before_failure.fetch_max(seen, Ordering::AcqRel);
+        seen > 0
     }
 
     pub(super) fn has_failed_since(&self, since: Time) -> bool {
@@ -191,7 +201,7 @@ impl Engine {
             (Report::Asking, Some((lock_queue, _))) => self.ledger.ask(id, lock_queue.name(), true, self.clock.now()),
             (Report::Failed, Some((lock_queue, _))) => {
                 self.ledger.answer(id, lock_queue.name(), true);
-                if lock_queue.contention.last_seen_taken.swap(0, Ordering::AcqRel) > 0 {
+                if lock_queue.forget_refusals() {
                     lock_queue.probe_in_background();
                 }
             }
