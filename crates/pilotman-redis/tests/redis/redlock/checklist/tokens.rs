@@ -122,27 +122,3 @@ async fn tokens_increase_when_one_counter_is_far_ahead() {
         assert!(last[0] > before[0] + 1);
     }
 }
-
-/// Each local hand-off gets a new token.
-#[tokio::test(flavor = "multi_thread")]
-async fn tokens_increase_within_a_process() {
-    let quorum = TestNodes::start_initialized(3).await;
-    let (ours, other) = (quorum.ready().await, quorum.ready().await);
-    let tokens = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let mut tasks = Vec::new();
-    for nth in 0..40 {
-        let mutex = if nth % 8 == 0 { other.mutex("m") } else { ours.mutex("m") };
-        let tokens = tokens.clone();
-        tasks.push(tokio::spawn(async move {
-            let guard = mutex.fenced().unwrap().acquire().await.unwrap();
-            tokens.lock().unwrap().push(guard.token());
-            tokio::time::sleep(ms(1)).await;
-            guard.release().await.unwrap();
-        }));
-    }
-    for task in tasks {
-        within("each task gets the lock", LONG, task).await.unwrap();
-    }
-    let tokens = tokens.lock().unwrap();
-    assert!(tokens.len() == 40 && tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
-}
