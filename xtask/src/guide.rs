@@ -30,7 +30,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 /// Runs the examples and the code blocks in the documentation.
 fn run_examples(options: &Options) -> Result<()> {
     let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
-    test::prepare(&backends, &test::Options { install: options.install, ..test::Options::default() })?;
+    test::prepare(&backends, &test::Options::requiring_servers(options.install))?;
     shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
     shell::run(shell::cargo().args([
         "test",
@@ -42,7 +42,7 @@ fn run_examples(options: &Options) -> Result<()> {
         "--test",
         "guide",
     ]))?;
-    // Select the same packages as `cargo xtask test --stores`, so that cargo can reuse their build.
-    let packages = test::packages(&test::Options { stores: true, ..test::Options::default() }, &[])?;
+    // Select the same packages as `cargo xtask test --rest`, so that cargo can reuse their build.
+    let packages = test::selection::packages(&test::Options { rest: true, ..test::Options::default() })?;
     shell::run(shell::cargo().args(["test", "--quiet", "--doc"]).args(&packages))
 }

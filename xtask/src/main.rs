@@ -30,7 +30,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run the tests, after checking that the required programs and servers are installed.
+    /// Run the tests that can run here, and list what was left out.
     Test(test::Options),
     /// Run rustfmt, clippy and this repository's own lints.
     Lint(lint::Options),

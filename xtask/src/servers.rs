@@ -20,7 +20,7 @@ pub(crate) struct Options {
 enum Action {
     /// List the known servers and whether they are installed (the default).
     List,
-    /// Install the servers of the default tests, which the benchmarks and examples use too.
+    /// Install the servers that the benchmarks and examples use.
     Install,
     /// Start a temporary server on loopback and print its URLs. Ctrl-C stops it.
     Start {
@@ -37,8 +37,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             Ok(())
         }
         Some(Action::Install) => {
-            let backends: Vec<_> = BACKENDS.iter().collect();
-            test::prepare(&backends, &test::Options { install: true, ..test::Options::default() }).map(drop)
+            let backends: Vec<_> =
+                BACKENDS.iter().filter(|needs| !matches!(needs.backend, "kubernetes" | "s3")).collect();
+            test::prepare(&backends, &test::Options::requiring_servers(true)).map(drop)
         }
         Some(Action::Start { name }) => start(SERVERS, name, &search_path, wait_for_interrupt),
     }

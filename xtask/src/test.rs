@@ -1,6 +1,6 @@
 //! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
 //!
-//! The tests have two *tiers*: the quick tier runs by default, and `--full` runs every test.
+//! The tests have two *tiers*. The default run and `--rest` make up the quick tier, and `--full` runs every test.
 
 mod build;
 pub(crate) mod install;
@@ -9,75 +9,67 @@ mod plan;
 pub(crate) mod programs;
 mod run;
 mod running;
+pub(crate) mod selection;
 mod skips;
 
+use std::path::Path;
 use std::sync::mpsc;
-use std::thread;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use pilotman_testkit::needs::{self, BACKENDS};
-use pilotman_testkit::servers::SKIP_VARIABLE;
-use pilotman_testkit::{BackendNeeds, servers};
+use pilotman_testkit::servers::{SERVERS, SKIP_VARIABLE};
+use pilotman_testkit::{BackendNeeds, needs, servers};
 
 use interrupt::Interrupt;
+use plan::Missing;
 use run::{Settings, Summary};
 use running::Servers;
 
-use crate::{shell, simulate, workspace};
+use crate::{shell, workspace};
 
 #[derive(Args, Default)]
 pub(crate) struct Options {
-    /// Install missing prerequisites, either system-wide with apt-get or into the build directory.
+    /// Install missing servers where possible: with apt-get or Homebrew, or into the build directory.
     #[arg(long)]
     pub(crate) install: bool,
+    /// Fail if a server is missing, instead of skipping its tests. skips.toml lists the exceptions.
+    #[arg(long)]
+    pub(crate) require_servers: bool,
+    /// Test the backends that the default run leaves out.
+    #[arg(long, conflicts_with_all = ["backend", "full"])]
+    pub(crate) rest: bool,
     /// Run the full tier: every variant of every test case on all servers, plus the slow tests.
     #[arg(long)]
     pub(crate) full: bool,
     /// Run only this backend's tests (can be repeated).
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
-    /// Fail if the servers of Kubernetes and S3 are missing. Installing those needs micromamba. Without `--full`, test
-    /// only these two.
-    #[arg(long, conflicts_with = "backend")]
-    pub(crate) stores: bool,
 }
 
 impl Options {
-    /// Whether the run needs the servers of the full tier.
-    fn has_all_servers(&self) -> bool {
-        self.full || self.stores
+    /// Returns the options of a task that can't do without its servers.
+    pub(crate) fn requiring_servers(install: bool) -> Self {
+        Self { install, require_servers: true, ..Self::default() }
     }
 
-    fn has_only_stores(&self) -> bool {
-        self.stores && !self.full
+    fn is_default(&self) -> bool {
+        !self.rest && !self.full && self.backend.is_empty()
     }
-}
 
-/// The backends that `--stores` tests. The default run doesn't build them. `--stores` builds that run's packages too,
-/// so that cargo can reuse most of its build.
-const STORES: [&str; 2] = ["kubernetes", "s3"];
-
-/// Returns the name filter for a program's tests under `--stores`, or `None` if it has no such tests.
-fn store_tests(program: &str) -> Option<&'static [&'static str]> {
-    // Some tests of the library and the command check every backend that is built.
-    if program == "pilotman::facade" {
-        return Some(&["addresses::", "registry::"]);
-    }
-    match program.strip_prefix("pilotman-")? {
-        "cli::cli" => Some(&["stores::", "source::"]),
-        name => STORES.contains(&name.split("::").next()?).then_some(&[]),
+    /// Returns whether a test may be skipped for lack of this server or program.
+    fn may_lack(&self, backends: &[&BackendNeeds], name: &str) -> bool {
+        let is_selected = backends.iter().flat_map(|needs| needs.servers_of(true)).any(|server| server == name);
+        !self.require_servers || (servers::find(name).is_some() && !is_selected)
     }
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let backends = select_backends(&if options.has_only_stores() {
-        STORES.map(str::to_owned).into()
-    } else {
-        options.backend.clone()
-    })?;
-    let packages = packages(options, &backends)?;
+    let packages = selection::packages(options)?;
+    let record = programs::target_directory()?.join("default-tests.txt");
     let interrupt = Interrupt::catch()?;
+    #[cfg(unix)]
+    raise_file_limit()?;
     let (sender, built_programs) = mpsc::channel();
     // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
     let (build, tests) = thread::scope(|scope| {
@@ -86,19 +78,20 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             let sender = sender;
             build::build(&packages, &sender, &interrupt)
         });
-        let tests = run_tests(options, &backends, built_programs, &interrupt);
+        let tests = run_tests(options, &record, built_programs, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
     build?;
-    let mut summary = tests?;
+    let (mut summary, missing) = tests?;
     if options.full {
         summary.add(run_doctests(&packages));
     }
-    if !options.has_all_servers() {
-        let ran = summary.passed + summary.failed;
-        println!("\nThis tier ran {ran} of {} tests; `cargo xtask test --full` runs them all.", summary.all);
+    if options.is_default() {
+        fs::write(&record, summary.completed.join("\n"))
+            .with_context(|| format!("cannot write {}", record.display()))?;
     }
-    println!("{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
+    println!("\n{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
+    print_omissions(options, &summary, &missing);
     if !summary.failed_programs.is_empty() {
         bail!("tests failed in {}", summary.failed_programs.join(", "));
     }
@@ -108,21 +101,41 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 /// Sets up the prerequisites and servers, then runs each test binary as soon as it is built.
 fn run_tests(
     options: &Options,
-    backends: &[&BackendNeeds],
+    record: &Path,
     built_programs: mpsc::Receiver<build::Program>,
     interrupt: &Interrupt,
-) -> Result<Summary> {
-    let skipped = prepare(backends, options)?;
+) -> Result<(Summary, Missing)> {
+    let backends = selection::backends(options)?;
+    let missing = prepare(&backends, options)?;
     interrupt.check()?;
-    let servers =
-        Servers::start(&running::needed(backends, options.has_all_servers(), &skipped), programs::search_path()?)?;
+    let needed = running::needed(&backends, options.full, &missing.servers);
+    let servers = Servers::start(&needed, programs::search_path()?)?;
+    let skipped = SERVERS.iter().map(|kind| kind.name).filter(|name| needed.iter().all(|kind| kind.name != *name));
     let mut environment = servers.environment()?;
-    // Tests that need a server in `skipped` are skipped. Any other missing server is a failure.
-    environment.push((SKIP_VARIABLE.to_owned(), skipped.join(",").into()));
-    // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy, so the full tier runs fewer binaries at once.
-    let (arguments, concurrency): (&[&str], _) = if options.full { (&["--include-ignored"], 2) } else { (&[], 3) };
-    let arguments = &|program: &str| if options.has_only_stores() { store_tests(program) } else { Some(arguments) };
-    run::run(built_programs, &Settings { concurrency, arguments, environment: &environment, interrupt })
+    environment.push((SKIP_VARIABLE.to_owned(), Vec::from_iter(skipped).join(",").into()));
+    // Without a record, `--rest` only runs more tests.
+    let completed = fs::read_to_string(record).unwrap_or_default();
+    let completed = completed.lines().collect();
+    let settings = Settings {
+        // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
+        concurrency: if options.full { 2 } else { 3 },
+        real_time_concurrency: if options.full { 1 } else { 3 },
+        arguments: if options.full { &["--include-ignored"] } else { &[] },
+        includes: &|test| !options.rest || selection::rest_includes(test, &completed),
+        may_lack: &|name| options.may_lack(&backends, name),
+        environment: &environment,
+        interrupt,
+    };
+    Ok((run::run(built_programs, &settings)?, missing))
+}
+
+/// Gives the tests the 1 024 descriptors that are usual on Linux. macOS starts with 256.
+#[cfg(unix)]
+fn raise_file_limit() -> Result<()> {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.current.map(|current| current.max(1024).min(limit.maximum.unwrap_or(u64::MAX)));
+    setrlimit(Resource::Nofile, limit).context("cannot raise the limit of open files")
 }
 
 /// Runs the doctests through cargo.
@@ -133,159 +146,65 @@ fn run_doctests(packages: &[String]) -> Summary {
     }
 }
 
-fn select_backends(names: &[String]) -> Result<Vec<&'static BackendNeeds>> {
-    if names.is_empty() {
-        return Ok(BACKENDS.iter().collect());
+/// Prints what the run has left out, and how to run it.
+fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
+    for (reason, count) in &summary.skips {
+        println!("  {count} skipped: {reason}");
     }
-    let find = |name: &String| {
-        needs::of(name).with_context(|| {
-            let known: Vec<&str> = BACKENDS.iter().map(|needs| needs.backend).collect();
-            format!("unknown backend {name:?} (known: {})", known.join(", "))
-        })
-    };
-    names.iter().map(find).collect()
+    if !missing.is_empty() {
+        print!("Left out, with their conformance cases: {}", missing.report());
+    }
+    if !selection::UNSUPPORTED.is_empty() {
+        println!("Left out: {}. Run the tests in WSL to include them.", selection::UNSUPPORTED.join(", "));
+    } else if !cfg!(target_os = "linux") {
+        println!("Left out: the tests that inject faults into servers. They need Linux.");
+    }
+    if options.is_default() {
+        println!("Left out: {}. On Linux, run `cargo xtask test --rest --install`.", selection::REST.join(", "));
+    }
+    if !options.full {
+        println!("Left out: slow tests and other server versions. On Linux, run `cargo xtask test --full --install`.");
+    }
 }
 
-/// Returns cargo's package arguments. Of the unpublished test tools, the quick tier runs only the simulator.
-pub(crate) fn packages(options: &Options, backends: &[&BackendNeeds]) -> Result<Vec<String>> {
-    if options.full && options.backend.is_empty() {
-        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/oracle".to_owned()]);
-    }
-    let metadata = workspace::metadata()?;
-    let published = metadata.packages.iter().filter(|package| package.is_published()).map(|package| &*package.name);
-    let mut names: Vec<&str> = match options.backend.is_empty() {
-        true => published.chain([simulate::PACKAGE]).collect(),
-        false => backends.iter().flat_map(|needs| needs.crates).copied().collect(),
-    };
-    names.sort_unstable();
-    names.dedup();
-    let mut features = Vec::new();
-    if options.backend.is_empty() && !options.stores {
-        names.retain(|name| !STORES.contains(&name.trim_start_matches("pilotman-")));
-        let selected = metadata.packages.iter().filter(|package| names.contains(&&*package.name));
-        let enabled: Vec<_> = selected.flat_map(default_features_without_stores).collect();
-        features = vec!["--no-default-features".to_owned(), format!("--features={}", enabled.join(","))];
-    }
-    Ok(names.into_iter().flat_map(|name| ["--package".to_owned(), name.to_owned()]).chain(features).collect())
-}
-
-fn default_features_without_stores(package: &workspace::Package) -> Vec<String> {
-    let Some(defaults) = package.features.get("default") else { return Vec::new() };
-    let mut kept: Vec<&str> = defaults.iter().map(String::as_str).filter(|name| !STORES.contains(name)).collect();
-    // Cargo builds a crate again if even the names of its features differ.
-    if kept.len() == defaults.len() {
-        kept = vec!["default"];
-    }
-    kept.into_iter().map(|feature| format!("{}/{feature}", package.name)).collect()
-}
-
-/// Checks that the prerequisites are installed, and returns the servers whose tests are skipped.
-pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Vec<String>> {
-    let mut skips = skips::read(&workspace::root().join("skips.toml"))?;
-    if options.stores {
-        STORES
-            .into_iter()
-            .filter_map(needs::of)
-            .flat_map(|needs| needs.servers_of(true))
-            .for_each(|server| skips.forbid(server));
-    }
+/// Installs the prerequisites if the options say so, and returns those that are still missing.
+pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Missing> {
+    let skips = skips::read(&workspace::root().join("skips.toml"))?;
     let unknown: Vec<&str> = skips.servers().filter(|name| servers::find(name).is_none()).collect();
     if !unknown.is_empty() {
         bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));
     }
     let search_path = programs::search_path()?;
-    let find_missing = || {
-        plan::missing(backends, options.has_all_servers(), &skips, |program| {
-            needs::find(program, &search_path).is_some()
-        })
-    };
-    let mut missing = find_missing();
-    if options.install && !missing.is_empty() {
-        install::install(&missing.packages())?;
-        if let Err(error) = install::install(&missing.optional_packages()) {
-            eprintln!("warning: {error:#}");
-        }
-        missing = find_missing();
+    let find_missing =
+        || plan::missing(backends, options.full, &skips, |program| needs::find(program, &search_path).is_some());
+    if options.install
+        && let Err(error) = install::install(&find_missing().packages())
+    {
+        eprintln!("warning: {error:#}");
     }
-    if !missing.required.is_empty() {
-        let hint =
-            if options.install { "its package was installed, but the program is not on the search path" } else { "" };
-        bail!("{}{hint}", missing.report());
+    let missing = find_missing();
+    if options.require_servers && missing.has_required {
+        bail!("cannot run {}", missing.report().trim_end());
     }
-    for server in &missing.skipped {
-        eprintln!("warning: {server} is not installed; its tests are skipped, as skips.toml allows");
+    if !missing.servers.is_empty() {
+        eprintln!("warning: skipping the tests of missing servers: {}", missing.servers.join(", "));
     }
-    let full_tier_servers = backends.iter().flat_map(|needs| needs.full_tier_servers).map(ToString::to_string);
-    let mut skipped = missing.skipped;
-    skipped.extend(full_tier_servers.filter(|_| !options.has_all_servers()));
-    Ok(skipped)
+    Ok(missing)
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
 
     #[test]
-    fn unknown_backend_error_lists_valid_names() {
-        let error = select_backends(&["redix".to_owned()]).unwrap_err().to_string();
-        assert!(error.contains("redix") && error.contains("memory, file"), "{error}");
-    }
-
-    fn options(full: bool, backend: &[&str]) -> Options {
-        Options { full, backend: backend.iter().map(ToString::to_string).collect(), ..Options::default() }
-    }
-
-    #[test]
-    fn stores_run_selects_their_programs() {
-        assert_eq!(store_tests("pilotman-s3::conformance"), Some(&[][..]));
-        assert_eq!(store_tests("pilotman-kubernetes"), Some(&[][..]));
-        assert!(store_tests("pilotman-cli::cli").is_some_and(|filters| filters.contains(&"stores::")));
-        assert_eq!(store_tests("pilotman-redis::conformance"), None);
-    }
-
-    #[test]
-    fn backend_crates_are_deduplicated() {
-        let options = options(false, &["file", "file"]);
-        let crates = ["--package", "pilotman", "--package", "pilotman-cli", "--package", "pilotman-file"];
-        assert_eq!(packages(&options, &select_backends(&options.backend).unwrap()).unwrap(), crates);
-        assert_eq!(select_backends(&[]).unwrap().len(), BACKENDS.len());
-    }
-
-    #[test]
-    fn quick_tier_covers_published_crates_and_full_tier_covers_all() {
-        let quick = packages(&options(false, &[]), &[]).unwrap();
-        assert!(quick.iter().any(|name| name == "pilotman-cli") && quick.iter().any(|name| name == "pilotman-core"));
-        assert!(quick.iter().any(|name| name == "pilotman-simulator"), "{quick:?}");
-        assert!(quick.iter().all(|name| !name.contains("testkit")), "{quick:?}");
-        assert_eq!(packages(&options(true, &[]), &[]).unwrap(), ["--workspace", "--features=pilotman-cli/oracle"]);
-    }
-
-    #[test]
-    fn only_the_stores_run_builds_their_clients() {
-        let tree = |options: &Options| {
-            let mut cargo = shell::cargo();
-            cargo.args(["tree", "--prefix=none", "--format={p} {f}"]).args(packages(options, &[]).unwrap());
-            shell::output(&mut cargo).unwrap()
-        };
-        let (quick, stores) = (tree(&Options::default()), tree(&Options { stores: true, ..Options::default() }));
-        let find = |tree: &str, name: &str| {
-            let line = tree.lines().find(|line| line.starts_with(&format!("{name} v")));
-            line.map(|line| line.trim_end_matches(" (*)").to_owned())
-        };
-        for client in ["k8s-openapi", "kube", "object_store"] {
-            assert!(find(&quick, client).is_none() && find(&stores, client).is_some(), "{client}");
+    fn required_servers_excuse_only_those_that_another_run_starts() {
+        let may_lack = |options: &Options, name| options.may_lack(&selection::backends(options).unwrap(), name);
+        let default = Options::requiring_servers(false);
+        let rest = Options { rest: true, ..Options::requiring_servers(false) };
+        assert!(may_lack(&Options::default(), "redis") && may_lack(&default, "mariadb"));
+        for name in ["redis", "redis-cluster", "faketime"] {
+            assert!(!may_lack(&default, name), "{name}");
         }
-        // The features in the simulator's manifest keep these the same.
-        for shared in ["tokio", "serde_core", "form_urlencoded", "rustls", "pilotman-core", "pilotman-oracle"] {
-            assert_eq!(find(&quick, shared).expect(shared), find(&stores, shared).expect(shared));
-        }
-    }
-
-    #[test]
-    fn every_crate_of_a_backend_exists() {
-        let metadata = workspace::metadata().unwrap();
-        for name in BACKENDS.iter().flat_map(|needs| needs.crates) {
-            assert!(metadata.packages.iter().any(|package| package.name == *name), "{name}");
-        }
+        assert!(SERVERS.iter().all(|kind| !may_lack(&rest, kind.name)));
     }
 }

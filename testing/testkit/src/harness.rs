@@ -1,10 +1,14 @@
 //! What Rust's test harness lacks: skipping a running test, and running a test again in a child process.
 
 use std::io::Write;
+use std::panic::{self, UnwindSafe};
 use std::process::Command;
 
 /// Starts the line with which [`skip`] reports to `cargo xtask test`.
 const SKIP_MARK: &str = "SKIPPED ";
+
+/// Precedes the name of a missing server or program in an error.
+const MISSING_MARK: &str = "missing prerequisite `";
 
 /// Reports the calling test as skipped. The test should then return. Call this on the test's own thread.
 ///
@@ -18,6 +22,27 @@ pub fn skip(reason: &str) {
 /// Returns the name of the test and the reason, if [`skip`] wrote to this line of output.
 pub fn parse_skip(line: &str) -> Option<(&str, &str)> {
     line.split_once(SKIP_MARK)?.1.split_once(": ")
+}
+
+/// Returns the message for a missing server or program, in the form that [`parse_missing`] recognizes.
+pub(crate) fn missing_message(name: &str, advice: &str) -> String {
+    format!("{MISSING_MARK}{name}`; {advice}")
+}
+
+/// Returns the name of the server or program, if this text contains the error that it is missing.
+pub fn parse_missing(text: &str) -> Option<&str> {
+    Some(text.split_once(MISSING_MARK)?.1.split_once('`')?.0)
+}
+
+/// Runs a test, and reports it as skipped if it panics with the error that a server or program is missing.
+///
+/// Under `cargo xtask test` the panic continues, because that command knows which servers are required.
+pub fn skip_if_missing(test: impl FnOnce() + UnwindSafe) {
+    let Err(payload) = panic::catch_unwind(test) else { return };
+    match payload.downcast_ref::<String>().and_then(|message| parse_missing(message)) {
+        Some(name) if std::env::var_os(crate::servers::SKIP_VARIABLE).is_none() => skip(&format!("needs {name}")),
+        _ => panic::resume_unwind(payload),
+    }
 }
 
 /// Returns whether the calling test can't run because this process isn't root, and if so reports it as skipped.
@@ -58,6 +83,23 @@ mod tests {
         let output = child.args([TEST, "--exact", "--test-threads=1"]).env(IS_CHILD, "1").output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
         assert_eq!(errors.lines().find_map(parse_skip), Some((TEST, "needs: a tool")));
+    }
+
+    #[test]
+    fn only_a_missing_prerequisite_outside_xtask_turns_a_panic_into_a_skip() {
+        use crate::servers::SKIP_VARIABLE;
+        const TEST: &str = "harness::tests::only_a_missing_prerequisite_outside_xtask_turns_a_panic_into_a_skip";
+        const MESSAGE: &str = "PILOTMAN_TEST_PANIC";
+        if let Ok(message) = std::env::var(MESSAGE) {
+            return skip_if_missing(|| panic!("{message}"));
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(only(TEST)).env_remove(SKIP_VARIABLE);
+        assert!(!child.env(MESSAGE, "two holders").output().unwrap().status.success());
+        let output = child.env(MESSAGE, missing_message("db", "install it")).output().unwrap();
+        assert!(output.status.success());
+        assert_eq!(String::from_utf8_lossy(&output.stderr).lines().find_map(parse_skip), Some((TEST, "needs db")));
+        assert!(!child.env(SKIP_VARIABLE, "").output().unwrap().status.success());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The programs and servers that the tests of each backend need. For a new backend, add an entry to [`BACKENDS`].
 //!
-//! The *quick tier* is what `cargo xtask test` runs by default. The *full tier* (`--full`) adds other server versions
-//! and clients.
+//! The *quick tier* is what `cargo xtask test` runs by default and with `--rest`. The *full tier* (`--full`) adds other
+//! server versions and clients.
 
 use std::env;
 use std::ffi::OsStr;
@@ -30,6 +30,23 @@ impl fmt::Display for Package {
         }
     }
 }
+
+/// The packages that replace Debian's for a user who can't run apt-get.
+#[derive(Debug)]
+pub struct Substitute {
+    /// The Debian packages.
+    pub debian: &'static [&'static str],
+    /// The conda-forge package, as in [`Package::Conda`].
+    pub conda: &'static str,
+    /// The Homebrew formula.
+    pub homebrew: &'static str,
+}
+
+/// The substitutes for the servers of the default tests.
+pub const SUBSTITUTES: &[Substitute] = &[
+    Substitute { debian: &["redis-server"], conda: "redis-server=7", homebrew: "redis" },
+    Substitute { debian: &["postgresql", "postgresql-client"], conda: "postgresql=15", homebrew: "postgresql@15" },
+];
 
 /// A program that tests run, or a library that they load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -165,7 +182,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         crates: &["pilotman-connect", "pilotman-redis", "pilotman-sqlx", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         full_tier_programs: if cfg!(target_os = "linux") { &[REDIS_PY, NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
-        servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
+        servers: if cfg!(unix) { &["redis", "redlock"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") {
             &["redis-tls", "redis-sentinel", "redis-cluster", "redis-oldest", "redis-newest", "valkey-newest"]
         } else {
@@ -177,7 +194,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         crates: &["pilotman-connect", "pilotman-redis", "pilotman", "pilotman-cli"],
         programs: if cfg!(target_os = "linux") { &[FAKETIME, NSS_WRAPPER] } else { &[] },
         full_tier_programs: if cfg!(target_os = "linux") { &[NODE, NODE_REDLOCK, IOREDIS] } else { &[] },
-        servers: if cfg!(target_os = "linux") { &["redis", "redlock"] } else { &[] },
+        servers: if cfg!(unix) { &["redis", "redlock"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") { &["redis-sentinel"] } else { &[] },
     },
     BackendNeeds {
@@ -192,7 +209,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         ],
         programs: if cfg!(target_os = "linux") { &[PGBOUNCER] } else { &[] },
         full_tier_programs: &[],
-        servers: if cfg!(target_os = "linux") { &["postgres"] } else { &[] },
+        servers: if cfg!(unix) { &["postgres"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") {
             &["postgres-oldest", "postgres-newest", "pgbouncer"]
         } else {
@@ -250,22 +267,21 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },
         full_tier_servers: &[],
     },
-    // The servers of these two need micromamba, so the quick tier omits them. `cargo xtask test --stores` tests them.
     BackendNeeds {
         backend: "kubernetes",
         crates: &["pilotman-store", "pilotman-kubernetes", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: &[],
-        servers: &[],
-        full_tier_servers: if cfg!(target_os = "linux") { &["kubernetes"] } else { &[] },
+        servers: if cfg!(target_os = "linux") { &["kubernetes"] } else { &[] },
+        full_tier_servers: &[],
     },
     BackendNeeds {
         backend: "s3",
         crates: &["pilotman-store", "pilotman-s3", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: &[],
-        servers: &[],
-        full_tier_servers: if cfg!(target_os = "linux") { &["minio"] } else { &[] },
+        servers: if cfg!(target_os = "linux") { &["minio"] } else { &[] },
+        full_tier_servers: &[],
     },
 ];
 

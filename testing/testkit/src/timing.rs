@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Ends the name of a test that asserts a latency. `cargo xtask test` runs these tests alone, after the others.
+/// Ends the name of a test that asserts a latency. `cargo xtask test` runs these tests after all others.
 pub const REAL_TIME_SUFFIX: &str = "_in_real_time";
 
 /// Asserts that most of these times are within `limit`, and prints them. On a busy machine, any single time may exceed

@@ -19,8 +19,8 @@ const FEATURES: [&str; 2] = ["--features", "oracle"];
 ///
 /// Fails if a server that the tests need is missing, a release can't be built, or a test fails.
 pub(super) fn run(target: &Path) -> Result<()> {
-    let options = test::Options { full: true, ..test::Options::default() };
-    let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?;
+    let options = test::Options { full: true, ..test::Options::requiring_servers(false) };
+    let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?.servers;
     let directory = target.join("released");
     let build = directory.join("build");
     let binaries: Vec<_> = RELEASES.iter().map(|release| binary(release, &directory, &build)).collect::<Result<_>>()?;
@@ -28,7 +28,7 @@ pub(super) fn run(target: &Path) -> Result<()> {
     for binary in binaries {
         let mut tests = shell::cargo();
         // Select the same packages as the full tests, so that cargo can reuse their build.
-        tests.args(["test", "--test", "released"]).args(test::packages(&options, &[])?);
+        tests.args(["test", "--test", "released"]).args(test::selection::packages(&options)?);
         shell::run(tests.env("PILOTMAN_RELEASED", binary).env(SKIP_VARIABLE, skipped.join(",")))?;
     }
     Ok(())

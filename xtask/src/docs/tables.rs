@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
 
 use super::backends::{self, Table};
 use super::urls;
+use crate::test::selection::SHARED_FEATURES;
 use crate::{bench, shell, workspace};
 
 /// Generates and caches the blocks.
@@ -67,13 +70,24 @@ fn example(name: &str) -> Result<String> {
     Ok(format!("```{fence_attributes}\n{}\n```\n", text.trim_end()))
 }
 
+/// Builds the command with all backends, once, and returns its path.
+fn build_command() -> Result<&'static Path> {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    if let Some(path) = PATH.get() {
+        return Ok(path);
+    }
+    let selection = ["--package=pilotman-cli", SHARED_FEATURES, "--all-features", "--bin=pilotman"];
+    shell::run(shell::cargo().args(["build", "--quiet"]).args(selection))?;
+    let path = workspace::metadata()?.target_directory.join("debug/pilotman");
+    Ok(PATH.get_or_init(|| path))
+}
+
 /// Runs the `pilotman` command and returns its output.
 fn pilotman(arguments: &[&str]) -> Result<String> {
-    let mut command = shell::cargo();
-    command.args(["run", "--quiet", "--package", "pilotman-cli", "--all-features", "--bin", "pilotman", "--"]);
+    let mut command = Command::new(build_command()?);
     command.args(arguments);
     // Help text wraps to the terminal width, which must not affect the documentation.
-    let output = command.env("COLUMNS", "100").stdin(Stdio::null()).output().context("cannot start cargo")?;
+    let output = command.env("COLUMNS", "100").stdin(Stdio::null()).output().context("cannot start pilotman")?;
     if !output.status.success() {
         bail!("`{}` failed: {}", shell::line(&command), String::from_utf8_lossy(&output.stderr).trim_end());
     }

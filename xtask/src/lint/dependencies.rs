@@ -54,7 +54,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
             "simulator" => Role::Simulator,
-            "bench" | "faults" | "models" => Role::Tool,
+            "bench" | "faults" | "features" | "models" => Role::Tool,
             backend => Role::Backend(backend),
         },
     })

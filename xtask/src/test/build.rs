@@ -48,7 +48,7 @@ struct Profile {
 /// Fails if cargo can't be started or fails, or a signal arrives.
 pub(super) fn build(packages: &[String], sender: &Sender<Program>, interrupt: &Interrupt) -> Result<()> {
     let mut command = with_low_priority(shell::cargo());
-    command.args(["test", "--no-run", "--message-format=json-render-diagnostics", "--lib", "--bins", "--tests"]);
+    command.args(["test", "--no-run", "--message-format=json-render-diagnostics", "--tests"]);
     command.args(packages);
     let line = shell::line(&command);
     eprintln!("$ {line}");

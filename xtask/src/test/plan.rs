@@ -9,13 +9,13 @@ use super::skips::Skips;
 
 /// The prerequisites of the selected tests that are not installed.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Missing {
-    /// Required programs that are missing, each with the reason it is needed.
-    pub(super) required: Vec<(Program, String)>,
-    /// Servers that are not installed and that skips.toml allows to be skipped.
-    pub(super) skipped: Vec<String>,
-    /// The programs of the skipped servers. `--install` tries to install these too.
-    optional: Vec<Program>,
+pub(crate) struct Missing {
+    /// The missing programs, each with the reason it is needed.
+    programs: Vec<(Program, String)>,
+    /// The servers that lack a program.
+    pub(crate) servers: Vec<String>,
+    /// Whether anything is missing that skips.toml doesn't list.
+    pub(super) has_required: bool,
 }
 
 /// Returns the programs and servers that these backends need but that are not installed. If `full` is set, includes
@@ -40,62 +40,49 @@ fn missing_with_lookup<'a>(
     let mut checked_servers = BTreeSet::new();
     for needs in backends {
         for program in needs.programs_of(full).filter(|program| !installed(program)) {
-            missing.require(*program, format!("the {} tests", needs.backend));
+            missing.add(*program, format!("some {} tests", needs.backend));
+            missing.has_required = true;
         }
         for kind in needs.servers_of(full).filter_map(&find).filter(|kind| checked_servers.insert(kind.name)) {
-            let absent = kind.programs.iter().filter(|program| !installed(program));
-            if skips.allows(kind.name) {
-                let absent: Vec<Program> = absent.copied().collect();
-                if !absent.is_empty() {
-                    missing.skipped.push(kind.name.to_owned());
-                    missing.optional.extend(absent);
-                }
-            } else {
-                absent.for_each(|program| missing.require(*program, format!("the server {}", kind.name)));
+            for program in kind.programs.iter().filter(|program| !installed(program)) {
+                missing.add(*program, format!("the server {}", kind.name));
+                missing.servers.push(kind.name.to_owned());
+                missing.has_required |= !skips.allows(kind.name);
             }
         }
     }
+    missing.servers.dedup();
     missing
 }
 
 impl Missing {
-    fn require(&mut self, program: Program, needed_by: String) {
-        if self.required.iter().all(|(other, _)| *other != program) {
-            self.required.push((program, needed_by));
+    fn add(&mut self, program: Program, needed_by: String) {
+        if self.programs.iter().all(|(other, _)| *other != program) {
+            self.programs.push((program, needed_by));
         }
     }
 
     /// Whether there is nothing to install.
     pub(super) fn is_empty(&self) -> bool {
-        self.required.is_empty() && self.optional.is_empty()
+        self.programs.is_empty()
     }
 
-    /// Returns the packages that must be installed, without duplicates.
+    /// Returns the packages to install, without duplicates.
     pub(super) fn packages(&self) -> BTreeSet<Package> {
-        self.required.iter().map(|(program, _)| program.package).collect()
+        self.programs.iter().map(|(program, _)| program.package).collect()
     }
 
-    /// The packages of servers that may be skipped. Failing to install them is not an error.
-    pub(super) fn optional_packages(&self) -> BTreeSet<Package> {
-        self.optional.iter().map(|program| program.package).collect()
-    }
-
-    /// Lists the missing required programs, and the commands that install them.
+    /// Lists the missing programs, and the commands that install them.
     pub(super) fn report(&self) -> String {
-        let mut text = "the tests need programs that are not installed:\n".to_owned();
-        for (program, needed_by) in &self.required {
+        let mut text = "the tests that need these missing programs:\n".to_owned();
+        for (program, needed_by) in &self.programs {
             text.push_str(&format!("  {} for {needed_by}\n", program.command));
         }
-        text.push_str("install them with `cargo xtask test --install`, or by hand:\n");
-        for line in install::lines(&self.packages()) {
-            text.push_str(&format!("  {line}\n"));
-        }
-        text.push_str("to skip a server's tests instead, list it in skips.toml with a reason\n");
-        text
+        text + &install::instructions(&self.packages())
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
     use pilotman_testkit::Scratch;
@@ -137,8 +124,9 @@ mod tests {
     #[test]
     fn missing_server_is_reported_with_install_instructions() {
         let missing = find_missing("", &[]);
-        assert_eq!(missing.required.len(), 2, "each program must be listed once: {missing:?}");
+        assert_eq!(missing.programs.len(), 2, "each program must be listed once: {missing:?}");
         assert_eq!(missing.packages(), BTreeSet::from([CLIENT.package, SERVER.package]));
+        assert!(missing.has_required && missing.servers == ["db-server"]);
         let report = missing.report();
         assert!(report.contains("db-server for the server db-server"), "{report}");
         assert!(report.contains("apt-get") && report.contains("db-tools"), "{report}");
@@ -148,21 +136,19 @@ mod tests {
     #[test]
     fn skippable_server_is_an_optional_install() {
         let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[CLIENT]);
-        assert_eq!((missing.required.len(), &missing.skipped[..]), (0, &["db-server".to_owned()][..]));
-        assert!(missing.packages().is_empty());
-        assert_eq!(missing.optional_packages(), BTreeSet::from([SERVER.package]));
+        assert!(!missing.has_required && missing.servers == ["db-server"]);
+        assert_eq!(missing.packages(), BTreeSet::from([SERVER.package]));
     }
 
     #[test]
     fn skippable_server_is_not_skipped_if_installed() {
         let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[CLIENT, SERVER]);
-        assert!(missing.skipped.is_empty());
+        assert!(missing.servers.is_empty());
     }
 
     #[test]
     fn skipping_a_server_still_requires_other_programs() {
         let missing = find_missing("[[skip]]\nserver = \"db-server\"\nreason = \"unavailable\"\n", &[]);
-        assert_eq!(missing.required.len(), 1);
-        assert_eq!(missing.required[0].0, CLIENT);
+        assert!(missing.has_required);
     }
 }

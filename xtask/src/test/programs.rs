@@ -22,5 +22,5 @@ pub(super) fn target_directory() -> Result<PathBuf> {
 ///
 /// Fails if `cargo metadata` fails.
 pub(crate) fn search_path() -> Result<Vec<PathBuf>> {
-    Ok(servers::installed_in(&workspace::metadata()?.target_directory).to_vec())
+    Ok(servers::installed_in(&workspace::metadata()?.target_directory))
 }

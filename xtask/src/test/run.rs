@@ -1,4 +1,4 @@
-//! Runs test programs, several at a time, and then the tests that assert a latency, one at a time.
+//! Runs test programs, several at a time, and then the tests that assert a latency, one at a time in each program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use pilotman_testkit::harness::parse_skip;
+use pilotman_testkit::harness::{parse_missing, parse_skip};
 use pilotman_testkit::timing::REAL_TIME_SUFFIX;
 
 use super::build::Program;
@@ -29,8 +29,10 @@ pub(super) struct Summary {
     pub(super) failed: usize,
     /// The tests that the harness ignored, and those that reported a skip.
     pub(super) ignored: usize,
-    /// The total number of tests, including those that only `--full` runs.
-    pub(super) all: usize,
+    /// The number of reported skips for each reason.
+    pub(super) skips: BTreeMap<String, usize>,
+    /// The tests that neither failed nor reported a skip, as `PROGRAM TEST`.
+    pub(super) completed: Vec<String>,
     /// The programs that failed.
     pub(super) failed_programs: Vec<String>,
 }
@@ -42,8 +44,13 @@ const SUMMARY_PREFIX: &str = "test result: ";
 pub(super) struct Settings<'a> {
     /// How many programs run at once.
     pub(super) concurrency: usize,
-    /// Returns the arguments for the program with this name, or `None` to leave it out.
-    pub(super) arguments: &'a (dyn Fn(&str) -> Option<&'static [&'static str]> + Sync),
+    /// How many tests that assert a latency run at once. They mostly wait.
+    pub(super) real_time_concurrency: usize,
+    pub(super) arguments: &'a [&'a str],
+    /// Returns whether to run the test `PROGRAM TEST`. A conformance suite must be included whole or not at all.
+    pub(super) includes: &'a (dyn Fn(&str) -> bool + Sync),
+    /// Returns whether a test that fails for lack of this server or program counts as skipped.
+    pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
     pub(super) interrupt: &'a Interrupt,
 }
@@ -54,52 +61,80 @@ pub(super) struct Settings<'a> {
 ///
 /// Fails if a program can't be started, or a signal arrives.
 pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Result<Summary> {
-    let (programs, summary) = (Mutex::new(programs), Mutex::new(Summary::default()));
     let postponed = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        let work = || -> Result<()> {
-            loop {
-                let next = programs.lock().expect("a worker thread panicked").recv();
-                let Ok(program) = next else { return Ok(()) };
-                settings.interrupt.check()?;
-                let Some(arguments) = (settings.arguments)(&program.name) else { continue };
-                let tests = list_tests(&program).with_context(|| format!("cannot run {}", program.name))?;
-                // The conformance suite takes only one filter, so a run that has one already isn't split.
-                let is_split = arguments.iter().all(|argument| argument.starts_with("--"))
-                    && tests.iter().any(|test| test.contains(REAL_TIME_SUFFIX));
-                let selection: &[&str] = if is_split { &["--skip", REAL_TIME_SUFFIX] } else { &[] };
-                let result = run_one(&program, &[arguments, selection].concat(), &tests, settings)?;
-                summary.lock().expect("a worker thread panicked").add(Summary { all: tests.len(), ..result });
-                if is_split {
-                    postponed.lock().expect("a worker thread panicked").push((program, arguments, tests));
-                }
-            }
-        };
-        let workers: Vec<_> = (0..settings.concurrency).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
-    })?;
-    let mut summary = summary.into_inner().expect("a worker thread panicked");
-    for (program, arguments, tests) in postponed.into_inner().expect("a worker thread panicked") {
+    let mut summary = in_parallel(programs.into_iter(), settings.concurrency, |program| {
         settings.interrupt.check()?;
-        let program = Program { name: format!("{} in real time", program.name), ..program };
-        let arguments = [arguments, &[REAL_TIME_SUFFIX, "--test-threads=1"]].concat();
-        summary.add(run_one(&program, &arguments, &tests, settings)?);
-    }
+        let all = list_tests(&program, settings).with_context(|| format!("cannot run {}", program.name))?;
+        let included = all.iter().filter(|test| (settings.includes)(&format!("{} {test}", program.name)));
+        let (timed, tests): (BTreeSet<_>, BTreeSet<_>) =
+            included.cloned().partition(|test| test.contains(REAL_TIME_SUFFIX));
+        let is_whole = timed.len() + tests.len() == all.len();
+        let batch = Batch { program: program.clone(), tests: timed, is_whole, is_real_time: true };
+        postponed.lock().expect("a worker thread panicked").push(batch);
+        run_batch(&Batch { program, tests, is_whole, is_real_time: false }, settings)
+    })?;
+    let mut postponed = postponed.into_inner().expect("a worker thread panicked");
+    postponed.sort_by_key(|batch| std::cmp::Reverse(batch.tests.len()));
+    summary.add(in_parallel(postponed.iter(), settings.real_time_concurrency, |batch| run_batch(batch, settings))?);
     Ok(summary)
 }
 
-fn run_one(
-    program: &Program,
-    arguments: &[&str],
-    tests: &BTreeSet<String>,
-    settings: &Settings<'_>,
+fn in_parallel<T>(
+    items: impl Iterator<Item = T> + Send,
+    concurrency: usize,
+    run: impl Fn(T) -> Result<Summary> + Sync,
 ) -> Result<Summary> {
+    let (items, summary) = (Mutex::new(items), Mutex::new(Summary::default()));
+    let work = || -> Result<()> {
+        loop {
+            let Some(item) = items.lock().expect("a worker thread panicked").next() else { return Ok(()) };
+            let result = run(item)?;
+            summary.lock().expect("a worker thread panicked").add(result);
+        }
+    };
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..concurrency).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
+    })?;
+    Ok(summary.into_inner().expect("a worker thread panicked"))
+}
+
+/// The tests of one call of a program.
+struct Batch {
+    program: Program,
+    tests: BTreeSet<String>,
+    /// Whether the run includes all tests of the program.
+    is_whole: bool,
+    is_real_time: bool,
+}
+
+impl Batch {
+    fn arguments(&self) -> Vec<&str> {
+        // The conformance suite takes only one filter.
+        let mut arguments = match (self.is_whole, self.is_real_time) {
+            (true, false) => vec!["--skip", REAL_TIME_SUFFIX],
+            (true, true) => vec![REAL_TIME_SUFFIX],
+            (false, _) => ["--exact"].into_iter().chain(self.tests.iter().map(String::as_str)).collect(),
+        };
+        arguments.extend(self.is_real_time.then_some("--test-threads=1"));
+        arguments
+    }
+}
+
+fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
+    settings.interrupt.check()?;
+    let Batch { program, tests, .. } = batch;
+    // A program that lists no test still runs once, because it may have crashed.
+    if tests.is_empty() && (batch.is_real_time || !batch.is_whole) {
+        return Ok(Summary::default());
+    }
     let context = || format!("cannot run {}", program.name);
     let log = program.path.with_extension("log");
     let output = File::create(&log).with_context(context)?;
     let start = Instant::now();
     let mut child = Command::new(&program.path)
-        .args(arguments)
+        .args(settings.arguments)
+        .args(batch.arguments())
         .current_dir(&program.directory)
         .env("RUST_TEST_THREADS", THREADS_PER_PROGRAM.to_string())
         .envs(settings.environment.iter().cloned())
@@ -113,30 +148,49 @@ fn run_one(
     // Use only the last summary line. Some tests re-run their own binary, which prints another such line.
     let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
     let mut summary = Summary::from_output(summary_line);
-    // The harness counted these tests as passed.
-    let skips: BTreeMap<_, _> = text.lines().filter_map(parse_skip).filter(|(test, _)| tests.contains(*test)).collect();
-    summary.passed = summary.passed.saturating_sub(skips.len());
+    let reported = text.lines().filter_map(parse_skip).filter(|(test, _)| tests.contains(*test));
+    let mut skips: BTreeMap<_, _> = reported.map(|(test, reason)| (test, reason.to_owned())).collect();
+    let mut lacking = lacking_tests(&text);
+    lacking.retain(|test, name| tests.contains(*test) && (settings.may_lack)(name));
+    // The harness counted the reported skips as passed, and the tests that lack a prerequisite as failed.
+    let has_passed =
+        status.success() || (status.code().is_some() && !lacking.is_empty() && summary.failed == lacking.len());
+    skips.extend(lacking.iter().map(|(test, name)| (*test, format!("needs {name}"))));
+    summary.passed = summary.passed.saturating_sub(skips.len() - lacking.len());
+    summary.failed = summary.failed.saturating_sub(lacking.len());
     summary.ignored += skips.len();
-    if !status.success() {
-        summary.failed_programs.push(program.name.clone());
-        // A program that was killed, or failed before its first test, reports no counts.
-        summary.failed = summary.failed.max(1);
+    for reason in skips.values() {
+        *summary.skips.entry(reason.clone()).or_default() += 1;
     }
+    let name = format!("{}{}", program.name, if batch.is_real_time { " in real time" } else { "" });
     let seconds = start.elapsed().as_secs();
     // Print in one write so that the output of concurrent programs doesn't interleave.
-    if !status.success() {
-        let name = &program.name;
+    if !has_passed {
         print!("\n--- {name}: FAILED in {seconds} s\n{text}\n--- end of {name}\n\n");
-    } else if !tests.is_empty() {
-        let skips: Vec<_> = skips.iter().map(|(test, reason)| format!("\n  skipped {test}: {reason}")).collect();
-        println!("{}: ok, {} ran in {seconds} s{}", program.name, summary.passed, skips.concat());
+        summary.failed_programs.push(name);
+        // A program that was killed, or failed before its first test, reports no counts.
+        summary.failed = summary.failed.max(1);
+    } else if summary.passed + skips.len() > 0 {
+        let skipped = if skips.is_empty() { String::new() } else { format!(", {} skipped", skips.len()) };
+        println!("{name}: ok, {} ran in {seconds} s{skipped}", summary.passed);
+        let completed = tests.iter().filter(|test| !skips.contains_key(test.as_str()));
+        summary.completed = completed.map(|test| format!("{} {test}", program.name)).collect();
     }
     Ok(summary)
 }
 
+/// Returns the tests that failed for lack of a server or program, each with the name of that prerequisite.
+fn lacking_tests(output: &str) -> BTreeMap<&str, &str> {
+    // The report of each failure starts with `---- TEST`.
+    let failures = output.split("\n---- ").skip(1).filter_map(|failure| failure.split_once(' '));
+    failures.filter_map(|(test, report)| Some((test, parse_missing(report)?))).collect()
+}
+
 /// Returns the names of a program's tests, including those that only `--full` runs.
-fn list_tests(program: &Program) -> Result<BTreeSet<String>> {
-    let list = Command::new(&program.path).arg("--list").current_dir(&program.directory).output()?;
+fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<String>> {
+    let mut command = Command::new(&program.path);
+    let list =
+        command.arg("--list").current_dir(&program.directory).envs(settings.environment.iter().cloned()).output()?;
     Ok(String::from_utf8_lossy(&list.stdout)
         .lines()
         .filter_map(|line| line.strip_suffix(": test"))
@@ -164,7 +218,10 @@ impl Summary {
         self.passed += other.passed;
         self.failed += other.failed;
         self.ignored += other.ignored;
-        self.all += other.all;
+        for (reason, count) in other.skips {
+            *self.skips.entry(reason).or_default() += count;
+        }
+        self.completed.extend(other.completed);
         self.failed_programs.extend(other.failed_programs);
     }
 }
@@ -198,8 +255,15 @@ mod tests {
         }
         drop(sender);
         let interrupt = Interrupt::default();
-        let settings =
-            Settings { concurrency: 2, arguments: &|_| Some(arguments), environment: &[], interrupt: &interrupt };
+        let settings = Settings {
+            concurrency: 2,
+            real_time_concurrency: 2,
+            arguments,
+            includes: &|test| !test.contains("omitted"),
+            may_lack: &|name| name == "optional",
+            environment: &[],
+            interrupt: &interrupt,
+        };
         let summary = run(programs, &settings).unwrap();
         (summary, fs::read_to_string(directory.path().join("calls")).unwrap_or_default())
     }
@@ -211,16 +275,43 @@ mod tests {
                       echo 'test result: ok. 2 passed; 0 failed; 0 ignored'";
         let (summary, _) = run_scripts(&[("skips", script)], &["--quiet"]);
         assert_eq!((summary.passed, summary.ignored), (1, 1));
+        assert_eq!(summary.completed, ["skips m::b"]);
+        assert_eq!(summary.skips, [("needs root".to_owned(), 1)].into());
     }
 
     #[test]
-    fn latency_tests_run_alone_after_all_others() {
+    fn only_the_lack_of_an_optional_prerequisite_excuses_a_failure() {
+        let run = |second_failure: &str| {
+            let script = format!(
+                "[ $1 = --list ] && printf 'a: test\\nb: test\\n' && exit\n\
+                 echo '\n---- a stdout ----\nmissing prerequisite `optional`\n---- b stdout ----\n{second_failure}'\n\
+                 echo 'test result: FAILED. 0 passed; 2 failed; 0 ignored'; exit 101"
+            );
+            let (summary, _) = run_scripts(&[("lacks", &script)], &[]);
+            assert!(summary.completed.is_empty());
+            (summary.ignored, summary.failed, summary.failed_programs.len())
+        };
+        assert_eq!(run("missing prerequisite `optional`"), (2, 0, 0));
+        assert_eq!(run("missing prerequisite `required`"), (1, 1, 1));
+        assert_eq!(run("two holders"), (1, 1, 1));
+    }
+
+    #[test]
+    fn omitted_tests_do_not_run() {
+        let script = "[ $1 = --list ] && printf 'a: test\\nomitted: test\\nb_in_real_time: test\\n' && exit\n\
+                      echo \"$*\" >> calls";
+        let (_, calls) = run_scripts(&[("partly", script), ("omitted", script)], &[]);
+        assert_eq!(calls, "--exact a\n--exact b_in_real_time --test-threads=1\n");
+    }
+
+    #[test]
+    fn latency_tests_run_after_all_others() {
         let script = "[ $1 = --list ] && printf 'a: test\\nb_in_real_time: test\\n' && exit\n\
                       echo \"$*\" >> calls; echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
         let (summary, calls) = run_scripts(&[("one", script), ("two", script), ("three", script)], &["--quiet"]);
         let (first, last) = ("--quiet --skip _in_real_time\n", "--quiet _in_real_time --test-threads=1\n");
         assert_eq!(calls, first.repeat(3) + &last.repeat(3));
-        assert_eq!((summary.passed, summary.all), (6, 6));
+        assert_eq!((summary.passed, summary.completed.len()), (6, 6));
     }
 
     #[test]
@@ -229,7 +320,7 @@ mod tests {
                     echo \"test result: ok. 1 passed; 0 failed; 0 ignored\"\n\
                     echo \"test result: ok. $1 passed; 0 failed; 0 ignored\"";
         let (summary, _) = run_scripts(&[("good", good), ("killed", "kill -9 $$")], &["7"]);
-        assert_eq!((summary.passed, summary.failed, summary.all), (7, 1, 1));
+        assert_eq!((summary.passed, summary.failed), (7, 1));
         assert_eq!(summary.failed_programs, ["killed"]);
     }
 }

@@ -1,4 +1,4 @@
-//! `skips.toml`: the servers whose tests may be skipped if the server isn't installed.
+//! `skips.toml`: the servers whose tests may be skipped even with `--require-servers`.
 
 use std::fs;
 use std::path::Path;
@@ -52,11 +52,6 @@ impl Skips {
         self.servers().any(|name| name == server)
     }
 
-    /// Takes a server off the list.
-    pub(super) fn forbid(&mut self, server: &str) {
-        self.skip.retain(|skip| skip.server != server);
-    }
-
     /// Returns the names of the listed servers.
     pub(super) fn servers(&self) -> impl Iterator<Item = &str> {
         self.skip.iter().map(|skip| skip.server.as_str())
@@ -71,10 +66,8 @@ mod tests {
     fn an_entry_needs_a_reason() {
         assert!(Skips::parse("[[skip]]\nserver = \"mysql\"\n").is_err());
         assert!(Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \" \"\n").is_err());
-        let mut skips = Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \"no package\"\n").unwrap();
+        let skips = Skips::parse("[[skip]]\nserver = \"mysql\"\nreason = \"no package\"\n").unwrap();
         assert!(skips.allows("mysql") && !skips.allows("redis"));
-        skips.forbid("mysql");
-        assert!(!skips.allows("mysql"));
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Tests beyond the conformance suite: bad input, failing servers, locks on the application's own connections, and
 //! ports of the .NET library's database tests.
 
+#![cfg(target_os = "linux")]
+
 mod bad_input;
 mod common;
 mod connecting;

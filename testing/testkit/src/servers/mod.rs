@@ -157,11 +157,8 @@ fn temp_dir(server_name: &str) -> io::Result<std::sync::Arc<TempDir>> {
 }
 
 fn not_installed(program: &Program) -> io::Error {
-    let message = format!(
-        "{} is not installed; install the package {}, or run `cargo xtask test --install`",
-        program.command, program.package
-    );
-    io::Error::new(io::ErrorKind::NotFound, message)
+    let advice = format!("install the package {}, or pass `--install` to `cargo xtask test`", program.package);
+    io::Error::new(io::ErrorKind::NotFound, crate::harness::missing_message(program.command, &advice))
 }
 
 /// A running server. Dropping this value stops the server and removes its data.

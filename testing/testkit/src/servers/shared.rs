@@ -8,7 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::{Running, find, start};
+use super::{Running, find, missing, start};
+use crate::harness;
+use crate::needs::SUBSTITUTES;
 
 /// The environment variable with a comma-separated list of the servers whose tests are skipped.
 pub const SKIP_VARIABLE: &str = "PILOTMAN_TEST_SKIP";
@@ -51,14 +53,13 @@ impl Shared {
 ///
 /// # Errors
 ///
-/// Returns [`Unsupported`](io::ErrorKind::Unsupported) if the server's tests are skipped. That happens if the server is
-/// not installed and `skips.toml` lists it. Returns another kind of error if the server is unknown, if it doesn't
-/// start, or if it is not installed and its tests are not skipped.
+/// Returns [`Unsupported`](io::ErrorKind::Unsupported) if [`SKIP_VARIABLE`] lists the server. Returns another kind of
+/// error if the server is unknown, is not installed, or doesn't start.
 pub fn shared(name: &str) -> io::Result<Shared> {
     let kind =
         find(name).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("unknown server {name:?}")))?;
     if !is_available(name) {
-        let message = format!("needs {name}, which is not installed or not in this tier ({SKIP_VARIABLE})");
+        let message = harness::missing_message(name, &format!("this run leaves it out ({SKIP_VARIABLE})"));
         return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
     let [urls_variable, directory_variable] = variable_names(name);
@@ -92,21 +93,18 @@ pub fn shared(name: &str) -> io::Result<Shared> {
 ///
 /// If the server isn't available for another reason.
 pub fn shared_or_skip(name: &str) -> Option<Shared> {
-    match shared(name) {
-        Ok(shared) => Some(shared),
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            crate::harness::skip(&error.to_string());
-            None
-        }
-        Err(error) => panic!("server {name} is unavailable: {error}"),
-    }
+    (!is_skipped(name)).then(|| shared(name).unwrap_or_else(|error| panic!("server {name} is unavailable: {error}")))
 }
 
 /// Returns whether the calling test has to return for lack of this server, and if so reports it as skipped.
 pub fn is_skipped(name: &str) -> bool {
-    let is_skipped = !is_available(name);
+    // `cargo xtask test` lists the servers that may be missing. Under plain `cargo test`, any may be.
+    let is_skipped = match env::var_os(SKIP_VARIABLE) {
+        Some(_) => !is_available(name),
+        None => find(name).is_some_and(|kind| !missing(kind, &search()).is_empty()),
+    };
     if is_skipped {
-        crate::harness::skip(&format!("needs {name}"));
+        harness::skip(&format!("needs {name}"));
     }
     is_skipped
 }
@@ -144,9 +142,11 @@ pub fn search() -> Vec<PathBuf> {
 }
 
 /// Returns where `cargo xtask test --install` puts programs under `build`. The directories hold npm executables,
-/// conda-forge packages and npm libraries, in that order.
-pub fn installed_in(build: &Path) -> [PathBuf; 3] {
-    [build.join("npm/node_modules/.bin"), build.join("conda"), build.join("npm/node_modules")]
+/// conda-forge packages, npm libraries and the programs of the [`SUBSTITUTES`], in that order.
+pub fn installed_in(build: &Path) -> Vec<PathBuf> {
+    let substitutes = SUBSTITUTES.iter().map(|substitute| format!("conda/{}/bin", substitute.conda.replace('=', "-")));
+    let directories = ["npm/node_modules/.bin", "conda", "npm/node_modules"].map(str::to_owned);
+    directories.into_iter().chain(substitutes).map(|directory| build.join(directory)).collect()
 }
 
 fn ports(url: &str) -> Vec<u16> {

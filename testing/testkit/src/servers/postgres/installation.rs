@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{DATABASE, DEBIAN_BIN_DIRECTORIES, LOCKER, PASSWORD, PSQL};
+use super::{BIN_DIRECTORIES, DATABASE, LOCKER, PASSWORD, PSQL};
 use crate::needs::Program;
 use crate::servers::template;
 use crate::{process, user};
@@ -25,10 +25,8 @@ impl Installation {
     ) -> io::Result<Self> {
         // Prefer the real binary. Debian's `psql` in `PATH` is a script that first searches for clusters. That search
         // takes much longer than running a statement.
-        let psql_binary = DEBIAN_BIN_DIRECTORIES
-            .iter()
-            .map(|directory| Path::new(directory).join(PSQL.command))
-            .find(|path| path.is_file());
+        let psql_binary =
+            BIN_DIRECTORIES.iter().map(|directory| Path::new(directory).join(PSQL.command)).find(|path| path.is_file());
         let psql = psql_binary.map_or_else(|| find(&PSQL), Ok)?;
         Ok(Self { initdb: find(initdb)?, server: find(server)?, psql })
     }
@@ -75,6 +73,8 @@ impl Installation {
     fn command(&self, program: &Path, directory: &Path) -> Command {
         let mut command = Command::new(program);
         user::drop_privileges(&mut command, directory);
+        // On macOS, the server refuses to start without a valid locale.
+        command.env("LC_ALL", "C");
         command
     }
 }

@@ -25,25 +25,24 @@ pub const DATABASE: &str = "postgres";
 /// Debian's.
 pub const VERSION_ENV_VAR: &str = "PILOTMAN_TEST_POSTGRES_VERSION";
 
-/// PostgreSQL's binary directories on Debian 12, followed by those on related distributions.
-const DEBIAN_BIN_DIRECTORIES: &[&str] = &[
+/// PostgreSQL's binary directories on Debian 12, followed by those on related distributions and of Homebrew.
+const BIN_DIRECTORIES: &[&str] = &[
     "/usr/lib/postgresql/15/bin",
     "/usr/lib/postgresql/16/bin",
     "/usr/lib/postgresql/17/bin",
     "/usr/lib/postgresql/18/bin",
+    "/opt/homebrew/opt/postgresql@15/bin",
+    "/usr/local/opt/postgresql@15/bin",
 ];
 
 /// A metapackage for the distribution's default PostgreSQL version.
 const SERVER_PACKAGE: Package = Package::Debian("postgresql");
-const INITDB: Program = Program { command: "initdb", package: SERVER_PACKAGE, also_in: DEBIAN_BIN_DIRECTORIES };
-const SERVER: Program = Program { command: "postgres", package: SERVER_PACKAGE, also_in: DEBIAN_BIN_DIRECTORIES };
-const BASEBACKUP: Program = Program {
-    command: "pg_basebackup",
-    package: Package::Debian("postgresql-client"),
-    also_in: DEBIAN_BIN_DIRECTORIES,
-};
+const INITDB: Program = Program { command: "initdb", package: SERVER_PACKAGE, also_in: BIN_DIRECTORIES };
+const SERVER: Program = Program { command: "postgres", package: SERVER_PACKAGE, also_in: BIN_DIRECTORIES };
+const BASEBACKUP: Program =
+    Program { command: "pg_basebackup", package: Package::Debian("postgresql-client"), also_in: BIN_DIRECTORIES };
 const PSQL: Program =
-    Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: DEBIAN_BIN_DIRECTORIES };
+    Program { command: "psql", package: Package::Debian("postgresql-client"), also_in: BIN_DIRECTORIES };
 
 /// The programs of a PostgreSQL version other than Debian's. They come from conda-forge.
 struct VersionPrograms {

@@ -1,0 +1,200 @@
+//! Divides the quick tier between the default run and `--rest`.
+//!
+//! The default run leaves out whole backends. `--rest` tests their crates, and builds the library and the command again
+//! with all backends. It omits those tests of the two that the last default run has passed.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use pilotman_testkit::BackendNeeds;
+use pilotman_testkit::needs::{self, BACKENDS};
+
+use super::Options;
+use crate::{simulate, workspace};
+
+/// The backends, features and crates that are left to `--rest`.
+pub(super) const REST: [&str; 9] =
+    ["azure", "kubernetes", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
+
+/// The default run's crates whose tests don't compile here, because the test kit starts servers only on Unix.
+pub(super) const UNSUPPORTED: &[&str] = if cfg!(unix) { &[] } else { &["pilotman-postgres", "pilotman-redis"] };
+
+/// The argument with which builds share their dependencies. The package explains how.
+pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
+
+/// The starts of the names of tests that cover every backend that is built. Both runs include them.
+const REPEATED: &[&str] = &[
+    "pilotman::facade addresses::",
+    "pilotman::facade exit::ordinary_programs",
+    "pilotman::facade properties::",
+    "pilotman::facade registry::",
+    "pilotman-cli::pilotman ",
+    "pilotman-cli::cli inspection::backends_",
+    "pilotman-cli::cli limits::outage_is_not_contention",
+    "pilotman-cli::cli mistakes::",
+    "pilotman-cli::cli operator::short_help",
+    "pilotman-cli::cli source::",
+    "pilotman-cli::cli startup::",
+];
+
+fn is_rest(name: &str) -> bool {
+    REST.contains(&name.trim_start_matches("pilotman-"))
+}
+
+/// Returns the backends whose servers the run uses.
+pub(super) fn backends(options: &Options) -> Result<Vec<&'static BackendNeeds>> {
+    if options.backend.is_empty() {
+        return Ok(BACKENDS.iter().filter(|needs| !(options.is_default() && is_rest(needs.backend))).collect());
+    }
+    let find = |name: &String| {
+        needs::of(name).with_context(|| {
+            let known: Vec<&str> = BACKENDS.iter().map(|needs| needs.backend).collect();
+            format!("unknown backend {name:?} (known: {})", known.join(", "))
+        })
+    };
+    options.backend.iter().map(find).collect()
+}
+
+/// Returns cargo's package arguments. Of the unpublished test tools, the quick tier runs only the simulator.
+pub(crate) fn packages(options: &Options) -> Result<Vec<String>> {
+    let argument = |name: &str| format!("--package={name}");
+    if !options.backend.is_empty() {
+        let names: BTreeSet<&str> = backends(options)?.iter().flat_map(|needs| needs.crates).copied().collect();
+        return Ok(names.into_iter().map(argument).collect());
+    }
+    if options.full {
+        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/oracle".to_owned()]);
+    }
+    // `--rest` selects the default run's packages too, because they contribute features.
+    let mut packages = workspace::metadata()?.packages;
+    packages.retain(|package| package.is_published() || package.name == simulate::PACKAGE);
+    let mut arguments = vec![SHARED_FEATURES.to_owned()];
+    if options.is_default() {
+        packages.retain(|package| !is_rest(&package.name) && !UNSUPPORTED.contains(&&*package.name));
+        let features: Vec<_> = packages.iter().flat_map(default_features_without_rest).collect();
+        arguments.extend(["--no-default-features".to_owned(), format!("--features={}", features.join(","))]);
+    }
+    arguments.extend(packages.iter().map(|package| argument(&package.name)));
+    Ok(arguments)
+}
+
+fn default_features_without_rest(package: &workspace::Package) -> Vec<String> {
+    let Some(defaults) = package.features.get("default") else { return Vec::new() };
+    let mut kept: Vec<&str> = defaults.iter().map(String::as_str).filter(|name| !is_rest(name)).collect();
+    // Cargo builds a crate again if even the names of its features differ.
+    if kept.len() == defaults.len() {
+        kept = vec!["default"];
+    }
+    kept.into_iter().map(|feature| format!("{}/{feature}", package.name)).collect()
+}
+
+/// Returns whether `--rest` runs a test. `completed` has the tests of the last default run. Both are `PROGRAM TEST`.
+pub(super) fn rest_includes(test: &str, completed: &BTreeSet<&str>) -> bool {
+    match test.split([':', ' ']).next().unwrap_or(test) {
+        "pilotman" | "pilotman-cli" => {
+            !completed.contains(test) || REPEATED.iter().any(|start| test.starts_with(start))
+        }
+        package => is_rest(package),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shell;
+
+    fn rest() -> Options {
+        Options { rest: true, ..Options::default() }
+    }
+
+    fn only(backends: &[&str]) -> Options {
+        Options { backend: backends.iter().map(ToString::to_string).collect(), ..Options::default() }
+    }
+
+    #[test]
+    fn unknown_backend_error_lists_valid_names() {
+        let error = backends(&only(&["redix"])).unwrap_err().to_string();
+        assert!(error.contains("redix") && error.contains("memory, file"), "{error}");
+    }
+
+    #[test]
+    fn backend_crates_are_deduplicated() {
+        let crates = ["--package=pilotman", "--package=pilotman-cli", "--package=pilotman-file"];
+        assert_eq!(packages(&only(&["file", "file"])).unwrap(), crates);
+    }
+
+    #[test]
+    fn every_crate_of_a_backend_exists() {
+        let metadata = workspace::metadata().unwrap();
+        for name in BACKENDS.iter().flat_map(|needs| needs.crates) {
+            assert!(metadata.packages.iter().any(|package| package.name == *name), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_the_default_run_leaves_backends_out() {
+        let names = |options| Vec::from_iter(backends(&options).unwrap().iter().map(|needs| needs.backend));
+        assert_eq!(names(Options::default()), ["memory", "file", "os", "redis", "redlock", "postgres"]);
+        assert_eq!(names(rest()).len(), BACKENDS.len());
+        assert_eq!(names(Options { full: true, ..Options::default() }).len(), BACKENDS.len());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn each_crate_is_tested_by_one_run_and_those_with_backend_features_by_both() {
+        let (default, rest) = (packages(&Options::default()).unwrap(), packages(&rest()).unwrap());
+        for package in workspace::metadata().unwrap().packages {
+            let expected = match &*package.name {
+                "pilotman-features" => continue,
+                "pilotman" | "pilotman-cli" => 2,
+                name => u8::from(package.is_published() || name == simulate::PACKAGE),
+            };
+            let argument = format!("--package={}", package.name);
+            let program = package.directory().file_name().unwrap().display();
+            for test in [format!("{program} a::b"), format!("{program}::target a::b")] {
+                let is_in_rest = rest.contains(&argument) && rest_includes(&test, &BTreeSet::new());
+                assert_eq!(u8::from(default.contains(&argument)) + u8::from(is_in_rest), expected, "{test}");
+            }
+        }
+    }
+
+    #[test]
+    fn rest_omits_completed_tests_unless_they_cover_every_backend() {
+        let (plain, repeated) = ("pilotman-cli::cli jobs::a", "pilotman::facade registry::a");
+        let completed = BTreeSet::from([plain, repeated]);
+        assert!(!rest_includes(plain, &completed));
+        assert!(rest_includes(repeated, &completed));
+        assert!(rest_includes("pilotman-cli::cli jobs::ab", &completed));
+    }
+
+    #[test]
+    fn modules_that_ask_which_backends_are_built_are_repeated() {
+        let mut questions = REST.map(|name| format!("cfg!(feature = \"{name}\")")).to_vec();
+        questions.extend(["::backends()", " backends()", "[\"backends\""].map(str::to_owned));
+        for path in workspace::files("rs").unwrap() {
+            let name = workspace::display(&path.with_extension(""));
+            let parts: Vec<&str> = name.split('/').collect();
+            let ["crates", package, "tests", target @ ("cli" | "facade" | "fencing"), module, ..] = parts[..] else {
+                continue;
+            };
+            let (text, module) = (std::fs::read_to_string(&path).unwrap(), format!("{package}::{target} {module}::"));
+            if questions.iter().any(|question| text.contains(question)) {
+                assert!(REPEATED.iter().any(|start| start.starts_with(&module)), "add the test in {name} to REPEATED");
+            }
+        }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn rest_changes_the_features_of_only_the_library_and_the_command() {
+        let tree = |options| -> BTreeSet<String> {
+            let mut cargo = shell::cargo();
+            cargo.args(["tree", "--color=never", "--prefix=none", "--format={p} {f}"]);
+            let tree = shell::output(cargo.args(packages(&options).unwrap())).unwrap();
+            tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+        };
+        let (default, rest) = (tree(Options::default()), tree(rest()));
+        let changed: Vec<_> = default.difference(&rest).filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(changed, ["pilotman", "pilotman-cli"], "add the features of the others to testing/features");
+    }
+}
