@@ -79,3 +79,8 @@ mod table;
 mod terminal;
 #[cfg(all(target_os = "linux", feature = "top", feature = "mysql", feature = "postgres", feature = "redis"))]
 mod top;
+
+// With this `#[test]`, plain `cargo test` skips the tests whose servers are not installed.
+#[cfg(unix)]
+#[macro_use]
+extern crate pilotman_testkit_macros;

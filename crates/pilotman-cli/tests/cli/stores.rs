@@ -1,4 +1,4 @@
-//! Tests the command on kube-apiserver and MinIO. `cargo xtask test --stores` selects this module by its name.
+//! Tests the command on kube-apiserver and MinIO.
 
 mod faults;
 mod gateway;

@@ -320,7 +320,8 @@ fn builder_needs_exactly_one_backend() {
 #[test]
 fn every_backend_describes_itself() {
     for backend in pilotman::backends() {
-        assert_eq!(backend.built, backend.capabilities.is_some(), "{}", backend.kind);
+        let is_supported = backend.kind != "os" || cfg!(any(target_os = "linux", windows));
+        assert_eq!(backend.built && is_supported, backend.capabilities.is_some(), "{}", backend.kind);
     }
 }
 
