@@ -1,12 +1,11 @@
 # Test servers that aren't available from a package manager:
 #
-#   MSSQL_IMAGE=… docker compose up --wait mssql
+#   docker compose up --wait mssql
 #   PILOTMAN_TEST_MSSQL_URL=mssql://sa:Only-4-this-container@127.0.0.1:1433/master \
 #     cargo test -p pilotman-mssql --test conformance -- --include-ignored mssql-server
 services:
   mssql:
-    # Microsoft's SQL Server 2022 image for Linux.
-    image: ${MSSQL_IMAGE:?the image of SQL Server 2022}
+    image: ${MSSQL_IMAGE:-mcr.microsoft.com/mssql/server:2022-latest}
     environment:
       ACCEPT_EULA: "Y"
       MSSQL_SA_PASSWORD: Only-4-this-container
@@ -24,4 +23,6 @@ services:
       APP_USER: PILOTMAN
       APP_USER_PASSWORD: pilotman
     ports: ["127.0.0.1:1521:1521"]
-    volumes: ["./crates/pilotman-oracle/tests/real/grants.sql:/container-entrypoint-initdb.d/grants.sql:ro"]
+    volumes:
+      - ./crates/pilotman-oracle/tests/real/grants.sql:/container-entrypoint-initdb.d/grants.sql:ro
+      - ./crates/pilotman-oracle/tests/real/processes.sql:/container-entrypoint-initdb.d/processes.sql:ro

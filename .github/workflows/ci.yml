@@ -1,5 +1,5 @@
-# The public CI. `.ci/run` runs all checks on one Linux machine; these jobs add other platforms and the minimum
-# supported Rust version.
+# The public CI. `.ci/run` runs all checks on one Linux machine; these jobs add other systems and the
+# databases that no package provides.
 name: CI
 
 on:
@@ -33,13 +33,17 @@ jobs:
   test:
     name: Tests on Linux
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: cargo xtask test --install
+      - run: cargo xtask test --install --require-servers
+      # For Kubernetes and MinIO.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask test --install --require-servers --rest
 
-  # The test servers are packaged only for Linux, so these systems run the tests that need none.
   other-systems:
     name: Tests on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
@@ -52,23 +56,19 @@ jobs:
       run:
         shell: bash
     steps:
-      # The scripts, and the tests that read files, need Unix line endings.
-      - run: git config --global core.autocrlf false
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: bash .ci/cross native
+      - run: cargo xtask test --install
 
   # Unpackaged servers run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
   # ZooKeeper, Azurite) are installed and started by the test kit in the job `test`, as on every developer's machine.
   mssql:
     name: SQL Server
-    if: vars.MSSQL_IMAGE != ''
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     services:
       database:
-        # A repository variable that names Microsoft's SQL Server 2022 image.
-        image: ${{ vars.MSSQL_IMAGE }}
+        image: ${{ vars.MSSQL_IMAGE || 'mcr.microsoft.com/mssql/server:2022-latest' }}
         env:
           ACCEPT_EULA: "Y"
           MSSQL_SA_PASSWORD: Only-4-this-container
@@ -82,6 +82,9 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo test --locked -p pilotman-mssql --test conformance -- --include-ignored mssql-server
+      # The fencing tests take their tokens from Redis.
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server
+      - run: cargo test --locked -p pilotman --features mssql,redis --test fencing mssql
 
   oracle:
     name: Oracle Database
@@ -99,6 +102,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - name: Allow as many sessions as the cases open
+        run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/processes.sql
       - name: Grant what the page of the backend lists
         run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/grants.sql
       - run: cargo test --package pilotman-oracle --test conformance
@@ -111,13 +116,8 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.89 --profile minimal && rustup default 1.89
-      # sqlx needs a newer compiler, and so do the crates that use it.
-      - run: >-
-          cargo check --workspace --all-features --locked
-          --exclude pilotman-sqlx --exclude pilotman-faults --exclude pilotman-bench --exclude examples
-      - run: rustup toolchain install 1.94 --profile minimal
-      - run: cargo +1.94 check --package pilotman-sqlx --all-features --locked
+      - run: rustup toolchain install 1.89 1.94 --profile minimal
+      - run: bash .ci/run oldest-compiler
 
   bench:
     name: Budgets
