@@ -268,7 +268,7 @@ fn disk_that_fills_during_a_wait_is_not_contention() {
 #[test]
 fn read_write_lock_works_on_a_read_only_mount_without_its_gate() {
     let script = r#"mkdir disk; mount -t tmpfs -o mode=700 disk disk; export PILOTMAN_BACKEND="file://$PWD/disk"
-        $PILOTMAN run -x c true; mount -o remount,ro disk
+        $PILOTMAN run -x c true; mount -o remount,bind,ro disk
         $PILOTMAN run -s c env -u PILOTMAN_HELD $PILOTMAN run -x -w 300ms c true || echo $?
         $PILOTMAN run -x c env -u PILOTMAN_HELD $PILOTMAN run -s -w 300ms c true || echo $?
         $PILOTMAN run -s missing true || echo $?"#;
