@@ -92,7 +92,9 @@ async fn waiters_do_not_tie_up_pooler_sessions() {
     let admin = client(server.port()).await;
     let holder = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     let guard = holder.mutex("m").acquire().await.unwrap();
-    let waiters: Vec<_> = (0..30).map(|_| locks(options_for_port(pool.port()).scope(Scope::Transaction))).collect();
+    let waiters: Vec<_> = (0..30)
+        .map(|_| locks(options_for_port(pool.port()).connect_timeout(TIMEOUT).scope(Scope::Transaction)))
+        .collect();
     let waits: Vec<_> = waiters
         .iter()
         .map(|locks| locks.mutex("m"))
