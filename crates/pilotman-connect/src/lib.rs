@@ -38,6 +38,6 @@ pub use panics::{catch_connect_panic, catch_panic};
 pub use provider::{crypto_provider, install_crypto_provider};
 pub use source::Source;
 pub use stagger::{STANDBY_ADVICE, first_success};
-pub use tcp::{connect_tcp, keep_alive, race_addresses};
+pub use tcp::{connect_tcp, keep_alive, optional_setting, race_addresses};
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates};

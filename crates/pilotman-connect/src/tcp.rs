@@ -46,7 +46,7 @@ fn last_error(mut errors: Vec<io::Error>) -> io::Error {
 ///
 /// # Errors
 ///
-/// Fails if the system refuses a setting. Linux accepts an `idle` of at most 32,767 s.
+/// None: the settings are [optional](optional_setting). Linux accepts an `idle` of at most 32,767 s.
 pub fn keep_alive(stream: &TcpStream, idle: Duration, limit: Duration) -> io::Result<()> {
     let socket = SockRef::from(stream);
     let keepalive = TcpKeepalive::new().with_time(idle.max(MIN_KEEPALIVE));
@@ -54,15 +54,32 @@ pub fn keep_alive(stream: &TcpStream, idle: Duration, limit: Duration) -> io::Re
     let keepalive = keepalive.with_interval((idle / 2).max(MIN_KEEPALIVE)).with_retries(3);
     // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(limit))?;
+    optional_setting(socket.set_tcp_user_timeout(Some(limit)));
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     let _ = limit;
-    socket.set_tcp_keepalive(&keepalive)
+    // The number of probes is set last, so the times apply even where it is refused, as on Windows Server 2016.
+    optional_setting(socket.set_tcp_keepalive(&keepalive));
+    Ok(())
+}
+
+/// Logs the refusal of a socket option that only tunes a connection. A broken connection fails at its next use.
+pub fn optional_setting(result: io::Result<()>) {
+    if let Err(error) = result {
+        tracing::debug!(%error, "the system refused a socket option; continuing without it");
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn refused_keepalive_time_is_not_an_error() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        keep_alive(&stream, Duration::from_secs(32_768), Duration::from_secs(30)).unwrap();
+        assert!(SockRef::from(&stream).keepalive().unwrap());
+    }
 
     #[tokio::test]
     async fn silent_or_failing_address_does_not_block_the_next() {

@@ -136,7 +136,7 @@ impl Connector {
             };
             let config = self.config(redirect.as_ref()).await?;
             let stream = self.connect_tcp(&config, redirect.as_ref()).await.map_err(unreachable)?;
-            stream.set_nodelay(true).map_err(unreachable)?;
+            pilotman_connect::optional_setting(stream.set_nodelay(true));
             let heartbeat = self.mssql.sessions.heartbeat;
             // No heartbeat can be sent while the session waits for a lock.
             let period = heartbeat.min(MAX_KEEPALIVE);

@@ -50,7 +50,7 @@ async fn start_relay(
     tls: ClientConfig,
 ) -> Result<()> {
     let mut server = TcpStream::connect(address).await?;
-    server.set_nodelay(true)?;
+    pilotman_connect::optional_setting(server.set_nodelay(true));
     pilotman_connect::keep_alive(&server, KEEPALIVE, KEEPALIVE * 3)?;
     let greeting = forward(&mut server, &mut driver, 0).await?;
     let (_, mut login) = read_packet(&mut driver).await?;

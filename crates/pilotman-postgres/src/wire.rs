@@ -114,7 +114,7 @@ async fn open_stream(
                 None => connect_tcp(name, *port).await,
             };
             let stream = connected.map_err(failed)?;
-            stream.set_nodelay(true).map_err(failed)?;
+            pilotman_connect::optional_setting(stream.set_nodelay(true));
             keep_alive(&stream, KEEPALIVE, DEAD_PEER_TIMEOUT).map_err(failed)?;
             (name, stream)
         }

@@ -119,10 +119,10 @@ impl Route {
 
     async fn forward(&self, driver: TcpStream) -> Result<()> {
         let connect = async {
-            driver.set_nodelay(true).map_err(tunnel_error)?;
+            pilotman_connect::optional_setting(driver.set_nodelay(true));
             let driver = self.acceptor.accept(driver).await.map_err(tunnel_error)?;
             let member = tcp::connect_preferring(&self.host, self.preferred).await.map_err(tunnel_error)?;
-            member.set_nodelay(true).map_err(tunnel_error)?;
+            pilotman_connect::optional_setting(member.set_nodelay(true));
             Ok::<_, Error>((driver, tls::handshake(&self.tls, CertificateRules::Tunnel, &self.host, member).await?))
         };
         let (driver, member) = within(&self.clock, self.timeout, connect)

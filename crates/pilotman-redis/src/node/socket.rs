@@ -25,12 +25,12 @@ pub(super) async fn connect(info: &ConnectionInfo) -> io::Result<Option<Pin<Box<
 /// Connects with the driver's settings, which may come from a user-supplied client.
 async fn connect_tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStream> {
     let stream = pilotman_connect::connect_tcp(host, port).await?;
-    stream.set_nodelay(settings.nodelay())?;
+    pilotman_connect::optional_setting(stream.set_nodelay(settings.nodelay()));
     let socket = socket2::SockRef::from(&stream);
     if let Some(keepalive) = settings.keepalive() {
-        socket.set_tcp_keepalive(keepalive)?;
+        pilotman_connect::optional_setting(socket.set_tcp_keepalive(keepalive));
     }
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(settings.user_timeout())?;
+    pilotman_connect::optional_setting(socket.set_tcp_user_timeout(settings.user_timeout()));
     Ok(stream)
 }
