@@ -1,18 +1,18 @@
 #![doc = include_str!("../os.md")]
 
-#[cfg(any(target_os = "linux", windows))]
+#[cfg(any(all(target_os = "linux", not(pilotman_portable)), windows))]
 mod names;
 mod options;
-#[cfg(any(target_os = "linux", windows))]
+#[cfg(any(all(target_os = "linux", not(pilotman_portable)), windows))]
 mod panics;
-#[cfg(any(target_os = "linux", windows))]
+#[cfg(any(all(target_os = "linux", not(pilotman_portable)), windows))]
 mod sync;
 #[cfg(feature = "url")]
 mod url;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod linux;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub use linux::OsBackend;
 
 #[cfg(windows)]
@@ -20,9 +20,9 @@ mod windows;
 #[cfg(windows)]
 pub use windows::OsBackend;
 
-#[cfg(not(any(target_os = "linux", windows)))]
+#[cfg(not(any(all(target_os = "linux", not(pilotman_portable)), windows)))]
 mod unsupported;
-#[cfg(not(any(target_os = "linux", windows)))]
+#[cfg(not(any(all(target_os = "linux", not(pilotman_portable)), windows)))]
 pub use unsupported::OsBackend;
 
 pub use options::{OsOptions, Scope};

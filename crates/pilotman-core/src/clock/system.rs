@@ -15,7 +15,8 @@ const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The operating system's monotonic clock.
 ///
 /// On Linux, time and timers use `CLOCK_BOOTTIME`, which keeps running while this machine is suspended, as the lock
-/// server's clock does. Other systems use [`std::time::Instant`], which may stop during suspend.
+/// server's clock does. Other Unix systems use `CLOCK_MONOTONIC`, and Windows uses [`std::time::Instant`]. On macOS
+/// and Windows these keep running too, and an alarm that fell due meanwhile fires within 250 ms of waking.
 ///
 /// One thread per process fires the alarms. It starts on first use.
 #[derive(Debug, Default, Clone, Copy)]
@@ -133,7 +134,7 @@ impl TimerThread {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod platform {
     use rustix::time::{
         ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, clock_gettime, timerfd_create,
@@ -171,14 +172,28 @@ mod platform {
     }
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 mod platform {
-    use std::sync::{Condvar, Mutex, OnceLock};
-    use std::time::Instant;
+    use std::sync::{Condvar, Mutex};
+    use std::time::Duration;
 
     use super::Time;
 
+    /// The timeout of a wait stands still while the machine sleeps, so the timer reads the clock this often.
+    const MAX_WAIT: Duration = Duration::from_millis(250);
+
+    /// On macOS, `Instant` stops while the machine sleeps, and this clock doesn't.
+    #[cfg(unix)]
     pub(super) fn now() -> Time {
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+        Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
+    }
+
+    #[cfg(not(unix))]
+    pub(super) fn now() -> Time {
+        use std::sync::OnceLock;
+        use std::time::Instant;
+
         static START: OnceLock<Instant> = OnceLock::new();
         Time::ZERO.after(START.get_or_init(Instant::now).elapsed())
     }
@@ -197,15 +212,27 @@ mod platform {
         }
 
         pub(super) fn wait(&self) {
+            self.wait_on(now);
+        }
+
+        fn wait_on(&self, now: impl Fn() -> Time) {
             let mut at = self.0.lock().unwrap();
             loop {
                 match *at {
                     None => at = self.1.wait(at).unwrap(),
                     Some(due) if due <= now() => break,
-                    Some(due) => at = self.1.wait_timeout(at, due.since(now())).unwrap().0,
+                    Some(due) => at = self.1.wait_timeout(at, due.since(now()).min(MAX_WAIT)).unwrap().0,
                 }
             }
             *at = None;
         }
+    }
+
+    #[test]
+    fn timer_fires_after_the_machine_has_slept_past_its_time() {
+        let (timer, start, minute) = (Timer::new().unwrap(), now(), Duration::from_secs(60));
+        timer.set(start.after(minute));
+        timer.wait_on(|| if now().since(start) < MAX_WAIT / 2 { now() } else { now().after(minute) });
+        assert!(now().since(start) < minute / 2);
     }
 }
