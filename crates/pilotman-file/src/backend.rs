@@ -1,7 +1,6 @@
 //! Implements the `Backend` trait on top of lock files.
 
 use std::fmt;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +22,7 @@ use crate::names;
 use crate::open::{self, Access};
 use crate::shared::Shared;
 use crate::slot::{self, FileSlot};
+use crate::sys;
 use crate::watch::FileWatch;
 
 /// A backend that uses file locks to coordinate processes sharing a directory.
@@ -107,7 +107,8 @@ impl FileBackend {
         let fail = |errno| failed("can't lock", &lock_path.path, errno);
         let file: LockFile = open::open_or_create(&lock_path, shared.trust, Access::Lock, Some("pilotman check\n"))?;
         let locked = file.try_lock(LockMode::Exclusive).map_err(fail);
-        rustix::fs::unlinkat(&directory, &lock_path.name, rustix::fs::AtFlags::empty()).map_err(fail)?;
+        drop(file);
+        sys::remove(&directory, &lock_path.name).map_err(fail)?;
         match locked? {
             true => Ok(()),
             false => Err(Error::misconfigured(format!("a new file in {} is already locked", path.display()))
@@ -137,13 +138,14 @@ impl Backend for FileBackend {
         capabilities.fencing_scope = "Tokens keep increasing as long as the lock's counter file is kept. After a \
                                       power failure, that is only guaranteed if durable tokens are enabled.";
         capabilities.waiting = Waiting::Watch;
-        capabilities.loss = true;
+        capabilities.yield_pause = crate::watch::YIELD_PAUSE;
+        capabilities.loss = sys::CAN_REMOVE_HELD_FILE;
         capabilities.cross_process = true;
         capabilities.local = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;
         capabilities.list = true;
-        capabilities.force_release = true;
+        capabilities.force_release = sys::CAN_REMOVE_HELD_FILE;
         capabilities.records = true;
         capabilities.prune = true;
         capabilities.physical_names = true;
@@ -170,7 +172,7 @@ impl Backend for FileBackend {
         let path = slot::lock_path(&base, target.primitive)?.path;
         // A directory may have several paths, so return the canonical one. The directory might not exist yet, so
         // canonicalize the nearest existing ancestor.
-        let resolve = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
+        let resolve = |ancestor: &Path| Some(sys::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?));
         let path = path.ancestors().skip(1).find_map(resolve).unwrap_or(path);
         Ok(path.display().to_string())
     }
@@ -222,7 +224,8 @@ impl Backend for FileBackend {
         self.observe_hold(hold);
     }
 
-    fn descriptor(&self, hold: &Holding) -> Option<Arc<OwnedFd>> {
+    #[cfg(unix)]
+    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
         slot_of(hold).descriptor(hold)
     }
 
@@ -250,10 +253,13 @@ impl Backend for FileBackend {
         Box::pin(async {
             // Don't create the directory here: it would belong to the user that runs `doctor`, who might not be the one
             // that runs the jobs.
-            match directory::open(&self.shared.options.directory, self.shared.trust)? {
-                Some(_) => self.check_locking().and_then(|()| doctor::diagnose(&self.shared)),
-                None => Ok(vec![doctor::diagnose_missing(&self.shared.options.directory)?]),
-            }
+            let path = &self.shared.options.directory;
+            let mut findings = match directory::open(path, self.shared.trust)? {
+                Some(_) => self.check_locking().and_then(|()| doctor::diagnose(&self.shared))?,
+                None => vec![doctor::diagnose_missing(path)?],
+            };
+            findings.extend(doctor::diagnose_location(path));
+            Ok(findings)
         })
     }
 }

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use rustix::io::{Errno, Result};
-
 use crate::file::LockFile;
+use crate::sys::{Errno, Result};
 
 /// Whether this system has OFD locks with 64-bit offsets.
-pub(crate) const IS_SUPPORTED: bool = cfg!(all(target_os = "linux", target_pointer_width = "64"));
+pub(crate) const IS_SUPPORTED: bool =
+    cfg!(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"));
 
 enum Request {
     Share,
@@ -32,7 +32,7 @@ pub(crate) fn find(file: &LockFile, bytes: Range<u64>) -> Result<Option<Range<u6
     call_fcntl(file, Request::Find, bytes)
 }
 
-#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
     use std::os::fd::AsRawFd;
 
@@ -55,7 +55,7 @@ fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Op
     Ok((i32::from(lock.l_type) != libc::F_UNLCK).then_some(start..start + lock.l_len as u64))
 }
 
-#[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
+#[cfg(not(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64")))]
 fn call_fcntl(_: &LockFile, _: Request, _: Range<u64>) -> Result<Option<Range<u64>>> {
     Err(Errno::NOSYS)
 }

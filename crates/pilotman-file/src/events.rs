@@ -7,17 +7,16 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::io::Errno;
+use crate::sys::{Errno, Fd};
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[path = "events/inotify.rs"]
 mod source;
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 #[path = "events/none.rs"]
 mod source;
 
@@ -64,7 +63,7 @@ impl fmt::Debug for Subscription {
 
 /// Calls `listener` for each event of the open file. The listener runs on the event thread and must not block. Fails if
 /// the file can't be watched, unless `interest` is [`Interest::Loss`]: such a listener is still called every second.
-pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: Listener) -> Result<Subscription, Errno> {
+pub(crate) fn subscribe(file: Fd<'_>, interest: Interest, listener: Listener) -> Result<Subscription, Errno> {
     let watcher = Watcher::get();
     let mut registry = watcher.registry();
     let watch = match watcher.source().and_then(|source| source.add(file, interest)) {
@@ -94,7 +93,7 @@ pub(crate) fn subscribe(file: BorrowedFd<'_>, interest: Interest, listener: List
 }
 
 /// Checks that this process can watch a file for events.
-pub(crate) fn check(file: BorrowedFd<'_>) -> Result<(), Errno> {
+pub(crate) fn check(file: Fd<'_>) -> Result<(), Errno> {
     let source = Source::new()?;
     let watch = source.add(file, Interest::Loss)?;
     source.remove(watch);
@@ -253,11 +252,11 @@ fn call(listeners: Vec<Listener>, event: Event) {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use super::*;
     use std::os::fd::AsFd;
-    use std::sync::mpsc::{self, RecvTimeoutError};
+    use std::sync::mpsc;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -269,7 +268,7 @@ mod tests {
         (subscribe(file.as_fd(), interest, Arc::new(listener)).unwrap(), receiver)
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn events_reach_listeners_until_the_subscription_ends() {
         let directory = tempfile::tempdir().unwrap();
@@ -282,13 +281,13 @@ mod tests {
         drop(wake);
         std::fs::remove_file(&path).unwrap();
         while lost.recv_timeout(TEST_TIMEOUT).expect("no event for the removal") == Event::Closed {}
-        while woken.recv_timeout(TEST_TIMEOUT) != Err(RecvTimeoutError::Disconnected) {}
+        while woken.recv_timeout(TEST_TIMEOUT) != Err(mpsc::RecvTimeoutError::Disconnected) {}
         drop(loss);
-        while lost.recv_timeout(TEST_TIMEOUT) != Err(RecvTimeoutError::Disconnected) {}
+        while lost.recv_timeout(TEST_TIMEOUT) != Err(mpsc::RecvTimeoutError::Disconnected) {}
     }
 
     /// On NFS, a check for a loss reads the file.
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn loss_listener_that_reads_the_file_does_not_wake_itself() {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -305,7 +304,7 @@ mod tests {
         assert!(events <= 5 + start.elapsed().as_secs(), "{events} events");
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn child_that_is_forked_while_another_thread_subscribes_gets_its_own_watcher() {
         const TEST: &str = "events::tests::child_that_is_forked_while_another_thread_subscribes_gets_its_own_watcher";

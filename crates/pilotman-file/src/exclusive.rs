@@ -1,11 +1,9 @@
 //! A lock file with one holder at a time: a mutex, or the write side of a reader-writer lock.
 
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::{AttemptId, Released};
 use pilotman_core::{Error, LossReason, Result};
-use rustix::io::Errno;
 
 use crate::directory::MAX_RACES;
 use crate::events::Subscription;
@@ -14,6 +12,7 @@ use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock};
+use crate::sys::{self, Errno};
 use crate::turns::FreeTurnMarker;
 use crate::waiters::{OtherWaiters, Waiters};
 
@@ -79,10 +78,11 @@ impl ExclusiveFile {
                 }
             };
             let file = &*open.file;
-            let locked = match no_retry {
+            let try_lock = || match no_retry {
                 true => file.try_lock_despite_probes(LockMode::Exclusive, self.is_rw_lock),
                 false => file.try_lock(LockMode::Exclusive),
             };
+            let locked = if caller_will_wait { try_lock() } else { sys::outlast_brief_opens(file.fd(), try_lock) };
             let locked = match locked {
                 Ok(locked) => locked,
                 Err(errno) => {
@@ -200,7 +200,8 @@ impl ExclusiveFile {
         }
     }
 
-    pub(crate) fn descriptor(&self, id: AttemptId) -> Option<Arc<OwnedFd>> {
+    #[cfg(unix)]
+    pub(crate) fn descriptor(&self, id: AttemptId) -> Option<Arc<std::os::fd::OwnedFd>> {
         self.held_file(id).map(|file| file.share_descriptor())
     }
 

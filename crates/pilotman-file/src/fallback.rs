@@ -14,10 +14,10 @@ use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, NameRule
 
 use crate::FileBackend;
 use crate::failure::skip_unusable;
-use crate::file::FileId;
 use crate::holders::{is_same_hold, is_same_taker};
 use crate::inspect;
 use crate::records::mutex_of;
+use crate::sys;
 
 /// A file backend that takes each lock in a main directory, and also in a fallback directory once that exists.
 /// Processes that can't see the main directory use only the fallback. Created by [`FileBackend::with_fallback`].
@@ -173,6 +173,7 @@ impl Backend for FallbackBackend {
         }
     }
 
+    #[cfg(unix)]
     fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
         let holds = hold.state::<Holds>()?;
         if let Some(other) = holds.fallback.as_ref().and_then(|hold| self.fallback.descriptor(hold)) {
@@ -291,7 +292,7 @@ impl RecordStore for FallbackBackend {
 impl FallbackBackend {
     /// Returns whether the fallback exists, is safe, and is not the main directory under another path.
     fn uses_fallback(&self) -> Result<bool> {
-        let id = |backend: &FileBackend| rustix::fs::stat(&backend.options().directory).map(|stat| FileId::of(&stat));
+        let id = |backend: &FileBackend| sys::id_of_directory(&backend.options().directory);
         // Ignore an unsafe fallback, such as one that another user created. Processes that use it as their only
         // directory report the error.
         Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
@@ -387,7 +388,7 @@ impl FallbackBackend {
     /// inside either directory refers to the same file name in both.
     fn target_in_both(&self, target: &Target) -> (Target, bool) {
         let name = target.name.as_str();
-        if !name.starts_with('/') {
+        if !Path::new(name).has_root() {
             return (target.clone(), true);
         }
         if !target.name.is_physical() {
@@ -396,7 +397,7 @@ impl FallbackBackend {
         }
         let file = [&self.main, &self.fallback].into_iter().find_map(|backend| {
             let directory = &backend.options().directory;
-            let real = directory.canonicalize().unwrap_or_else(|_| directory.clone());
+            let real = sys::canonicalize(directory).unwrap_or_else(|_| directory.clone());
             let file =
                 [directory, &real].into_iter().find_map(|directory| Path::new(name).strip_prefix(directory).ok())?;
             Name::physical(file.to_str()?).ok()

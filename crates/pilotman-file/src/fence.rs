@@ -18,7 +18,7 @@
 //!
 //! The newest fence of each lock is stored in a sidecar file, `invoice-42.json.fence`. Writers also lock that file, so
 //! that only one writes at a time. Keep it next to the data. Readers don't need it: they see either the old content or
-//! the new content.
+//! the new content. On Windows, writers lock `invoice-42.json.fence.lock` instead.
 //!
 //! **Call [`admit`] before you read any data that the write depends on.** Until then, an earlier holder can still
 //! write.
@@ -26,18 +26,15 @@
 //! The functions block while they write to the disk. In async code, call them with `spawn_blocking`.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, Fence, Result};
-use rustix::fs::OFlags;
-use rustix::io::Errno;
 
 use crate::failure::{failed, unusable};
-use crate::file::check_file_size_limit;
+use crate::sys::{self, Errno};
 
 /// How long to wait for another writer of the same file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,6 +44,9 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// After a crash, the file has either its old content or the new one. It keeps its mode, but gets the owner and
 /// group of a new file. Symbolic links are followed; other hard links keep the old content.
+///
+/// On Windows, the file gets the permissions of a new file in its directory, and the write fails if a reader keeps the
+/// file open for a second without sharing deletion.
 ///
 /// # Errors
 ///
@@ -75,7 +75,6 @@ fn add_lock_name(fence: &Fence) -> impl Fn(Error) -> Error {
 
 /// The paths of a fenced file and its sidecar files.
 struct Files {
-    directory: PathBuf,
     data: PathBuf,
     /// The `.fence` file, with the newest fence of each lock, one per line. A writer locks this file first.
     record: PathBuf,
@@ -87,7 +86,7 @@ struct Files {
 impl Files {
     fn for_path(path: &Path) -> Result<Self> {
         // Resolve symbolic links, so that every path to the file uses the same `.fence` file.
-        let data = match fs::canonicalize(path) {
+        let data = match sys::canonicalize(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => match fs::read_link(path) {
                 Ok(missing_target) => return Self::for_path(&path.with_file_name(missing_target)),
                 Err(_) => path.to_owned(),
@@ -109,7 +108,6 @@ impl Files {
         }
         let with_suffix = |suffix: &str| directory.join([name, OsStr::new(suffix)].into_iter().collect::<OsString>());
         Ok(Self {
-            directory: directory.to_owned(),
             record: with_suffix(".fence"),
             new_data: with_suffix(".fence.data"),
             new_record: with_suffix(".fence.new"),
@@ -118,9 +116,7 @@ impl Files {
     }
 
     fn update(&self, fence: &Fence, contents: Option<&[u8]>) -> Result<()> {
-        let mut record = self.lock()?;
-        let mut text = String::new();
-        record.read_to_string(&mut text).map_err(io_error("can't read", &self.record))?;
+        let (_lock, text) = self.lock()?;
         let mut fences = text.lines().map(str::parse).collect::<Result<Vec<Fence>>>().map_err(|_| {
             unusable(
                 &self.record,
@@ -147,30 +143,17 @@ impl Files {
             // Lock the new record before it becomes visible, so that other writers wait until the data is in place.
             new_record.lock().map_err(io_error("can't lock", &self.new_record))?;
             // Replace the record before the data. In the other order, a crash could let an earlier holder write again.
-            self.replace(&self.new_record, &self.record)?;
+            replace(&self.new_record, &self.record)?;
         }
-        contents.map_or(Ok(()), |_| self.replace(&self.new_data, &self.data))
+        contents.map_or(Ok(()), |_| replace(&self.new_data, &self.data))
     }
 
-    /// Opens and locks the record. Retries if another writer replaces it between those two steps.
-    fn lock(&self) -> Result<File> {
-        let fail = io_error("can't lock", &self.record);
+    /// Locks and reads the record.
+    fn lock(&self) -> Result<(File, String)> {
         let (start, mut pause) = (Instant::now(), Duration::from_millis(1));
         loop {
-            let mut options = OpenOptions::new();
-            options.read(true).write(true).create(true).truncate(false).custom_flags(OFlags::NOFOLLOW.bits() as _);
-            let record = options.open(&self.record).map_err(io_error("can't open", &self.record))?;
-            match record.try_lock() {
-                Ok(()) => {
-                    let id_at_path = fs::symlink_metadata(&self.record).map(|found| (found.dev(), found.ino()));
-                    let locked = record.metadata().map_err(&fail)?;
-                    if id_at_path.is_ok_and(|id| id == (locked.dev(), locked.ino())) {
-                        return Ok(record);
-                    }
-                    continue;
-                }
-                Err(TryLockError::Error(error)) => return Err(fail(error)),
-                Err(TryLockError::WouldBlock) => {}
+            if let Some(locked) = sys::lock_fence(&self.record).map_err(io_error("can't lock", &self.record))? {
+                return Ok(locked);
             }
             if start.elapsed() > LOCK_TIMEOUT {
                 return Err(Error::unavailable(format!(
@@ -184,34 +167,26 @@ impl Files {
             pause = (pause * 2).min(MAX_RETRY_INTERVAL);
         }
     }
+}
 
-    /// Replaces a file durably.
-    fn replace(&self, new: &Path, old: &Path) -> Result<()> {
-        fs::rename(new, old)
-            .and_then(|()| File::open(&self.directory)?.sync_all())
-            .map_err(io_error("can't replace", old))
-            .map_err(|error| error.may_have_taken_effect())
-    }
+/// Replaces a file durably.
+fn replace(new: &Path, old: &Path) -> Result<()> {
+    sys::replace(new, old)
+        .and_then(|()| sys::flush_name(old))
+        .map_err(io_error("can't replace", old))
+        .map_err(|error| error.may_have_taken_effect())
 }
 
 /// Creates a file at `path` with the permissions of the file `old`, and flushes it to the disk. Replaces any file that
 /// a crash left at `path`.
 fn create(path: &Path, old: &Path, contents: &[u8]) -> Result<File> {
     let make = || {
-        check_file_size_limit(contents.len() as u64)?;
+        sys::check_file_size_limit(contents.len() as u64)?;
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let old = fs::metadata(old);
-        // Create the file with its final mode. With a wider one, others could open it now and read its content later.
-        let mode = old.as_ref().map_or(0o666, |old| old.mode() & 0o777);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-        if let Ok(old) = old
-            && old.permissions() != file.metadata()?.permissions()
-        {
-            file.set_permissions(old.permissions())?;
-        }
+        let mut file = sys::create_like(path, old)?;
         file.write_all(contents)?;
         file.sync_all()?;
         Ok(file)

@@ -1,54 +1,20 @@
-//! An open lock file: locking it with `flock`, and detecting that it was removed or replaced.
+//! An open lock file: locking it, and detecting that it was removed or replaced.
 
-use std::ffi::CStr;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use pilotman_core::LossReason;
 use pilotman_core::clock::Time;
-use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, Stat};
-use rustix::io::{Errno, Result};
 
 use crate::byte_locks;
+use crate::sys::{self, Fd, Handle, RawPath, Result};
 
 /// Identifies a file by its device and inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct FileId {
     pub(crate) device: u64,
     pub(crate) inode: u64,
-}
-
-impl FileId {
-    // The types of these fields depend on the platform.
-    #[allow(clippy::unnecessary_cast)]
-    pub(crate) fn of(stat: &Stat) -> Self {
-        Self { device: stat.st_dev as u64, inode: stat.st_ino as u64 }
-    }
-
-    /// Returns whether this is the file at `path`.
-    pub(crate) fn is_at(self, path: &CStr) -> Result<bool> {
-        match rustix::fs::statat(CWD, path, AtFlags::SYMLINK_NOFOLLOW) {
-            // A removed file stays visible where it is bind-mounted, but its original path leads to another file.
-            Ok(stat) => Ok(Self::of(&stat) == self && stat.st_nlink > 0),
-            Err(Errno::NOENT | Errno::NOTDIR) => Ok(false),
-            Err(errno) => Err(errno),
-        }
-    }
-}
-
-/// Writes all bytes, or fails. Without the size check, a write beyond the file size limit (`ulimit -f`) would kill the
-/// process with a signal.
-pub(crate) fn write_at(file: impl AsFd, bytes: &[u8], offset: u64) -> Result<()> {
-    check_file_size_limit(offset + bytes.len() as u64)?;
-    if rustix::io::pwrite(file, bytes, offset)? == bytes.len() { Ok(()) } else { Err(Errno::NOSPC) }
-}
-
-/// Fails if `size` exceeds the process's file size limit.
-pub(crate) fn check_file_size_limit(size: u64) -> Result<()> {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Fsize).current;
-    if limit.is_some_and(|limit| size > limit) { Err(Errno::FBIG) } else { Ok(()) }
 }
 
 /// How often the path of an open file is checked. In between, only the file's link count is checked, which costs a
@@ -83,10 +49,10 @@ pub(crate) enum LockMode {
     Exclusive,
 }
 
-/// An open lock file. A lock taken with `flock` belongs to the open file description.
+/// An open lock file. Its lock belongs to its handle, not to the process.
 #[derive(Debug)]
 pub(crate) struct LockFile {
-    fd: Arc<OwnedFd>,
+    fd: Arc<Handle>,
     pub(crate) id: FileId,
     /// Whether the descriptor was handed out. A child may have inherited it, and would share every later lock taken
     /// through this file description.
@@ -98,17 +64,18 @@ pub(crate) struct LockFile {
 }
 
 impl LockFile {
-    pub(crate) fn new(fd: OwnedFd, stat: &Stat, is_remote: bool) -> Self {
+    pub(crate) fn new(fd: Handle, id: FileId, is_remote: bool) -> Self {
         let is_fd_shared = AtomicBool::new(false);
-        Self { fd: Arc::new(fd), id: FileId::of(stat), is_fd_shared, last_check: LastCheck::default(), is_remote }
+        Self { fd: Arc::new(fd), id, is_fd_shared, last_check: LastCheck::default(), is_remote }
     }
 
-    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
+    pub(crate) fn fd(&self) -> Fd<'_> {
+        sys::borrow(&self.fd)
     }
 
     /// Returns the descriptor, for a child to inherit.
-    pub(crate) fn share_descriptor(&self) -> Arc<OwnedFd> {
+    #[cfg(unix)]
+    pub(crate) fn share_descriptor(&self) -> Arc<Handle> {
         self.is_fd_shared.store(true, Ordering::Relaxed);
         self.fd.clone()
     }
@@ -120,18 +87,7 @@ impl LockFile {
 
     /// Acquires the lock if it is free. Never blocks.
     pub(crate) fn try_lock(&self, mode: LockMode) -> Result<bool> {
-        let operation = match mode {
-            LockMode::Shared => FlockOperation::NonBlockingLockShared,
-            LockMode::Exclusive => FlockOperation::NonBlockingLockExclusive,
-        };
-        loop {
-            match rustix::fs::flock(&self.fd, operation) {
-                Ok(()) => return Ok(true),
-                Err(Errno::WOULDBLOCK) => return Ok(false),
-                Err(Errno::INTR) => {}
-                Err(errno) => return Err(errno),
-            }
-        }
+        sys::try_lock(self.fd(), mode)
     }
 
     /// Acquires the lock if it is free, for a caller that won't try again. Unlike [`Self::try_lock`], this method
@@ -185,17 +141,22 @@ impl LockFile {
     }
 
     pub(crate) fn unlock(&self) -> Result<()> {
-        rustix::fs::flock(&self.fd, FlockOperation::Unlock)
+        sys::unlock(self.fd())
+    }
+
+    /// Returns whether this is the file at `path`.
+    pub(crate) fn is_at(&self, path: &RawPath) -> Result<bool> {
+        sys::is_at(self.fd(), self.id, path)
     }
 
     /// Returns whether this is still the file at `path`. If it is not, locking it excludes nobody. A removal is noticed
     /// at once, which matters because .NET removes the file with each release. Other changes, such as a move, are
     /// noticed within [`PATH_CHECK_INTERVAL`], or at once if `force_path_check` is set.
-    pub(crate) fn is_in_place(&self, path: &CStr, now: Time, force_path_check: bool) -> Result<bool> {
+    pub(crate) fn is_in_place(&self, path: &RawPath, now: Time, force_path_check: bool) -> Result<bool> {
         if !force_path_check && !self.last_check.is_stale(now) {
-            return Ok(rustix::fs::fstat(&self.fd)?.st_nlink > 0);
+            return sys::is_linked(self.fd());
         }
-        let in_place = self.id.is_at(path)?;
+        let in_place = self.is_at(path)?;
         if in_place {
             self.last_check.record(now);
         }
@@ -203,9 +164,9 @@ impl LockFile {
     }
 
     /// Returns why a hold on this file is lost, if it is.
-    pub(crate) fn loss(&self, path: &CStr) -> Option<LossReason> {
-        match self.id.is_at(path) {
-            Ok(true) if self.is_remote && self.is_dropped_by_server() => Some(LossReason::Gone),
+    pub(crate) fn loss(&self, path: &RawPath) -> Option<LossReason> {
+        match self.is_at(path) {
+            Ok(true) if self.is_remote && sys::is_dropped_by_server(self.fd()) => Some(LossReason::Gone),
             Ok(true) => None,
             Ok(false) => Some(LossReason::Replaced),
             Err(errno) => {
@@ -215,35 +176,26 @@ impl LockFile {
         }
     }
 
-    /// Returns whether the file server has dropped the lock. Linux then refuses to read the file.
-    fn is_dropped_by_server(&self) -> bool {
-        // Drop the cached page, or the read wouldn't reach the server.
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&self.fd, 0, None, rustix::fs::Advice::DontNeed);
-        rustix::io::pread(&self.fd, &mut [0; 1], 0) == Err(Errno::IO)
-    }
-
     /// Returns whether the path is due for a check.
     pub(crate) fn is_path_check_due(&self, now: Time) -> bool {
         self.last_check.is_stale(now)
     }
 
-    /// Causes a file event for waiters, because unlocking causes none.
+    /// Causes a file event for waiters, because unlocking causes none. Only Linux has such events.
     pub(crate) fn trigger_event(&self) {
-        let mut byte = [0; 1];
         // Reading a byte causes an event. An empty file has no byte to read, so open and close it instead.
-        if !matches!(rustix::io::pread(&self.fd, &mut byte, 0), Ok(1)) {
-            #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", not(pilotman_portable)))]
+        if !matches!(sys::read_at(self.fd(), &mut [0; 1], 0), Ok(1)) {
+            use rustix::fs::{Mode, OFlags};
+
             let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&*self.fd));
-            #[cfg(not(target_os = "linux"))]
-            let path = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&*self.fd));
             // Without /proc, waiters rely on their timers.
             drop(rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()));
         }
     }
 }
 
-#[cfg(all(test, target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(test, target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 mod tests {
     use super::*;
 
@@ -251,7 +203,7 @@ mod tests {
     fn single_attempt_on_rw_lock_waits_for_status_check() {
         let path = tempfile::NamedTempFile::new().unwrap();
         let stat = rustix::fs::fstat(&path).unwrap();
-        let [probe, attempt] = [(); 2].map(|()| LockFile::new(path.reopen().unwrap().into(), &stat, false));
+        let [probe, attempt] = [(); 2].map(|()| LockFile::new(path.reopen().unwrap().into(), FileId::of(&stat), false));
         assert!(probe.try_lock(LockMode::Exclusive).unwrap());
         assert!(!attempt.is_probed(), "a holder was mistaken for a status check");
         probe.mark_as_probed();

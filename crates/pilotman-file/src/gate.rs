@@ -4,17 +4,18 @@
 //! The gate is itself a lock, so it opens when the writer's process dies.
 
 use std::sync::Mutex;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
 use pilotman_core::{ErrorKind, Result};
 
 use crate::directory::MAX_RACES;
 use crate::failure::failed;
-use crate::file::{LockFile, LockMode, check_file_size_limit, write_at};
+use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock, unix_millis};
+use crate::sys;
 
 /// A waiting writer records each attempt in the gate's file. After this time without an attempt, the writer counts as
 /// stopped, and readers may pass until it resumes.
@@ -81,7 +82,7 @@ impl Gate {
         {
             // Clear the timestamp. Older versions of pilotman write no timestamp, so a leftover one would make their
             // writers look stopped.
-            let _ = rustix::fs::ftruncate(file.fd(), 0);
+            let _ = sys::set_len(file.fd(), 0);
         }
         self.unlock(&mut state);
         true
@@ -147,12 +148,12 @@ pub(crate) fn is_closed(gate: &LockPath, shared: &Shared) -> bool {
 fn record_attempt(gate: &LockFile) {
     // A full disk has no block for the timestamp. Changing the file's size needs none, and sets its modification time.
     let record_without_space = |_| {
-        check_file_size_limit(RECORD_LENGTH as u64)?;
-        rustix::fs::ftruncate(gate.fd(), 0)?;
-        rustix::fs::ftruncate(gate.fd(), RECORD_LENGTH as u64)
+        sys::check_file_size_limit(RECORD_LENGTH as u64)?;
+        sys::set_len(gate.fd(), 0)?;
+        sys::set_len(gate.fd(), RECORD_LENGTH as u64)
     };
     let timestamp = format!("{:020}\n", unix_millis());
-    if let Err(errno) = write_at(gate.fd(), timestamp.as_bytes(), 0).or_else(record_without_space) {
+    if let Err(errno) = sys::write_at(gate.fd(), timestamp.as_bytes(), 0).or_else(record_without_space) {
         tracing::debug!(%errno, "can't record the attempt of a waiting writer; readers wait as long as it does");
     }
 }
@@ -165,12 +166,6 @@ fn is_writer_stopped(gate: &LockFile) -> bool {
 fn is_idle_for(gate: &LockFile, time: Duration) -> bool {
     matches!(GateRecord::of(gate), GateRecord::LastAttempt(millis)
         if unix_millis().abs_diff(millis) > time.as_millis() as u64)
-}
-
-/// Returns the file's modification time in milliseconds since 1970.
-fn modified_millis(gate: &LockFile) -> Option<u64> {
-    let modified = std::fs::File::from(gate.fd().try_clone_to_owned().ok()?).metadata().ok()?.modified().ok()?;
-    modified.duration_since(UNIX_EPOCH).ok()?.as_millis().try_into().ok()
 }
 
 /// The content of the gate's file.
@@ -186,9 +181,9 @@ enum GateRecord {
 impl GateRecord {
     fn of(gate: &LockFile) -> Self {
         let mut content = [0; RECORD_LENGTH + 1];
-        let Ok(length) = rustix::io::pread(gate.fd(), &mut content, 0) else { return Self::Foreign };
+        let Ok(length) = sys::read_at(gate.fd(), &mut content, 0) else { return Self::Foreign };
         if content.get(..length) == Some(&[0; RECORD_LENGTH]) {
-            return modified_millis(gate).map_or(Self::Foreign, Self::LastAttempt);
+            return sys::info(gate.fd()).map_or(Self::Foreign, |info| Self::LastAttempt(info.modified_millis));
         }
         let timestamp = content.get(..length).and_then(|content| content.strip_suffix(b"\n"));
         let timestamp = timestamp

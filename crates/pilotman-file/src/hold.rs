@@ -1,7 +1,6 @@
 //! A hold with its own open file description, for primitives with several holders.
 
 use std::collections::HashSet;
-use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -88,7 +87,8 @@ impl OpenFileHold {
         }
     }
 
-    pub(crate) fn descriptor(&self) -> Option<Arc<OwnedFd>> {
+    #[cfg(unix)]
+    pub(crate) fn descriptor(&self) -> Option<Arc<std::os::fd::OwnedFd>> {
         self.is_held().then(|| self.file.share_descriptor())
     }
 }

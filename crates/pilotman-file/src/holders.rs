@@ -5,8 +5,6 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Holder;
 use pilotman_core::{Primitive, Result};
-use rustix::fs::{AtFlags, CWD};
-use rustix::io::Errno;
 
 use crate::failure::{failed, skip_unusable};
 use crate::file::{FileId, LockMode};
@@ -16,18 +14,19 @@ use crate::names;
 use crate::open::{self, Access};
 use crate::owner::{self, HolderRecord};
 use crate::shared::Shared;
+use crate::sys;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 use crate::{
     live_holders::LiveHolders,
     mounts::Devices,
     proc_locks::{Lock, Locks},
 };
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 use unlisted::{Devices, LiveHolders, Lock, Locks};
 
 /// A stub for systems without `/proc/locks`.
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 mod unlisted {
     use std::time::SystemTime;
 
@@ -70,7 +69,7 @@ mod unlisted {
     }
 
     #[derive(Debug, Default)]
-    pub(super) struct LiveHolders;
+    pub(super) struct LiveHolders {}
 
     impl LiveHolders {
         pub(super) fn holder(&self, _: FileId, taker: u32, _: Option<SystemTime>) -> Option<u32> {
@@ -120,7 +119,7 @@ impl<'a> Holders<'a> {
     /// Reads the locks on `files`, or on all files if it is `None`.
     pub(crate) fn read(shared: &'a Shared, files: Option<&[LockPath]>) -> Self {
         let devices = Devices::default();
-        let listed_id = |file| Some(devices.listed_id(file, file_id(file).ok()??));
+        let listed_id = |file: &LockPath| Some(devices.listed_id(file, sys::id_at(&file.raw).ok()??));
         let ids: Option<HashSet<FileId>> = files.map(|files| files.iter().filter_map(listed_id).collect());
         let locks = Locks::read(|file| ids.as_ref().is_none_or(|ids| ids.contains(&file)));
         Self { shared, devices, locks, live_holders: LiveHolders::default() }
@@ -133,7 +132,8 @@ impl<'a> Holders<'a> {
 
     /// Returns the holds on a file, or `None` if it is free. Unlike [`Self::of`], this searches no processes.
     pub(crate) fn holds(&self, lock_path: &LockPath, primitive: Primitive) -> Result<Option<Holds>> {
-        let Some(file) = file_id(lock_path).map_err(|errno| failed("can't check", &lock_path.path, errno))? else {
+        let Some(file) = sys::id_at(&lock_path.raw).map_err(|errno| failed("can't check", &lock_path.path, errno))?
+        else {
             return Ok(None);
         };
         let can_be_shared = !matches!(primitive, Primitive::Mutex | Primitive::Permit(_));
@@ -177,7 +177,7 @@ impl<'a> Holders<'a> {
 
     /// Returns the waiting writer that has locked the `gate` file. It keeps readers out even if nobody holds the lock.
     pub(crate) fn waiting_writer(&self, gate: &LockPath) -> Result<Option<Holder>> {
-        let Some(id) = file_id(gate).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else {
+        let Some(id) = sys::id_at(&gate.raw).ok().flatten().filter(|_| gate::is_closed(gate, self.shared)) else {
             return Ok(None);
         };
         let id = self.devices.listed_id(gate, id);
@@ -233,7 +233,7 @@ impl<'a> Holders<'a> {
         let record = record.filter(|record| found.taker.is_none_or(|taker| taker == record.pid));
         let since = record.map(|record| record.since);
         let live_pid = found.taker.and_then(|taker| self.live_holders.holder(id, taker, since));
-        let host = record.map_or_else(owner::host, |record| record.host.clone());
+        let host = record.map_or_else(sys::host, |record| record.host.clone());
         let labels =
             record.and_then(|record| record.labels.as_ref()).map_or(String::new(), |labels| format!(" {labels}"));
         holder.owner = match (found.taker, live_pid, record) {
@@ -274,21 +274,13 @@ fn listed(locks: &Locks, id: FileId) -> Vec<FoundLock> {
     locks.of(id).iter().map(found).collect()
 }
 
-fn file_id(lock_path: &LockPath) -> rustix::io::Result<Option<FileId>> {
-    match rustix::fs::statat(CWD, &lock_path.raw, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => Ok(Some(FileId::of(&stat))),
-        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
-        Err(errno) => Err(errno),
-    }
-}
-
 /// Returns the command name of a running process.
 fn command_of(pid: u32) -> Option<String> {
     let name = std::fs::read(format!("/proc/{pid}/comm")).ok()?;
     Some(String::from_utf8_lossy(&name).trim_end().to_owned())
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(all(test, target_os = "linux", not(pilotman_portable)))]
 mod tests {
     use super::*;
     use crate::FileOptions;

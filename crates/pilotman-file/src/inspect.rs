@@ -6,9 +6,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{NameRule, Primitive, Result, Target};
-use rustix::fs::AtFlags;
-use rustix::io::Errno;
+use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::directory;
 use crate::failure::{failed, skip_unusable, unusable};
@@ -18,6 +16,7 @@ use crate::names::{self, BaseName};
 use crate::open::{self, Access};
 use crate::shared::Shared;
 use crate::slot;
+use crate::sys::{self, Errno};
 use crate::token::Counter;
 
 /// A permit of a semaphore of arbitrary size. Only the kind of lock matters for finding the holders.
@@ -127,7 +126,8 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
         if base.is_empty() || base.starts_with(".pilotman-") || is_sidecar || !is_lock_name {
             continue;
         }
-        let lock_path = LockPath::new(directory, entry.clone())?;
+        let lock_path =
+            LockPath { is_mutex: primitive == Primitive::Mutex, ..LockPath::new(directory, entry.clone())? };
         if has_wrong_type(&lock_path.path, primitive) {
             continue;
         }
@@ -183,7 +183,7 @@ fn has_content(file: &LockPath) -> bool {
 pub(crate) fn stored_name(shared: &Shared, lock_path: &LockPath) -> Option<String> {
     let file = open::open_existing(lock_path, shared.trust, Access::Lock).ok()??;
     let mut content = vec![0; 8192];
-    let length = rustix::io::pread(file.fd(), &mut content, 0).ok()?;
+    let length = sys::read_at(file.fd(), &mut content, 0).ok()?;
     parse_stored_name(&content[..length])
 }
 
@@ -198,6 +198,10 @@ fn parse_stored_name(content: &[u8]) -> Option<String> {
 /// If `shown` lists the holders of an earlier inspection, a file with any other holder is spared. The caller can then
 /// see which holders are left, so a permit that can't be freed is an error only if no other was freed.
 pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
+    if !sys::CAN_REMOVE_HELD_FILE {
+        return Err(Error::unsupported("Windows can't remove a held lock file, so the lock can't be broken")
+            .with_advice("terminate the process that holds it"));
+    }
     let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
     let lock_path = slot::lock_path(&base, target.primitive)?;
     let is_semaphore = matches!(target.primitive, Primitive::Permit(_));
@@ -240,9 +244,8 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
             _ => return Ok(Vec::new()),
         }
         check_no_blocked_waiters(file, &latest_holders.blocked_behind(&holds))?;
-        match rustix::fs::unlinkat(&directory, &file.name, AtFlags::empty()) {
-            // Another process may have removed it just now.
-            Ok(()) | Err(Errno::NOENT) => Ok(holders),
+        match sys::remove(&directory, &file.name) {
+            Ok(()) => Ok(holders),
             // In a directory with the sticky bit, other users can't remove the file.
             Err(Errno::PERM) if shared.trust.shared => Err(failed("can't remove", &file.path, Errno::PERM)
                 .with_advice("break the lock as root or as the file's owner, or terminate the process that holds it")),

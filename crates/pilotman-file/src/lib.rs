@@ -1,86 +1,53 @@
 #![doc = include_str!("../README.md")]
 
-#[cfg(unix)]
+mod backend;
+mod byte_locks;
+mod directory;
+mod doctor;
+mod events;
+mod exclusive;
+mod failure;
+mod fallback;
+pub mod fence;
+mod file;
+mod gate;
+mod hold;
+mod holders;
+mod inspect;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod live_holders;
+mod lock_path;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod mounts;
 mod names;
+mod open;
 mod options;
+mod owner;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod proc_locks;
+mod prune;
+mod queue;
+mod read;
+mod records;
+mod semaphore;
+mod shared;
+mod sizes;
+mod slot;
+mod sys;
+mod token;
+mod turns;
 #[cfg(feature = "url")]
 mod url;
-
-#[cfg(unix)]
-mod backend;
-#[cfg(not(unix))]
-#[path = "unsupported.rs"]
-mod backend;
-#[cfg(unix)]
-mod byte_locks;
-#[cfg(unix)]
-mod directory;
-#[cfg(unix)]
-mod doctor;
-#[cfg(unix)]
-mod events;
-#[cfg(unix)]
-mod exclusive;
-#[cfg(unix)]
-mod failure;
-#[cfg(unix)]
-mod fallback;
-#[cfg(unix)]
-pub mod fence;
-#[cfg(unix)]
-mod file;
-#[cfg(unix)]
-mod gate;
-#[cfg(unix)]
-mod hold;
-#[cfg(unix)]
-mod holders;
-#[cfg(unix)]
-mod inspect;
-#[cfg(target_os = "linux")]
-mod live_holders;
-#[cfg(unix)]
-mod lock_path;
-#[cfg(target_os = "linux")]
-mod mounts;
-#[cfg(unix)]
-mod open;
-#[cfg(unix)]
-mod owner;
-#[cfg(target_os = "linux")]
-mod proc_locks;
-#[cfg(unix)]
-mod prune;
-#[cfg(unix)]
-mod queue;
-#[cfg(unix)]
-mod read;
-#[cfg(unix)]
-mod records;
-#[cfg(unix)]
-mod semaphore;
-#[cfg(unix)]
-mod shared;
-#[cfg(unix)]
-mod sizes;
-#[cfg(unix)]
-mod slot;
-#[cfg(unix)]
-mod token;
-#[cfg(unix)]
-mod turns;
-#[cfg(unix)]
 mod watch;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[path = "waiters/table.rs"]
 mod waiters;
-#[cfg(all(unix, not(target_os = "linux")))]
-#[path = "waiters/none.rs"]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
+#[path = "waiters/pollers.rs"]
 mod waiters;
 
 pub use backend::FileBackend;
-#[cfg(unix)]
 pub use fallback::FallbackBackend;
 pub use options::FileOptions;
 #[cfg(feature = "url")]

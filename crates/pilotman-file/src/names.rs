@@ -5,6 +5,8 @@ use std::path::{Component, Path, PathBuf};
 
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
+use crate::sys;
+
 mod dotnet;
 
 /// The longest path that a system call accepts, not counting the final NUL. This is Linux's limit, the largest among
@@ -114,7 +116,7 @@ pub(crate) fn is_mapped(file: &str) -> bool {
 
 fn exact(directory: &Path, name: &str) -> Result<BaseName> {
     let refuse = |why: &str| Err(Error::invalid_name(format!("the name is not a valid lock file path: {why}")));
-    if name.ends_with('/') || name.ends_with("/.") {
+    if name.strip_suffix('.').unwrap_or(name).ends_with(std::path::is_separator) {
         return refuse("it names a directory");
     }
     if Path::new(name).components().any(|component| component == Component::ParentDir) {
@@ -128,6 +130,9 @@ fn exact(directory: &Path, name: &str) -> Result<BaseName> {
     if path == directory || name == "." {
         return refuse("it is the lock directory itself");
     }
+    if !sys::is_file_name_kept(&path) {
+        return refuse("Windows forbids it, or takes it for a device, a stream or another file");
+    }
     if let Some(suffix) = SIDECAR_SUFFIXES.iter().find(|suffix| file.as_encoded_bytes().ends_with(suffix.as_bytes())) {
         return refuse(&format!("it ends in '{suffix}', which is reserved for sidecar files"));
     }
@@ -140,7 +145,7 @@ fn exact(directory: &Path, name: &str) -> Result<BaseName> {
     Ok(BaseName { directory: parent.to_owned(), file: file.to_owned(), is_user_path: true })
 }
 
-#[cfg(test)]
+#[cfg(all(test, unix))]
 mod tests {
     use super::*;
     use pilotman_core::ErrorKind;

@@ -7,10 +7,11 @@ use pilotman_core::{Error, Result};
 use serde_json::{Value, json};
 
 use crate::failure::{failed, unusable};
-use crate::file::{LockFile, write_at};
+use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::Shared;
+use crate::sys;
 
 /// The maximum size of a record. Larger files were not written by this backend.
 const MAX_RECORD_BYTES: usize = 16 * 1024;
@@ -32,13 +33,13 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
     let fail = |errno| failed("can't write the holder's record", &lock_path.path, errno);
     let file = open::open_or_create(lock_path, shared.trust, Access::Write, None)?;
     // Don't write to a file that has other hard links: it may contain unrelated data.
-    let stat = rustix::fs::fstat(file.fd()).map_err(fail)?;
-    if stat.st_nlink != 1 {
+    let info = sys::info(file.fd()).map_err(fail)?;
+    if info.links != 1 {
         return Err(unusable(&lock_path.path, "has other hard links", "remove it"));
     }
     // With `names=exact`, the user chose the path, so the file may belong to another program.
     let mut start = [0; 16];
-    let length = rustix::io::pread(file.fd(), &mut start, 0).map_err(fail)?;
+    let length = sys::read_at(file.fd(), &mut start, 0).map_err(fail)?;
     if !is_record(&start[..length]) {
         return Err(unusable(
             &lock_path.path,
@@ -49,9 +50,9 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut record = json!({
         "pid": std::process::id(),
-        "host": host(),
-        "user": std::env::var("USER").ok(),
-        "uid": shared.trust.user,
+        "host": sys::host(),
+        "user": std::env::var(if cfg!(windows) { "USERNAME" } else { "USER" }).ok(),
+        "uid": cfg!(unix).then_some(shared.trust.user),
         "command": shared.options.holder_command.clone().unwrap_or_else(program),
         "since": u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
         "token": token,
@@ -61,15 +62,15 @@ pub(crate) fn write(lock_path: &LockPath, shared: &Shared, id: AttemptId, token:
         record["labels"] = shared.labels().into();
     }
     let mut record = record.to_string();
-    match usize::try_from(stat.st_size) {
+    match usize::try_from(info.size) {
         // If the old record is longer, pad the new one with spaces. Truncating the file first is slower: some file
         // systems flush a truncated file when it is closed.
         Ok(size) if size <= MAX_RECORD_BYTES => {
             record.extend(std::iter::repeat_n(' ', size.saturating_sub(record.len() + 1)))
         }
-        _ => rustix::fs::ftruncate(file.fd(), 0).map_err(fail)?,
+        _ => sys::set_len(file.fd(), 0).map_err(fail)?,
     }
-    write_at(file.fd(), format!("{record}\n").as_bytes(), 0).map_err(fail)
+    sys::write_at(file.fd(), format!("{record}\n").as_bytes(), 0).map_err(fail)
 }
 
 /// Clears the record if it belongs to this hold.
@@ -77,7 +78,7 @@ pub(crate) fn clear(lock_path: &LockPath, shared: &Shared, id: AttemptId) -> Res
     let Some(file) = open::open_existing(lock_path, shared.trust, Access::Write)? else { return Ok(()) };
     let is_own = content(&file, lock_path)?.is_some_and(|record| record["hold"] == id.public());
     if is_own {
-        rustix::fs::ftruncate(file.fd(), 0)
+        sys::set_len(file.fd(), 0)
             .map_err(|errno| failed("can't clear the holder's record", &lock_path.path, errno))?;
     }
     Ok(())
@@ -99,7 +100,7 @@ pub(crate) fn read(lock_path: &LockPath, shared: &Shared) -> Result<Option<Holde
 
 fn content(file: &LockFile, lock_path: &LockPath) -> Result<Option<Value>> {
     let mut content = vec![0; MAX_RECORD_BYTES];
-    let length = rustix::io::pread(file.fd(), &mut content, 0)
+    let length = sys::read_at(file.fd(), &mut content, 0)
         .map_err(|errno| -> Error { failed("can't read the holder's record", &lock_path.path, errno) })?;
     Ok(serde_json::from_slice(&content[..length]).ok())
 }
@@ -113,11 +114,6 @@ fn parse(record: &Value) -> Option<HolderRecord> {
         token: record["token"].as_u64(),
         labels: record["labels"].as_str().map(str::to_owned),
     })
-}
-
-/// Returns the name of this machine.
-pub(crate) fn host() -> String {
-    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 fn program() -> String {
@@ -188,6 +184,7 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
     #[test]
     fn linked_file_is_not_overwritten() {
         let directory = tempfile::tempdir().unwrap();

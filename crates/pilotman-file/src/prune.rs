@@ -1,15 +1,13 @@
 //! Removes the files of unused locks.
 //!
 //! Files are removed only while nobody else can hold their lock, and the lock file goes last. Every release of pilotman
-//! checks after `flock` that the file still has a name, and otherwise starts over with a new one.
+//! checks after locking that the file still has a name, and otherwise starts over with a new one.
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use pilotman_core::backend::Leftover;
 use pilotman_core::{Error, NameRule, Primitive, Result};
-use rustix::io::Errno;
 
 use crate::failure::{failed, skip_unusable};
 use crate::file::{LockFile, LockMode};
@@ -20,6 +18,7 @@ use crate::names::{self, ELECTION, FREE_TURN, GATE, JOB, OWNER, RW, TOKEN};
 use crate::open::{self, Access};
 use crate::queue::Queue;
 use crate::shared::Shared;
+use crate::sys::{self, Errno};
 use crate::{byte_locks, directory};
 
 /// The file that keeps two prunes apart. Otherwise the slower one could remove a new lock file in place of an old one.
@@ -29,20 +28,18 @@ const PRUNE_LOCK: &str = ".pilotman-prune";
 /// removed in one step.
 pub(crate) fn prune(shared: &Shared, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
     let directory = &shared.options.directory;
-    if directory::open(directory, shared.trust)?.is_none() {
-        return Ok(Vec::new());
-    }
+    let Some(handle) = directory::open(directory, shared.trust)? else { return Ok(Vec::new()) };
     let prune_lock = LockPath::new(directory, PRUNE_LOCK.into())?;
     let guard = (!is_dry_run).then(|| exclude_other_prunes(shared, &prune_lock)).transpose()?;
     let files = entries(directory)?;
     let lock_files: BTreeSet<&str> = files.iter().filter_map(|file| lock_file_of(shared, file.to_str()?)).collect();
-    let prune = Prune { shared, holders: Holders::read(shared, None), older_than, is_dry_run };
+    let prune = Prune { shared, directory: &handle, holders: Holders::read(shared, None), older_than, is_dry_run };
     let mut leftovers = Vec::new();
     for file in lock_files {
         leftovers.extend(prune.lock(file)?);
     }
-    if guard.is_some()
-        && let Err(error) = remove(&prune_lock)
+    if let Some(guard) = guard
+        && let Err(error) = sys::remove_locked(guard.fd(), &handle, &prune_lock.name)
     {
         tracing::debug!(%error, "an interrupted prune of another user left its file");
     }
@@ -60,7 +57,7 @@ fn exclude_other_prunes(shared: &Shared, path: &LockPath) -> Result<LockFile> {
 }
 
 fn lock_in_place(file: &LockFile, path: &LockPath, mode: LockMode) -> Result<bool> {
-    let locked = file.try_lock(mode).and_then(|is_locked| Ok(is_locked && file.id.is_at(&path.raw)?));
+    let locked = file.try_lock(mode).and_then(|is_locked| Ok(is_locked && file.is_at(&path.raw)?));
     locked.map_err(|errno| failed("can't lock", &path.path, errno))
 }
 
@@ -78,6 +75,7 @@ fn lock_file_of<'a>(shared: &Shared, file: &'a str) -> Option<&'a str> {
 
 struct Prune<'a> {
     shared: &'a Shared,
+    directory: &'a sys::Handle,
     holders: Holders<'a>,
     older_than: Duration,
     is_dry_run: bool,
@@ -101,6 +99,7 @@ impl Files {
         let mut lock = LockPath::new(&shared.options.directory, file.into())?;
         lock.is_user_chosen = !is_mapped(shared, file);
         let rw_base = file.strip_suffix(RW);
+        lock.is_mutex = rw_base.is_none();
         Ok(Self {
             records: vec![lock.with_suffix(JOB)?, lock.with_suffix(ELECTION)?],
             counter: lock.with_suffix(TOKEN)?,
@@ -140,16 +139,21 @@ impl Prune<'_> {
             }
         }
         // A file server may let clients lock a removed file, and a second name would hide the removal.
-        let has_one_name = |file: &LockFile| rustix::fs::fstat(file.fd()).is_ok_and(|stat| stat.st_nlink == 1);
+        let has_one_name = |file: &LockFile| sys::info(file.fd()).is_ok_and(|info| info.links == 1);
         let is_own = !files.lock.is_user_chosen && (was_missing || name.is_some());
         if is_own && guard.as_ref().is_none_or(|file| !file.is_remote && has_one_name(file)) {
             removable.extend([&files.owner, &files.turn, &files.queue, &files.lock]);
         }
         removable.retain(|path| exists(path));
-        if !self.is_dry_run {
-            removable.iter().try_for_each(|path| remove(path))?;
+        if let Some(guard) = guard.filter(|_| !self.is_dry_run) {
+            let lock = removable.pop_if(|path| path.name == files.lock.name);
+            removable.iter().try_for_each(|path| sys::remove(self.directory, &path.name).map_err(cant_remove(path)))?;
+            if let Some(lock) = lock
+                && sys::remove_locked(guard.fd(), self.directory, &lock.name).map_err(cant_remove(lock))?
+            {
+                removable.push(lock);
+            }
         }
-        drop(guard);
         removable.retain(|path| !was_missing || path.name != files.lock.name);
         let name = name.or_else(|| (self.shared.options.names == NameRule::Exact).then(|| file.to_owned()));
         Ok(removable.iter().map(|path| Leftover::new(name.clone(), path.path.display().to_string(), age)).collect())
@@ -190,7 +194,7 @@ impl Prune<'_> {
             let _file = open::open_existing(path, trust, Access::Lock)?;
             let Ok(metadata) = std::fs::symlink_metadata(&path.path) else { return Ok(None) };
             let Some(elapsed) = metadata.modified().ok().and_then(|time| time.elapsed().ok()) else { return Ok(None) };
-            if elapsed < self.older_than || ![metadata.uid(), 0].contains(&trust.user) {
+            if elapsed < self.older_than || !sys::may_remove(&metadata, trust.user) {
                 return Ok(None);
             }
             age = age.min(elapsed);
@@ -203,9 +207,6 @@ fn exists(path: &LockPath) -> bool {
     std::fs::symlink_metadata(&path.path).is_ok()
 }
 
-fn remove(path: &LockPath) -> Result<()> {
-    match rustix::fs::unlink(&*path.raw) {
-        Ok(()) | Err(Errno::NOENT) => Ok(()),
-        Err(errno) => Err(failed("can't remove", &path.path, errno).may_have_taken_effect()),
-    }
+fn cant_remove(path: &LockPath) -> impl Fn(Errno) -> Error {
+    |errno| failed("can't remove", &path.path, errno).may_have_taken_effect()
 }

@@ -20,6 +20,7 @@ use crate::file::LockFile;
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock, unix_millis};
+use crate::sys::{self, Errno};
 
 /// The number of bytes reserved for one ticket. A ticket's timestamp is in milliseconds, modulo this number.
 const TICKET_BYTES: u64 = 1 << 24;
@@ -129,7 +130,7 @@ impl Queue {
 
 impl Ticket {
     /// Updates the ticket's timestamp, to show that the waiter is still running.
-    fn renew(&self) -> rustix::io::Result<()> {
+    fn renew(&self) -> sys::Result<()> {
         let start = self.number * TICKET_BYTES;
         let end = start + 1 + unix_millis() % TICKET_BYTES;
         byte_locks::share(&self.file, start..end)?;
@@ -149,21 +150,19 @@ impl Drop for Ticket {
 }
 
 /// Returns the byte range of one ticket whose number is in `numbers`, not necessarily the first.
-fn find(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<Option<Range<u64>>> {
+fn find(file: &LockFile, numbers: Range<u64>) -> sys::Result<Option<Range<u64>>> {
     if numbers.is_empty() {
         return Ok(None);
     }
     match byte_locks::find(file, numbers.start * TICKET_BYTES..numbers.end * TICKET_BYTES)? {
         // This range can't be a ticket, so another program, such as a backup tool, has locked the file.
-        Some(bytes) if bytes.is_empty() || !numbers.contains(&(bytes.start / TICKET_BYTES)) => {
-            Err(rustix::io::Errno::BUSY)
-        }
+        Some(bytes) if bytes.is_empty() || !numbers.contains(&(bytes.start / TICKET_BYTES)) => Err(Errno::BUSY),
         found => Ok(found),
     }
 }
 
 /// Returns the number after the last ticket. The search doubles its step, so a long queue needs few system calls.
-fn next_number(file: &LockFile) -> rustix::io::Result<u64> {
+fn next_number(file: &LockFile) -> sys::Result<u64> {
     let (mut next, mut step) = (0, 0);
     loop {
         match find(file, next + step..MAX_TICKETS)? {
@@ -175,7 +174,7 @@ fn next_number(file: &LockFile) -> rustix::io::Result<u64> {
 }
 
 /// Returns whether a waiter with one of these numbers still makes attempts.
-fn has_active_waiter(file: &LockFile, numbers: Range<u64>) -> rustix::io::Result<bool> {
+fn has_active_waiter(file: &LockFile, numbers: Range<u64>) -> sys::Result<bool> {
     let mut unsearched = vec![numbers];
     while let Some(numbers) = unsearched.pop() {
         let Some(bytes) = find(file, numbers.clone())? else { continue };

@@ -8,11 +8,12 @@ use pilotman_core::{Error, Primitive, Result, Target};
 use crate::FileOptions;
 use crate::backend::FileBackend;
 use crate::failure::{failed, unusable};
-use crate::file::{LockFile, LockMode, write_at};
+use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::names;
 use crate::open::{self, Access};
 use crate::slot;
+use crate::sys;
 use crate::token::{flush, lock_briefly};
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
@@ -108,7 +109,7 @@ impl FileBackend {
         let since = same_holder.map_or_else(now, |previous| previous.since);
         let content = Content { version: record.version, since, value: record.value.clone() };
         let fail = |errno| failed("can't write the record", &lock_path.path, errno);
-        write_at(file.fd(), &content.bytes(), 0).and_then(|()| file.unlock()).map_err(fail)?;
+        sys::write_at(file.fd(), &content.bytes(), 0).and_then(|()| file.unlock()).map_err(fail)?;
         flush(&file, lock_path, &self.shared)?;
         Ok(true)
     }
@@ -116,7 +117,7 @@ impl FileBackend {
 
 fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {
     let mut content = [0; HEADER_BYTES + NewRecord::MAX_BYTES];
-    let length = rustix::io::pread(file.fd(), &mut content, 0)
+    let length = sys::read_at(file.fd(), &mut content, 0)
         .map_err(|errno| failed("can't read the record", &lock_path.path, errno))?;
     match length {
         0 => Ok(None),

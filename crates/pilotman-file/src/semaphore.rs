@@ -1,7 +1,6 @@
 //! A semaphore: a directory with a lock file for each permit.
 
 use std::collections::HashSet;
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::Released;
@@ -15,6 +14,7 @@ use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock};
 use crate::sizes::HeldPermitCounter;
+use crate::sys;
 use crate::waiters::Waiters;
 
 /// The maximum number of permit files kept open. Closing a file wakes waiters. A semaphore up to this size can be
@@ -233,7 +233,7 @@ impl Permits {
     }
 
     /// Returns the directory to watch, and the waiter table.
-    pub(crate) fn watch_target(&self, shared: &Shared) -> Result<(OwnedFd, Arc<Waiters>)> {
+    pub(crate) fn watch_target(&self, shared: &Shared) -> Result<(sys::Handle, Arc<Waiters>)> {
         directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let directory = directory::open_or_create(&self.lock_path.path, shared.trust)?;
         let waiters = shared.waiters(&self.lock_path.directory);

@@ -16,6 +16,7 @@ use crate::directory::Trust;
 use crate::events::{Interest, Subscription, subscribe};
 use crate::file::LockFile;
 use crate::lock_path::LockPath;
+use crate::sys;
 use crate::waiters::{OtherWaiters, Waiters};
 
 /// Without a waiter table, a release can't tell whether others wait. So once per this many releases, this
@@ -33,7 +34,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(options: FileOptions) -> Self {
-        let trust = Trust { shared: options.shared, user: rustix::process::geteuid().as_raw() };
+        let trust = Trust { shared: options.shared, user: sys::user_id() };
         Self {
             options,
             trust,
@@ -63,11 +64,13 @@ impl Shared {
     /// Returns the time used to schedule path checks. Every acquire and release calls this, so it uses the cheapest
     /// clock.
     pub(crate) fn now(&self) -> Time {
-        #[cfg(target_os = "linux")]
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicCoarse);
-        #[cfg(not(target_os = "linux"))]
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-        Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
+        #[cfg(all(target_os = "linux", not(pilotman_portable)))]
+        {
+            let now = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicCoarse);
+            Time::from_nanos(now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64)
+        }
+        #[cfg(any(not(target_os = "linux"), pilotman_portable))]
+        SystemClock::new().now()
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {

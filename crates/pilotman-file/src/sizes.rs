@@ -7,13 +7,13 @@ use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::Result;
-use rustix::io::Errno;
 
 use crate::directory::Trust;
 use crate::failure::{failed, skip_unusable};
 use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
+use crate::sys::{self, Errno};
 
 /// Two changes of a directory within this time may have the same timestamp.
 const MTIME_RESOLUTION: Duration = Duration::from_millis(50);
@@ -75,7 +75,7 @@ fn open_permit_files(permits: &LockPath, trust: Trust, count: u32) -> Result<Vec
 
 /// Probes a permit with a shared lock, so that [`LockFile::try_lock_despite_probes`] can tell the probe from a holder.
 /// The file stays open, because closing it would wake waiters.
-fn is_held(file: &LockFile) -> rustix::io::Result<bool> {
+fn is_held(file: &LockFile) -> sys::Result<bool> {
     let free = file.try_lock(LockMode::Shared)?;
     if free {
         file.unlock()?;

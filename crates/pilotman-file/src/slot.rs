@@ -1,8 +1,5 @@
 //! A *slot*: the open files and other state of one name, primitive and set of options, kept between attempts and holds.
 
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
-
 use pilotman_core::backend::{Attempt, AttemptId, FreeTurns, Grant, Holding, Outcome, Released};
 use pilotman_core::{LockOptions, LossReason, Primitive, Result, Target};
 use serde_json::json;
@@ -32,6 +29,7 @@ pub(crate) struct FileSlot {
 
 /// The files of each primitive. A waiting writer locks (*closes*) the `gate` file to keep new readers out.
 #[derive(Debug)]
+#[cfg_attr(windows, allow(clippy::large_enum_variant, reason = "a slot is allocated once and never moved"))]
 pub(crate) enum Files {
     Mutex(ExclusiveFile),
     Write { file: ExclusiveFile, gate: Gate },
@@ -47,7 +45,8 @@ pub(crate) fn lock_path(base: &BaseName, primitive: Primitive) -> Result<LockPat
         Primitive::Read | Primitive::Write | Primitive::UpgradeableRead => base.with_suffix(names::RW),
     };
     let mut lock_path = LockPath::new(&base.directory, name)?;
-    lock_path.is_user_chosen = base.is_user_path && primitive == Primitive::Mutex;
+    lock_path.is_mutex = primitive == Primitive::Mutex;
+    lock_path.is_user_chosen = base.is_user_path && lock_path.is_mutex;
     lock_path.may_be_foreign = base.is_user_path;
     Ok(lock_path)
 }
@@ -259,7 +258,8 @@ impl FileSlot {
         }
     }
 
-    pub(crate) fn descriptor(&self, hold: &Holding) -> Option<Arc<OwnedFd>> {
+    #[cfg(unix)]
+    pub(crate) fn descriptor(&self, hold: &Holding) -> Option<std::sync::Arc<std::os::fd::OwnedFd>> {
         match (&self.files, hold.state::<OpenFileHold>()) {
             (Files::Mutex(file) | Files::Write { file, .. }, _) => file.descriptor(hold.attempt.id),
             (_, Some(file_hold)) => file_hold.descriptor(),

@@ -1,18 +1,17 @@
 //! Fencing tokens from a counter in a file next to the lock.
 
-use std::os::fd::AsFd;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use pilotman_core::{Error, Result};
-use rustix::fs::{Mode, OFlags};
 
 use crate::directory::{self, MAX_RACES};
 use crate::failure::{failed, unusable};
-use crate::file::{LockFile, LockMode, write_at};
+use crate::file::{LockFile, LockMode};
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, lock};
+use crate::sys::{self, Errno};
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
@@ -56,7 +55,7 @@ impl Counter {
                 *cached_file = None;
                 return Err(error);
             }
-            let token = match file.id.is_at(&self.lock_path.raw) {
+            let token = match file.is_at(&self.lock_path.raw) {
                 Ok(false) => {
                     *cached_file = None;
                     continue;
@@ -85,7 +84,7 @@ impl Counter {
 
     fn read(&self, file: &LockFile) -> Result<u64> {
         let mut content = [0; COUNTER_BYTES + 1];
-        let length = rustix::io::pread(file.fd(), &mut content, 0)
+        let length = sys::read_at(file.fd(), &mut content, 0)
             .map_err(|errno| failed("can't read the token counter", &self.lock_path.path, errno))?;
         parse(&content[..length]).ok_or_else(|| {
             unusable(
@@ -102,20 +101,17 @@ impl Counter {
         let token = change(self.read(file)?).ok_or_else(|| {
             unusable(&self.lock_path.path, "has reached the maximum token value", "use another name for this lock")
         })?;
-        write_at(file.fd(), format!("{token:020}\n").as_bytes(), 0).map_err(fail)?;
+        sys::write_at(file.fd(), format!("{token:020}\n").as_bytes(), 0).map_err(fail)?;
         Ok(token)
     }
 
     fn open(&self, shared: &Shared) -> Result<LockFile> {
         for _ in 0..MAX_RACES {
             if let Some(file) = open::open_existing(&self.lock_path, shared.trust, Access::Write)? {
-                // A file next to a user-chosen path might belong to another program, so set the sticky bit only if the
+                // A file next to a user-chosen path might belong to another program, so change its mode only if the
                 // file contains a valid counter.
-                if self.lock_path.may_be_foreign
-                    && self.read(&file).is_ok()
-                    && let Ok(stat) = rustix::fs::fstat(file.fd())
-                {
-                    open::set_sticky_bit(file.fd(), &stat, shared.trust);
+                if self.lock_path.may_be_foreign && self.read(&file).is_ok() {
+                    sys::protect_from_cleaners(file.fd(), shared.trust);
                 }
                 return Ok(file);
             }
@@ -129,13 +125,13 @@ impl Counter {
     fn create(&self, shared: &Shared) -> Result<()> {
         let directory = directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let durable = shared.options.durable_tokens;
-        open::create(&directory, &self.lock_path, shared.trust, |file| {
-            write_at(file, format!("{:020}\n", 0).as_bytes(), 0)?;
-            if durable { rustix::fs::fsync(file) } else { Ok(()) }
+        sys::create(&directory, &self.lock_path, shared.trust, |file| {
+            sys::write_at(file, format!("{:020}\n", 0).as_bytes(), 0)?;
+            if durable { sys::flush(file) } else { Ok(()) }
         })?;
         if durable {
-            let readable = rustix::fs::openat(&directory, c".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
-            let synced = readable.and_then(|directory| rustix::fs::fsync(directory.as_fd()));
+            let synced = sys::flush_name(&self.lock_path.path);
+            let synced = synced.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO));
             synced.map_err(|errno| failed("can't create the token counter", &self.lock_path.path, errno))?;
         }
         Ok(())
@@ -162,7 +158,7 @@ pub(crate) fn flush(file: &LockFile, lock_path: &LockPath, shared: &Shared) -> R
     if !shared.options.durable_tokens {
         return Ok(());
     }
-    rustix::fs::fsync(file.fd()).map_err(|errno| failed("can't flush", &lock_path.path, errno))
+    sys::flush(file.fd()).map_err(|errno| failed("can't flush", &lock_path.path, errno))
 }
 
 fn parse(content: &[u8]) -> Option<u64> {

@@ -2,16 +2,16 @@
 //! of a marker file next to the lock file gives the start of the latest turn.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW};
 
 use crate::failure::failed;
 use crate::lock_path::LockPath;
 use crate::open::{self, Access};
 use crate::shared::{Shared, unix_millis};
+use crate::sys;
 
 const TURN_MS: u64 = FreeTurns::LENGTH.as_millis() as u64;
 
@@ -48,10 +48,10 @@ impl FreeTurnMarker {
 
     /// Reads the marker file. Returns whether a free turn is in progress.
     pub(crate) fn refresh(&self) -> bool {
-        let Ok(stat) = rustix::fs::statat(CWD, &self.marker_path.raw, AtFlags::SYMLINK_NOFOLLOW) else { return false };
-        // The types of the `stat` fields differ between systems.
-        #[allow(clippy::unnecessary_cast, clippy::cast_sign_loss)]
-        let began = stat.st_mtime.max(0) as u64 * 1000 + stat.st_mtime_nsec as u64 / 1_000_000;
+        let Ok(modified) = self.marker_path.path.symlink_metadata().and_then(|marker| marker.modified()) else {
+            return false;
+        };
+        let began = modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         // Ignore a start in the future: it was written before the clock was set back.
         let is_free_now = (began..began + TURN_MS).contains(&unix_millis());
         self.free_until.store(if is_free_now { began + TURN_MS } else { 0 }, Ordering::Relaxed);
@@ -102,8 +102,7 @@ impl FreeTurnMarker {
 
     fn begin(&self, shared: &Shared) -> Result<()> {
         let file = open::open_or_create(&self.marker_path, shared.trust, Access::Write, None)?;
-        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW as _ };
-        rustix::fs::futimens(file.fd(), &Timestamps { last_access: now, last_modification: now })
+        sys::touch(file.fd())
             .map_err(|errno| -> Error { failed("can't set the time of", &self.marker_path.path, errno) })?;
         self.refresh();
         Ok(())

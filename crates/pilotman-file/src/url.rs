@@ -7,7 +7,7 @@ use pilotman_core::address::{Address, UrlFormat, split_scheme};
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Result};
 
-use crate::{FileBackend, FileOptions};
+use crate::{FileBackend, FileOptions, sys};
 
 /// The forms and options of `file://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
@@ -58,12 +58,25 @@ fn parse(text: &str) -> Result<Address> {
             .with_advice("use the form file:///var/lib/myjob/locks, and check for unset shell variables")
             .with_backend("file"));
     }
+    // The parser would also turn the path of a share into a local one.
+    if cfg!(windows) && split_scheme(text).is_some_and(|(_, rest)| rest.replace('\\', "/").starts_with("//")) {
+        return Err(Error::misconfigured("a file:// URL can't name a network share")
+            .with_advice("use a local directory, as in file:///C:/locks, or a backend with a server")
+            .with_backend("file"));
+    }
     Address::parse(text)
 }
 
 fn read(address: &mut Address) -> Result<FileOptions> {
     let is_local = matches!(address.url.host_str(), None | Some("" | "localhost"));
-    let directory = address.url.to_file_path().ok().filter(|_| is_local).ok_or_else(|| {
+    let mut url = address.url.clone();
+    // The drive of the working directory would give jobs in different directories different locks.
+    if url.to_file_path().is_err()
+        && let Some(drive) = sys::system_drive()
+    {
+        url.set_path(&format!("/{drive}:{}", url.path()));
+    }
+    let directory = url.to_file_path().ok().filter(|_| is_local).ok_or_else(|| {
         Error::misconfigured("a file:// URL needs the absolute path of a local directory")
             .with_advice("write three slashes: file:///var/lib/myjob/locks")
     })?;

@@ -1,6 +1,5 @@
 //! Waits until a lock might be free.
 
-use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,6 +15,7 @@ use crate::file::FileId;
 use crate::queue::Ticket;
 use crate::shared::{Shared, lock};
 use crate::slot::{FileSlot, Files};
+use crate::sys;
 use crate::waiters::Waiters;
 
 /// The retry delays after a file-close event. When a process dies, these events arrive just before its locks are freed,
@@ -35,6 +35,9 @@ const TIMER_JITTER: Duration = Duration::from_millis(150);
 /// Without events, waiters poll. The pause doubles each time, up to the maximum.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a holder pauses for a waiter on a system without file events.
+pub(crate) const YIELD_PAUSE: Option<Duration> =
+    if cfg!(all(target_os = "linux", not(pilotman_portable))) { None } else { Some(MAX_POLL_INTERVAL) };
 
 const CLOSED_EVENT: u8 = 1;
 const OTHER_EVENT: u8 = 2;
@@ -137,23 +140,23 @@ impl FileWatch {
         match &self.slot.files {
             Files::Mutex(file) | Files::Write { file, .. } => {
                 let (file, waiters) = file.watch_target(&self.shared)?;
-                Ok(self.watch(file.id, &file.fd(), waiters))
+                Ok(self.watch(file.id, file.fd(), waiters))
             }
             Files::Read(readers) => {
                 let (file, waiters) = readers.watch_target(&self.shared)?;
-                Ok(self.watch(file.id, &file.fd(), waiters))
+                Ok(self.watch(file.id, file.fd(), waiters))
             }
             Files::Permit(permits) => {
                 let (directory, waiters) = permits.watch_target(&self.shared)?;
-                let id = rustix::fs::fstat(&directory).map(|stat| FileId::of(&stat)).map_err(|errno| {
+                let id = sys::info(sys::borrow(&directory)).map(|info| info.id).map_err(|errno| {
                     crate::failure::failed("can't check the permits in", &permits.lock_path.path, errno)
                 })?;
-                Ok(self.watch(id, &directory, waiters))
+                Ok(self.watch(id, sys::borrow(&directory), waiters))
             }
         }
     }
 
-    fn watch(&mut self, id: FileId, file: &impl AsFd, waiters: Arc<Waiters>) -> bool {
+    fn watch(&mut self, id: FileId, file: sys::Fd<'_>, waiters: Arc<Waiters>) -> bool {
         if let Some(watched) = &mut self.watched
             && watched.id == id
         {
@@ -172,7 +175,7 @@ impl FileWatch {
             Event::Other if is_behind.load(Ordering::SeqCst) => {}
             Event::Other => signal.notify(OTHER_EVENT),
         };
-        let events = match subscribe(file.as_fd(), Interest::Wake, Arc::new(listener)) {
+        let events = match subscribe(file, Interest::Wake, Arc::new(listener)) {
             Ok(events) => Some(events),
             Err(errno) => {
                 tracing::debug!(%errno, "file events are not available; polling instead");
@@ -199,7 +202,10 @@ impl FileWatch {
             Files::Read(readers) => readers.key,
             Files::Permit(permits) => permits.key,
         };
-        if let Some(watched) = &self.watched {
+        // Where a mark makes the holder pause, first try to get in without one.
+        if let Some(watched) = &self.watched
+            && (YIELD_PAUSE.is_none() || self.pause == MAX_POLL_INTERVAL)
+        {
             watched.waiters.mark(key);
         }
         Ok(())

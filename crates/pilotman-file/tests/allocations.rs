@@ -1,6 +1,6 @@
 //! Bounds the allocations of an uncontended acquire and release by name. The bound on bytes also bounds the futures
 //! that the engine boxes. The memory and direct backends are tested here too, to share the counting allocator.
-#![cfg(target_os = "linux")]
+#![cfg(all(target_os = "linux", not(pilotman_portable)))]
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};

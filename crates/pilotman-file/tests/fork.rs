@@ -1,5 +1,5 @@
 //! Tests that a lock file which stays open between holds still excludes a forked child, which inherits its descriptor.
-#![cfg(target_os = "linux")]
+#![cfg(all(target_os = "linux", not(pilotman_portable)))]
 #![allow(unsafe_code)]
 
 use std::io::{Read, Write};

@@ -26,7 +26,7 @@
 
 #[cfg(feature = "azure")]
 pub use pilotman_azure::fence as azure;
-#[cfg(all(unix, feature = "file"))]
+#[cfg(feature = "file")]
 pub use pilotman_file::fence as file;
 #[cfg(feature = "mssql")]
 pub use pilotman_mssql::fence as mssql;

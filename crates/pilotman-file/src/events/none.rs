@@ -1,11 +1,9 @@
 //! A stub event source for systems without inotify: waiters poll, and holders check every second.
 
-use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use rustix::io::Errno;
-
 use super::Interest;
+use crate::sys::{Errno, Fd};
 
 /// Whether file events are expected to work, so that a failure deserves a warning.
 pub(super) const IS_EXPECTED_TO_WORK: bool = false;
@@ -30,7 +28,7 @@ impl Source {
         Err(Errno::NOSYS)
     }
 
-    pub(super) fn add(&self, _: BorrowedFd<'_>, _: Interest) -> Result<i32, Errno> {
+    pub(super) fn add(&self, _: Fd<'_>, _: Interest) -> Result<i32, Errno> {
         match *self {}
     }
 

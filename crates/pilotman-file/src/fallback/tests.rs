@@ -37,7 +37,7 @@ fn physical_name_is_same_lock_in_both_directories() {
     assert!(block_on(elsewhere.try_acquire()).unwrap().is_some());
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn child_inherits_both_holds() {
     let root = tempfile::tempdir().unwrap();
@@ -112,6 +112,9 @@ fn locks_in_both_directories_exclude_locks_in_either() {
             drop(guard);
             waiting.join().unwrap().unwrap();
         });
+    }
+    if !sys::CAN_REMOVE_HELD_FILE {
+        return;
     }
     let guard = block_on(with_home.mutex("a").acquire()).unwrap();
     assert_eq!(block_on(other.force_release("a", Primitive::Mutex)).unwrap().len(), 1);

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
 
 use super::{BUCKET_ENTRIES, BUCKETS, TABLE_BYTES};
-use crate::file::check_file_size_limit;
+use crate::sys::check_file_size_limit;
 
 /// A table that is mapped into memory.
 #[derive(Debug)]

@@ -16,9 +16,10 @@ use pilotman_core::clock::Time;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::directory::{Trust, file_type, mode};
+use crate::directory::Trust;
 use crate::file::{self, FileId};
 use crate::lock_path::LockPath;
+use crate::sys::{file_type, mode};
 
 #[path = "mapped.rs"]
 mod mapped;

@@ -6,7 +6,7 @@
 use std::os::fd::OwnedFd;
 
 use super::{BUCKET_ENTRIES, BUCKETS};
-use crate::file::write_at;
+use crate::sys::write_at;
 
 const ENTRY_BYTES: usize = size_of::<u64>();
 

@@ -25,7 +25,7 @@ async fn acquire(locks: &Locks, primitive: Primitive) -> Guard {
 }
 
 /// Only Linux has file events. On other systems, a loss is reported after up to a second.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn loss_is_reported_at_once() {
     for kind in KINDS {

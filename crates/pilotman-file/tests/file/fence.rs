@@ -1,6 +1,7 @@
 //! Tests fenced writes to files. The tests of the crate `pilotman` cover the rules for all fenced resources.
 
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use pilotman_core::{Error, ErrorKind, Fence};
@@ -28,9 +29,10 @@ fn admit_fences_out_older_tokens_without_writing_data() {
     assert_eq!(fs::read_to_string(&path).unwrap(), "8");
     let mut file_names: Vec<_> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     file_names.sort();
-    assert_eq!(file_names, ["data", "data.fence"]);
+    assert_eq!(file_names, ["data", "data.fence", "data.fence.lock"][..if cfg!(windows) { 3 } else { 2 }]);
 }
 
+#[cfg(unix)]
 #[test]
 fn links_and_permissions_are_kept() {
     let directory = tempfile::tempdir().unwrap();
@@ -68,6 +70,7 @@ fn invalid_paths_are_refused_without_a_write() {
     assert!(!path.exists());
 }
 
+#[cfg(unix)]
 #[test]
 fn fence_file_stays_writable_for_other_users() {
     let directory = tempfile::tempdir().unwrap();
@@ -78,6 +81,7 @@ fn fence_file_stays_writable_for_other_users() {
     assert_eq!(fence_file.metadata().unwrap().permissions().mode() & 0o777, 0o660);
 }
 
+#[cfg(unix)]
 #[test]
 fn link_to_a_missing_file_is_followed() {
     let directory = tempfile::tempdir().unwrap();
@@ -88,6 +92,7 @@ fn link_to_a_missing_file_is_followed() {
     assert_eq!(fence::write(&path, &fence_with(7), "late").unwrap_err().kind(), ErrorKind::Stale);
 }
 
+#[cfg(unix)]
 #[test]
 fn special_file_is_not_replaced() {
     let directory = tempfile::tempdir().unwrap();

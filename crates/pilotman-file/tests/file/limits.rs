@@ -10,7 +10,7 @@ use crate::common::*;
 use pilotman_core::backend::Backend;
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
-use pilotman_testkit::harness::{skip, skip_unless_root};
+use pilotman_testkit::harness::skip_unless_root;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 const MUTEX: Primitive = Primitive::Mutex;
@@ -24,12 +24,13 @@ fn path_of(lock: &Lock) -> PathBuf {
     lock.backend.physical_name(&lock.spec.target).unwrap().into()
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn files_below(directory: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn all_files_have_the_sticky_bit() {
     let directory = tempfile::tempdir().unwrap();
@@ -259,7 +260,7 @@ fn holders_in_fallback_directory_are_not_missed_when_descriptors_run_out() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn directories_of_unused_locks_keep_no_descriptors_or_mappings() {
     let directory = tempfile::tempdir().unwrap();
@@ -274,7 +275,7 @@ fn directories_of_unused_locks_keep_no_descriptors_or_mappings() {
     assert!(kept <= 1, "{kept}");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn holder_that_proc_hides_is_not_shown_as_ended() {
     use rustix::process::{Gid, Uid};
@@ -294,7 +295,7 @@ fn holder_that_proc_hides_is_not_shown_as_ended() {
         unshare
     };
     if !with_hidepid().arg("true").status().is_ok_and(|status| status.success()) {
-        return skip("needs root and unshare(1) to mount /proc");
+        return pilotman_testkit::harness::skip("needs root and unshare(1) to mount /proc");
     }
     let root = tempfile::tempdir().unwrap();
     std::fs::set_permissions(root.path(), std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -29,9 +29,14 @@ fn status_shows_holders_of_all_primitives() {
     assert_eq!(found.name.as_deref(), Some("a"));
     assert_eq!(found.physical, backend.physical_name(&mutex.spec.target).unwrap());
     let kinds: Vec<_> = found.holders.iter().map(|holder| holder.primitive.unwrap()).collect();
-    assert_eq!(kinds, ["mutex", "read", "read", "permit"]);
     let pid = format!("pid {} ", std::process::id());
-    assert!(found.holders.iter().all(|holder| holder.owner.starts_with(&pid)), "{found:?}");
+    if HAS_LOCK_LIST {
+        assert_eq!(kinds, ["mutex", "read", "read", "permit"]);
+        assert!(found.holders.iter().all(|holder| holder.owner.starts_with(&pid)), "{found:?}");
+    } else {
+        assert_eq!(kinds, ["mutex", "read", "permit"]);
+        assert!([0, 2].iter().all(|index| found.holders[*index].owner.contains(&pid)), "{found:?}");
+    }
     assert!(found.holders[0].owner.ends_with("(backup.sh)"), "{found:?}");
     assert!(found.holders[0].since.unwrap().elapsed().unwrap() < TIMEOUT);
     assert_eq!(found.holders[1].since, None);
@@ -125,7 +130,7 @@ fn force_release_frees_the_lock_and_reports_the_loss() {
         let held: Vec<_> = (0..primitive.limit().unwrap_or(1)).map(|_| one.take()).collect();
         let broken = force();
         assert_eq!(broken.len(), held.len());
-        assert!(broken.iter().all(|holder| holder.owner.contains(&std::process::id().to_string())));
+        assert!(!HAS_LOCK_LIST || broken.iter().all(|holder| holder.owner.contains(&std::process::id().to_string())));
         let next = two.take();
         assert!(next.token > held.last().unwrap().token, "the token did not increase");
         for hold in &held {
@@ -177,6 +182,7 @@ fn status_checks_do_not_fail_single_attempts() {
     }
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn record_of_a_dead_holder_is_not_shown_for_the_next_holder() {
     const TEST: &str = "looking::record_of_a_dead_holder_is_not_shown_for_the_next_holder";
@@ -293,7 +299,7 @@ fn force_release_spares_a_later_hold_in_the_fallback_directory() {
     assert_eq!(force(&holders()).len(), 1);
 }
 
-#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 #[test]
 fn status_check_is_not_shown_as_a_holder() {
     /// Marks the file of a reader-writer lock in the same way that a status check does.
@@ -327,7 +333,7 @@ fn status_check_is_not_shown_as_a_holder() {
 }
 
 /// The search for the process that inherited a lock may give up in one status check and succeed in the next.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn force_release_recognizes_a_hold_by_the_process_that_acquired_it() {
     let directory = tempfile::tempdir().unwrap();
@@ -467,7 +473,7 @@ fn status_and_list_show_a_reader_whose_exact_name_is_also_a_directory() {
 }
 
 /// Such a waiter, like `flock(1)`, would later lock the removed file and run beside the next holder.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn force_release_is_refused_while_another_program_is_blocked_on_the_file() {
     use std::os::unix::fs::MetadataExt;

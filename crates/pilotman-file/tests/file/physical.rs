@@ -102,7 +102,7 @@ fn acquire_all_of_paths_through_a_link_holds_nothing_while_waiting() {
 }
 
 /// Programs lock a serial port or a FIFO by locking the special file itself.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn force_release_keeps_a_locked_special_file() {
     let directory = tempfile::tempdir().unwrap();
@@ -116,7 +116,7 @@ fn force_release_keeps_a_locked_special_file() {
     assert!(path.exists());
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn force_release_breaks_no_reader_if_either_directory_has_a_new_one() {
     let (main, fallback) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

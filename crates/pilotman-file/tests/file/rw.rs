@@ -235,7 +235,7 @@ fn stopped_writer_blocks_readers_only_briefly() {
     assert!(waitpid(Some(pid), WaitOptions::UNTRACED).unwrap().unwrap().1.stopped(), "the writer is still running");
     reader.release(&reading);
     let inspect = || pollster::block_on(new_reader.backend.inspect(&new_reader.spec.target)).unwrap().holders;
-    if !new_reader.is_free() {
+    if HAS_LOCK_LIST && !new_reader.is_free() {
         let holders = inspect();
         let owner_prefix = format!("pid {} ", writer.id());
         assert!(holders.is_empty() || holders[0].owner.starts_with(&owner_prefix), "{holders:?}");

@@ -41,6 +41,7 @@ fn waiter(directory: &std::path::Path, primitive: Primitive) -> mpsc::Receiver<(
     receiver
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn release_wakes_a_waiter_in_real_time() {
     for kind in KINDS {
@@ -119,6 +120,7 @@ fn waiter_gets_lock_after_file_removal() {
     assert_eq!(lock.backend.verify(&hold.holding), None);
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn waiters_do_not_wake_each_other() {
     for kind in KINDS {
@@ -181,7 +183,7 @@ fn all_of_a_hundred_waiters_get_the_lock() {
     println!("a hundred holds in {:?}", start.elapsed());
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn release_finds_waiters_after_their_table_was_deleted() {
     let holders = [Primitive::Mutex, Primitive::Read, permits(1)].map(|primitive| {
@@ -250,7 +252,7 @@ fn waiter_with_a_lower_permit_count_sleeps_after_the_clock_was_set_back() {
 
 /// A waiter opens that directory before each pause, with `O_PATH`. Only kernels before 6.10 report closing such a
 /// descriptor, so this test opens the directory in the ordinary way.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn opening_the_directory_of_a_semaphore_wakes_no_waiter() {
     let directory = tempfile::tempdir().unwrap();

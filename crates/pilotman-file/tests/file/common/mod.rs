@@ -184,3 +184,6 @@ pub(crate) fn child_directory() -> std::path::PathBuf {
 pub(crate) fn assert_succeeds(mut child: Child) {
     assert!(child.wait().unwrap().success());
 }
+
+/// Whether the kernel lists every holder, recorded or not.
+pub(crate) const HAS_LOCK_LIST: bool = cfg!(all(target_os = "linux", not(pilotman_portable)));
