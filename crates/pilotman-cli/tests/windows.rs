@@ -1,4 +1,4 @@
-//! Tests `run`, `elect` and `wait` on Windows. The jobs are copies of this program: see [`job`].
+//! Tests the command on Windows. The jobs are copies of this program: see [`job`].
 #![cfg(windows)]
 
 use std::io::{BufRead, BufReader, Read};
@@ -233,4 +233,81 @@ fn options_for_unix_are_refused_with_the_reason() {
         assert_eq!(output.status.code(), Some(64), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{output:?}");
     }
+}
+
+#[track_caller]
+fn stdout_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+#[test]
+fn cmd_gets_its_quotes_whether_they_are_typed_or_escaped() {
+    let name = lock_name(r#"a "quoted" name\"#);
+    for line in [r#""echo "a  b" c""#, r#""echo \"a  b\" c""#, r#"echo "a  b" c"#] {
+        assert_eq!(
+            stdout_of(pilotman(&["run", &name, "--", "CMD", "/d", "/C"]).raw_arg(line)),
+            r#""a  b" c"#,
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn default_directory_does_not_depend_on_the_environment() {
+    let path = stdout_of(pilotman(&["name", "x"]).env_remove("PILOTMAN_BACKEND"));
+    assert!(path.contains(r"\AppData\Local\pilotman\locks\x"), "{path}");
+    let of_task = ["USERPROFILE", "LOCALAPPDATA", "HOME"].map(|name| (name, r"C:\Users\Default"));
+    assert_eq!(stdout_of(pilotman(&["name", "x"]).env_remove("PILOTMAN_BACKEND").envs(of_task)), path);
+}
+
+/// Under Wine, the working directory is on another drive.
+#[test]
+fn path_without_a_drive_is_on_the_system_drive() {
+    let path = |url| stdout_of(pilotman(&["--backend", url, "name", "x"]).env("SystemDrive", "Q:"));
+    assert!(path("file:///my%20app/locks").starts_with(&(env::var("SystemDrive").unwrap() + r"\my app\locks\x")));
+    assert!(path("file:///Q:/locks").starts_with(r"Q:\locks\x"));
+    for share in ["file://server/share", "file:////server/share", r"file://\\server\share"] {
+        assert_eq!(run(&["--backend", share, "name", "x"]).status.code(), Some(78), "{share}");
+    }
+}
+
+#[test]
+fn files_support_jobs_elections_and_administration() {
+    let directory = tempfile::tempdir().unwrap();
+    let backend = format!("--backend=file:///{}/locks", directory.path().display());
+    let on_files = |line: &str| stdout_of(pilotman(&[&backend]).args(line.split(' ')));
+    assert!(on_files("doctor").contains("does not exist yet"));
+    let job = "run --skip-if-held --at-least=1h nightly cmd /c echo ran";
+    assert_eq!([on_files(job), on_files(job)], ["ran", ""]);
+    assert_eq!(on_files("run --token unused cmd /c echo %PILOTMAN_TOKEN%"), "1");
+
+    let mut leader = Running::start(with_job(&[&backend, "elect", "leader"], "reader"));
+    leader.expect("ready");
+    for line in ["status leader", "list"] {
+        assert!(on_files(line).contains(&format!("pid {}", leader.0.id())), "{line}");
+    }
+    assert_eq!(run(&[&backend, "release", "--force", "--yes", "leader"]).status.code(), Some(78));
+    on_files("prune --older-than=1ms --yes");
+    let exists = |name| std::fs::exists(on_files(&format!("name {name}"))).unwrap();
+    assert_eq!(["leader", "unused"].map(exists), [true, false]);
+    leader.0.kill().unwrap();
+    assert_eq!(on_files("run --token -w 20s leader cmd /c echo %PILOTMAN_TOKEN%"), "2");
+    assert!(on_files("doctor").contains("is usable"));
+}
+
+#[test]
+fn brief_open_by_a_scanner_skips_no_job_in_real_time() {
+    use std::os::windows::fs::OpenOptionsExt;
+
+    let directory = tempfile::tempdir().unwrap();
+    let backend = format!("--backend=file:///{}", directory.path().display());
+    let path = stdout_of(&mut pilotman(&[&backend, "name", "x"]));
+    let scanner = std::fs::File::options().write(true).create_new(true).share_mode(0).open(path).unwrap();
+    let job =
+        Running::start(pilotman(&[&backend, "run", "--skip-if-held", "--at-least=1h", "x", "cmd", "/c", "echo ran"]));
+    thread::sleep(Duration::from_millis(500));
+    drop(scanner);
+    job.expect("ran");
 }

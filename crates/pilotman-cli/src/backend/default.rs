@@ -1,7 +1,8 @@
 //! The default backend: files in a per-user directory that doesn't depend on the environment.
 //!
 //! `HOME` and `XDG_STATE_HOME` differ between cron, systemd and a shell. Jobs that use different directories don't
-//! exclude each other, so the home directory is always read from the passwd database.
+//! exclude each other, so the home directory is always read from the passwd database. On Windows, it comes from the
+//! account of the process.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -50,11 +51,15 @@ pub(crate) fn url() -> Result<String, Failure> {
     Ok(format!("file://{}{fallback}", encode(&directory)))
 }
 
-/// Fails: this system has no default backend.
-#[cfg(not(unix))]
+/// Returns the URL of the default backend.
+#[cfg(windows)]
 pub(crate) fn url() -> Result<String, Failure> {
-    let message = format!("no backend is configured; pass --backend URL or set {}", super::VARIABLE);
-    Err(Failure::new(crate::exit::Code::Misconfigured, message))
+    let profile = crate::platform::profile_directory().map_err(|error| {
+        let message = format!("can't find the user's profile: {error}; pass --backend URL or set {}", super::VARIABLE);
+        Failure::new(crate::exit::Code::Misconfigured, message)
+    })?;
+    let profile = encode_bytes(profile.replace('\\', "/").as_bytes()).replacen("%3A", ":", 1);
+    Ok(format!("file:///{profile}/AppData/Local/pilotman/locks"))
 }
 
 /// Returns the lock directory and its fallback.
@@ -83,7 +88,7 @@ fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Optio
 
 /// Returns whether the home is read-only and lacks the lock directory, as when it is hidden by systemd's
 /// `ProtectHome=`.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn is_hidden(home: &Path) -> bool {
     use nix::sys::statfs::statfs;
     use nix::sys::statvfs::FsFlags;
@@ -93,7 +98,7 @@ fn is_hidden(home: &Path) -> bool {
 }
 
 /// Returns whether the default directory is in a service's private `/var/tmp`.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub(crate) fn is_isolated(url: &str) -> bool {
     url.starts_with("file:///var/tmp/")
         && std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(&mounts))
@@ -101,32 +106,32 @@ pub(crate) fn is_isolated(url: &str) -> bool {
 
 /// Returns whether `mountinfo` shows a systemd-private `/var/tmp`. The fourth field is the root of a mount, and the
 /// fifth is its mount point.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn is_private_tmp(mounts: &str) -> bool {
     let is_mounted_at_var_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
     let last = mounts.lines().rfind(is_mounted_at_var_tmp);
     last.and_then(|line| line.split(' ').nth(3)).is_some_and(|root| root.contains("/systemd-private-"))
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
 /// Returns whether the home is on a tmpfs. Such a mount might be hiding the real home.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn is_tmpfs(home: &Path) -> bool {
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
     statfs(home).is_ok_and(|system| system.filesystem_type() == TMPFS_MAGIC)
 }
 
-#[cfg(all(unix, not(target_os = "linux")))]
+#[cfg(all(unix, any(not(target_os = "linux"), pilotman_portable)))]
 fn is_hidden(_: &Path) -> bool {
     false
 }
 
-#[cfg(all(unix, not(target_os = "linux")))]
+#[cfg(all(unix, any(not(target_os = "linux"), pilotman_portable)))]
 fn is_tmpfs(_: &Path) -> bool {
     false
 }
@@ -185,7 +190,7 @@ mod tests {
         assert_eq!(directories(None, 0, 4242), (in_tmp(4242), Some(in_tmp(0))), "root in a user namespace");
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn private_tmp_is_detected() {
         let root = "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n";

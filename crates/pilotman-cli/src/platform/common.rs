@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::time::Duration;
 use std::{fmt, io};
 
 use pilotman::Guard;
@@ -9,9 +10,21 @@ use pilotman::clock::{Clock, SystemClock, Time};
 
 use crate::exit::Failure;
 
-/// Reads the clock of the leases. On Linux, it keeps running while the machine is suspended.
+/// Reads the clock of the leases, which keeps running while the machine is suspended.
 pub(crate) fn now() -> Time {
     SystemClock::new().now()
+}
+
+/// Returns how long to wait before comparing the clock with `deadline` again. A timeout stands still while the machine
+/// is suspended, and only Linux has a timer that doesn't.
+pub(super) fn wait_time(deadline: Time) -> Duration {
+    const MAX_WAIT: Duration = Duration::from_millis(250);
+    let left = deadline.since(now());
+    if cfg!(all(target_os = "linux", not(pilotman_portable))) || deadline == Time::NEVER {
+        left
+    } else {
+        left.min(MAX_WAIT)
+    }
 }
 
 /// How to start a job.

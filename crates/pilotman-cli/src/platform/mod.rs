@@ -9,7 +9,9 @@ mod common;
 mod system;
 
 pub(crate) use common::{Launch, Output, Request, StartError, Suspend, now};
-#[cfg(target_os = "linux")]
+#[cfg(windows)]
+pub(crate) use system::profile_directory;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub(crate) use system::wrapper_of_guardian;
 pub(crate) use system::{
     DEFAULT_PATH, Host, Job, Notice, Signal, advise_on_secret, check_executable, executable_names, exit, init,

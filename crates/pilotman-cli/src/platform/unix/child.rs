@@ -15,7 +15,7 @@ use super::environment::Environment;
 use super::host::Host;
 use super::spawn::{Aborted, StartLimit, spawn};
 use super::terminal::Terminal;
-use super::tree;
+use super::{job_group, tree};
 use crate::exit::{Code, Ending, Failure};
 use crate::platform::common::{Launch, StartError};
 
@@ -46,6 +46,7 @@ impl Child {
         let (has_inherited_lock, blocked, parent) = (!descriptors.is_empty(), host.blocked, std::process::id());
         let prepare = move || {
             setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
+            job_group::set(Some(Pid::this()));
             die_with_parent(parent)?;
             for descriptor in &descriptors {
                 fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
@@ -59,7 +60,15 @@ impl Child {
         // SAFETY: the closure owns the environment. It doesn't allocate, free or lock, and makes only async-signal-safe
         // calls: setpgid, prctl, getppid, getpid, fcntl, sigprocmask, sigaction and tcsetpgrp.
         let pid = unsafe { spawn(launch.file, launch.command, limit, prepare) };
-        let pid = pid.map_err(StartError::Program)?.map_err(|aborted| {
+        if !matches!(pid, Ok(Ok(_))) {
+            job_group::set(None);
+        }
+        let pid = pid.map_err(|error| match Errno::from_io_error(&error) {
+            // This says nothing about the program.
+            Some(Errno::MFILE | Errno::NFILE) => StartError::Other(Failure::system("can't start the command", error)),
+            _ => StartError::Program(error),
+        });
+        let pid = pid?.map_err(|aborted| {
             // The program may have started at the last moment.
             tree::kill_leftovers(Time::ZERO);
             StartError::Other(match aborted {
@@ -101,6 +110,7 @@ impl Child {
 
     /// Waits for the child to end.
     pub(super) fn reap(&self) -> Result<(), Failure> {
+        job_group::set(None);
         self.wait(WaitIdOptions::EXITED).map(drop).map_err(cant_wait)
     }
 
@@ -116,7 +126,7 @@ fn cant_wait(error: Errno) -> Failure {
 /// Asks Linux to kill the calling process when its parent thread ends. If that fails, the wrapper kills the job's
 /// process tree a little later.
 fn die_with_parent(parent: u32) -> Result<(), NixErrno> {
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
     // If the parent died before the parent-death signal was set, its lock may soon be free, so don't start the job.
     if parent_id() == parent { Ok(()) } else { Err(NixErrno::ESRCH) }

@@ -45,8 +45,8 @@ pub(crate) fn open_status_output(number: i32) -> io::Result<File> {
 /// Waits until the reader of standard output has gone. Returns `false` if the system can't tell.
 pub(crate) fn wait_until_output_is_unread() -> bool {
     let stdout = io::stdout();
-    // Errors and hangups are reported without asking for them.
-    let mut output = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    // macOS reports a hangup only on request.
+    let mut output = [PollFd::new(stdout.as_fd(), PollFlags::POLLHUP)];
     while poll(&mut output, PollTimeout::NONE) == Err(Errno::EINTR) {}
     output[0].revents().is_some_and(|events| events.intersects(PollFlags::POLLERR | PollFlags::POLLHUP))
 }
@@ -57,6 +57,8 @@ impl<T: AsFd + fmt::Debug + Send + Sync + 'static> Output for T {
     }
 
     fn is_ready(&self) -> bool {
-        poll(&mut [PollFd::new(self.as_fd(), PollFlags::POLLOUT)], PollTimeout::ZERO) == Ok(1)
+        let mut output = [PollFd::new(self.as_fd(), PollFlags::POLLOUT)];
+        // macOS can't poll a device such as a terminal, and reports it as invalid.
+        poll(&mut output, PollTimeout::ZERO) == Ok(1) && output[0].revents() != Some(PollFlags::POLLNVAL)
     }
 }

@@ -17,7 +17,7 @@ use super::signals::{self, BlockedSignals, SignalReader, TERMINATING};
 use super::wrapper::{Scope, fork_guardian};
 use super::{procfs, tree};
 use crate::exit::{Ending, Failure};
-use crate::platform::common::{Suspend, now};
+use crate::platform::common::{Suspend, wait_time};
 
 /// The interval between `SIGCONT`s to a wrapper that may not have stopped yet.
 pub(super) const RESUME_INTERVAL: Duration = Duration::from_millis(10);
@@ -51,7 +51,7 @@ pub(crate) struct Host {
     /// The scope of the last stop request, until the wrapper reports that it has resumed.
     stopped: Cell<Option<Scope>>,
     /// Keeps running while the machine is suspended, unlike the timeout of `poll`.
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     timer: std::cell::OnceCell<Option<std::os::fd::OwnedFd>>,
 }
 
@@ -87,7 +87,7 @@ impl Host {
             link,
             has_wrapper_died: Cell::new(false),
             stopped: Cell::new(None),
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", not(pilotman_portable)))]
             timer: std::cell::OnceCell::new(),
         })
     }
@@ -101,7 +101,7 @@ impl Host {
             ));
         }
         // Other systems can never find them, which is no reason to warn every time.
-        if cfg!(target_os = "linux") && !procfs::has_own_proc() {
+        if cfg!(all(target_os = "linux", not(pilotman_portable))) && !procfs::has_own_proc() {
             warn(
                 "/proc is not mounted for this PID namespace: processes that leave the command's process group \
                  can't be killed, so pilotman waits for them before it releases a lost lock",
@@ -111,9 +111,9 @@ impl Host {
 
     /// Returns whether it is certain that no process of a job is left.
     pub(crate) fn is_childless(&self) -> bool {
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", not(pilotman_portable)))]
         return !tree::has_children() && nix::sys::prctl::get_child_subreaper() == Ok(true);
-        #[cfg(not(target_os = "linux"))]
+        #[cfg(any(not(target_os = "linux"), pilotman_portable))]
         false
     }
 
@@ -133,7 +133,7 @@ impl Host {
                 Some(signal) => return Ok(Some(Notice::Signal(signal))),
                 None => {}
             }
-            let left = deadline.since(now());
+            let left = wait_time(deadline);
             if left.is_zero() {
                 return Ok(None);
             }
@@ -156,18 +156,18 @@ impl Host {
     }
 
     /// Starts the timer for a wait of more than a second. If that fails, the timeout of `poll` still applies.
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     fn start_timer(&self, deadline: Time) -> Option<BorrowedFd<'_>> {
         use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
-        let left = Some(deadline.since(now())).filter(|left| left.as_secs() > 0 && deadline != Time::NEVER)?;
+        let left = Some(wait_time(deadline)).filter(|left| left.as_secs() > 0 && deadline != Time::NEVER)?;
         let create = || time::timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC).ok();
         let timer = self.timer.get_or_init(create).as_ref()?;
         let once = Itimerspec { it_interval: Timespec::default(), it_value: left.try_into().ok()? };
         time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once).ok().map(|_| timer.as_fd())
     }
 
-    #[cfg(not(target_os = "linux"))]
+    #[cfg(any(not(target_os = "linux"), pilotman_portable))]
     fn start_timer(&self, _: Time) -> Option<BorrowedFd<'_>> {
         None
     }

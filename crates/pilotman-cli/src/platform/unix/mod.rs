@@ -5,6 +5,7 @@ mod environment;
 mod files;
 mod host;
 mod job;
+mod job_group;
 mod procfs;
 mod signals;
 mod spawn;
@@ -19,7 +20,7 @@ pub(crate) use host::{Host, Notice};
 pub(crate) use job::Job;
 pub(crate) use nix::sys::signal::Signal;
 pub(crate) use procfs::is_descendant_of;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub(crate) use procfs::wrapper_of_guardian;
 pub(crate) use signals::{exit, init, parse_signal, wake};
 pub(crate) use terminal::advise_on_secret;

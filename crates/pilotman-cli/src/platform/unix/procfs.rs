@@ -31,13 +31,14 @@ fn with_descriptor<T>(read: impl FnOnce() -> T) -> T {
 
 /// Reads a file in the directory of a process.
 pub(super) fn read(pid: Pid, file: &str) -> Option<Vec<u8>> {
-    cfg!(target_os = "linux").then(|| with_descriptor(|| std::fs::read(format!("/proc/{pid}/{file}"))).ok())?
+    cfg!(all(target_os = "linux", not(pilotman_portable)))
+        .then(|| with_descriptor(|| std::fs::read(format!("/proc/{pid}/{file}"))).ok())?
 }
 
 /// Returns whether Linux's `/proc` is mounted and shows this PID namespace. In another namespace's `/proc`, the same
 /// pids refer to different processes.
 pub(super) fn has_own_proc() -> bool {
-    cfg!(target_os = "linux")
+    cfg!(all(target_os = "linux", not(pilotman_portable)))
         && std::fs::read_link("/proc/self").is_ok_and(|pid| *pid.as_os_str() == *Pid::this().to_string())
 }
 
@@ -141,7 +142,7 @@ fn parse_stat(stat: &[u8]) -> Option<Stat> {
     })
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(all(test, target_os = "linux", not(pilotman_portable)))]
 mod tests {
     use super::*;
 

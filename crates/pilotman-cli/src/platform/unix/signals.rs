@@ -1,4 +1,4 @@
-//! Delivers signals to the main thread as events, without handlers.
+//! Delivers signals to the main thread as events.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -53,6 +53,11 @@ impl BlockedSignals {
         watched.add(Signal::SIGCHLD);
         let blocked = SUPPRESSED.into_iter().fold(watched, |set, signal| set | signal);
         let original = blocked.thread_swap_mask(SigmaskHow::SIG_BLOCK).map_err(failed)?;
+        if cfg!(any(not(target_os = "linux"), pilotman_portable)) {
+            let mut at_risk =
+                [Signal::SIGCHLD, Signal::SIGWINCH].into_iter().filter(|signal| watched.contains(*signal));
+            at_risk.try_for_each(keep_pending).map_err(failed)?;
+        }
         Ok(Self { original, watched, sigchld_was_ignored })
     }
 
@@ -64,8 +69,18 @@ impl BlockedSignals {
     }
 
     /// Waits for the next signal.
+    #[expect(unsafe_code, reason = "the safe wrapper assumes that a successful call has a result")]
     pub(super) fn wait(&self) -> Result<Signal, Errno> {
-        self.watched.wait()
+        let mut number = 0;
+        // On macOS, an interrupted call succeeds without a signal.
+        while number == 0 {
+            // SAFETY: both pointers are valid during the call.
+            match unsafe { nix::libc::sigwait(self.watched.as_ref(), &raw mut number) } {
+                0 | nix::libc::EINTR => {}
+                error => return Err(Errno::from_raw(error)),
+            }
+        }
+        Signal::try_from(number)
     }
 
     /// Uses `signal` to stop this process, or its whole group if `whole_group` is set. Returns `true` once the process
@@ -100,11 +115,11 @@ impl BlockedSignals {
 /// A descriptor from which the watched signals are read one by one.
 #[derive(Debug)]
 pub(super) struct SignalReader(
-    #[cfg(target_os = "linux")] nix::sys::signalfd::SignalFd,
-    #[cfg(not(target_os = "linux"))] std::os::unix::net::UnixStream,
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))] nix::sys::signalfd::SignalFd,
+    #[cfg(any(not(target_os = "linux"), pilotman_portable))] std::os::unix::net::UnixStream,
 );
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 impl SignalReader {
     pub(super) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
         use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -119,7 +134,7 @@ impl SignalReader {
 }
 
 /// Other systems have no such descriptor, so a thread copies the signals to a socket.
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 impl SignalReader {
     pub(super) fn new(blocked: BlockedSignals) -> Result<Self, Failure> {
         let start = || {
@@ -195,6 +210,15 @@ pub(crate) fn init() {
             let _ = unsafe { nix::sys::signal::signal(signal, SigHandler::Handler(exit)) };
         }
     }
+}
+
+/// Gives `signal` an empty handler, which `exec` removes. Without a handler, macOS discards a signal whose default
+/// action is to do nothing, even if it is blocked.
+#[expect(unsafe_code, reason = "a system call without a safe wrapper")]
+fn keep_pending(signal: Signal) -> Result<(), Errno> {
+    extern "C" fn do_nothing(_: nix::libc::c_int) {}
+    // SAFETY: the handler is async-signal-safe.
+    unsafe { nix::sys::signal::signal(signal, SigHandler::Handler(do_nothing)) }.map(drop)
 }
 
 /// Gives `signal` its default action. Async-signal-safe.

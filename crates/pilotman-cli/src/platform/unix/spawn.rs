@@ -14,7 +14,10 @@ pub(super) type Variables = *const *const c_char;
 
 /// When to give up on an `exec` that blocks, for example on a file system that hangs.
 #[derive(Debug, Clone, Copy)]
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the standard library waits for `exec` without limit"))]
+#[cfg_attr(
+    any(not(target_os = "linux"), pilotman_portable),
+    expect(dead_code, reason = "the standard library waits for `exec` without limit")
+)]
 pub(super) struct StartLimit<'a> {
     pub(super) deadline: Time,
     /// The socket that the wrapper closes when it dies.
@@ -23,13 +26,16 @@ pub(super) struct StartLimit<'a> {
 
 /// Why the new process was killed before it was known to have started.
 #[derive(Debug, Clone, Copy)]
-#[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "the standard library waits for `exec` without limit"))]
+#[cfg_attr(
+    any(not(target_os = "linux"), pilotman_portable),
+    expect(dead_code, reason = "the standard library waits for `exec` without limit")
+)]
 pub(super) enum Aborted {
     LimitReached,
     WaitFailed(rustix::io::Errno),
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 impl StartLimit<'_> {
     /// Waits until the other end of `pipe` is closed.
     fn wait_for_close(self, pipe: BorrowedFd<'_>) -> Result<(), Aborted> {
@@ -59,7 +65,7 @@ impl StartLimit<'_> {
 /// # Safety
 ///
 /// `prepare` must be async-signal-safe, and its result must be valid as long as `prepare` exists.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[expect(unsafe_code, reason = "posix_spawn can't set the parent-death signal")]
 pub(super) unsafe fn spawn(
     file: &Path,
@@ -84,17 +90,26 @@ pub(super) unsafe fn spawn(
     let file = CString::new(file.as_os_str().as_bytes())?;
     let words = command_line.iter().map(|word| CString::new(word.as_bytes())).collect::<Result<Vec<_>, _>>()?;
     let arguments: Vec<_> = words.iter().map(|word| word.as_ptr()).chain([std::ptr::null()]).collect();
+    // A script without `#!` goes to the shell. The `execvpe` of glibc does that too, but that of musl doesn't.
+    let shell_arguments: Vec<_> = [c"/bin/sh".as_ptr(), file.as_ptr()]
+        .into_iter()
+        .chain(words.iter().skip(1).map(|word| word.as_ptr()))
+        .chain([std::ptr::null()])
+        .collect();
     let mut failure = None;
     let mut child: &mut dyn FnMut() = &mut || match prepare() {
         Ok(variables) => {
             // SAFETY: both arrays end with a null pointer, and their strings outlive the call.
-            unsafe { libc::execvpe(file.as_ptr(), arguments.as_ptr(), variables) };
+            unsafe { libc::execve(file.as_ptr(), arguments.as_ptr(), variables) };
+            if Errno::last() == Errno::ENOEXEC {
+                // SAFETY: as above.
+                unsafe { libc::execve(shell_arguments[0], shell_arguments.as_ptr(), variables) };
+            }
             failure = Some(Errno::last());
         }
         Err(errno) => failure = Some(errno),
     };
-    // For a script without `#!`, `execvpe` copies the arguments to the stack.
-    let mut stack = Vec::<u8>::with_capacity(STACK_BYTES + size_of_val(&arguments[..]));
+    let mut stack = Vec::<u8>::with_capacity(STACK_BYTES);
     let top = stack.spare_capacity_mut().as_mut_ptr_range().end.map_addr(|address| address & !15);
     let mut clone = |flags| {
         let flags = flags | libc::CLONE_VM | libc::SIGCHLD;
@@ -123,7 +138,7 @@ pub(super) unsafe fn spawn(
 /// # Safety
 ///
 /// `prepare` must be async-signal-safe, and its result must be valid as long as `prepare` exists.
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), pilotman_portable))]
 #[expect(unsafe_code, reason = "the standard library can't change a variable after the fork")]
 pub(super) unsafe fn spawn(
     file: &Path,

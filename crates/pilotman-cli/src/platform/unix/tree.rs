@@ -25,7 +25,7 @@ const EMPTY_SEARCHES: u32 = 3;
 /// Makes this process adopt its orphaned descendants. On other systems, and before Linux 3.4, only the job's process
 /// group is reachable.
 pub(super) fn adopt_orphans() -> Result<(), Errno> {
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     if let Err(refusal) = nix::sys::prctl::set_child_subreaper(true)
         && refusal != Errno::EINVAL
     {
@@ -62,7 +62,7 @@ pub(super) fn kill_all_except(groups: &[Pid], subtrees: &[Pid], guardian_deadlin
             Ok(None) => {}
         }
         // A child exists. If /proc doesn't show it, keep waiting until it exits.
-        let is_hidden = || cfg!(target_os = "linux") && children(Pid::this()).is_empty();
+        let is_hidden = || cfg!(all(target_os = "linux", not(pilotman_portable))) && children(Pid::this()).is_empty();
         let is_empty = signal_all_except(Signal::SIGKILL, groups, subtrees, guardian_deadline) == 0 && !is_hidden();
         empty_searches = if is_empty { empty_searches + 1 } else { 0 };
         thread::sleep(pause);
@@ -161,7 +161,7 @@ impl Descendant {
     /// Signals the process, unless its pid was reused.
     fn signal(&self, signal: Signal) -> Result<(), Errno> {
         // A direct child's pid can't be reused until this process reaps the child, so a plain `kill` is safe.
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", not(pilotman_portable)))]
         if self.stat.parent != Pid::this() {
             use rustix::process::{PidfdFlags, pidfd_open, pidfd_send_signal};
 

@@ -18,7 +18,7 @@ use pilotman::clock::Time;
 use rustix::process::{WaitOptions, wait};
 
 use super::signals::{BlockedSignals, TERMINATING};
-use super::{procfs, terminal, tree};
+use super::{job_group, procfs, terminal, tree};
 use crate::exit::{Code, Ending, Failure};
 
 /// The processes that a stop request suspends.
@@ -42,6 +42,7 @@ pub(super) fn fork_guardian(blocked: BlockedSignals) -> Result<ControlFlow<Endin
     for end in [&wrapper_end, &guardian_end] {
         end.set_nonblocking(true).map_err(failed)?;
     }
+    job_group::share().map_err(failed)?;
     let group = getpgrp();
     // A refused call returns -1, and a signal for that id would go to every process.
     if [getpid(), group, getppid()].iter().any(|id| id.as_raw() < 0) {
@@ -70,12 +71,12 @@ pub(super) fn fork_guardian(blocked: BlockedSignals) -> Result<ControlFlow<Endin
             // The guardian's group is in the background, so reading a password from the terminal would stop it, and no
             // shell would continue it. With SIGTTIN blocked, the read fails instead. The job gets the original mask.
             let _ = SigSet::from(Signal::SIGTTIN).thread_block();
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", not(pilotman_portable)))]
             let _ = nix::sys::prctl::set_name(procfs::GUARDIAN);
             // If the wrapper is killed while both processes are stopped, the guardian could stay stopped for ever: the
             // kernel continues it only if its new parent is in another session. So ask for a SIGCONT when the wrapper
             // dies.
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", not(pilotman_portable)))]
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGCONT);
             Ok(ControlFlow::Continue(guardian_end))
         }
@@ -141,7 +142,11 @@ impl Relay {
                 // groups and the wrapper's group. The job has its own group, so orphans in the spared groups come from
                 // a sidecar.
                 let spared_groups = [self.sidecars.as_slice(), &[getpgrp()]].concat();
+                let killed_group = job_group::kill();
                 tree::kill_all_except(&spared_groups, &self.sidecars, Time::ZERO);
+                if let Some(group) = killed_group {
+                    job_group::wait_until_gone(group);
+                }
                 terminal::reclaim_from_dead_job();
             }
             return Some(Ending::Signal(signal));

@@ -1,9 +1,14 @@
-//! Executable files, and the streams for output.
+//! Executable files, the user's profile, and the streams for output.
 
 use std::fs::File;
-use std::os::windows::io::AsHandle;
+use std::os::windows::io::{AsHandle, AsRawHandle, FromRawHandle, OwnedHandle};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
+
+use windows_sys::Win32::Foundation::{FALSE, MAX_PATH};
+use windows_sys::Win32::Security::TOKEN_QUERY;
+use windows_sys::Win32::System::Threading::{GetCurrentProcess, OpenProcessToken};
+use windows_sys::Win32::UI::Shell::GetUserProfileDirectoryW;
 
 use crate::exit::Failure;
 use crate::platform::common::Output;
@@ -30,6 +35,23 @@ pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
         true => Ok(()),
         false => Err("Windows starts only .exe, .com, .bat and .cmd files; put its interpreter first".into()),
     }
+}
+
+/// Returns the profile directory of this process's user. In a scheduled task, `USERPROFILE` can name another one.
+#[expect(unsafe_code, reason = "system calls without a safe wrapper")]
+pub(crate) fn profile_directory() -> io::Result<String> {
+    let (mut token, mut path, mut length) = (std::ptr::null_mut(), [0; MAX_PATH as usize], MAX_PATH);
+    // SAFETY: the first call returns a new handle if it succeeds. The buffer has the stated length.
+    unsafe {
+        if OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &raw mut token) == FALSE {
+            return Err(io::Error::last_os_error());
+        }
+        let token = OwnedHandle::from_raw_handle(token);
+        if GetUserProfileDirectoryW(token.as_raw_handle(), path.as_mut_ptr(), &raw mut length) == FALSE {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    String::from_utf16(path.split(|unit| *unit == 0).next().unwrap_or_default()).map_err(io::Error::other)
 }
 
 /// Duplicates the standard stream `number`.

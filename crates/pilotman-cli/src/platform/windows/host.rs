@@ -14,7 +14,7 @@ use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, Wa
 use windows_sys::core::BOOL;
 
 use crate::exit::{Ending, Failure};
-use crate::platform::common::{Suspend, now};
+use crate::platform::common::{Suspend, wait_time};
 
 /// The way to the main thread. `None` only wakes it.
 static NOTICES: OnceLock<mpsc::Sender<Option<Notice>>> = OnceLock::new();
@@ -69,10 +69,10 @@ impl Host {
         std::process::id()
     }
 
-    /// Waits for a notice. Returns `None` at `deadline`, or after [`wake`].
+    /// Waits for a notice. Returns `None` by `deadline`, or after [`wake`].
     pub(crate) fn next(&self, deadline: Time) -> Result<Option<Notice>, Failure> {
         // Wakeups that have piled up count as one.
-        let first = self.0.recv_timeout(deadline.since(now())).ok().flatten();
+        let first = self.0.recv_timeout(wait_time(deadline)).ok().flatten();
         Ok(first.or_else(|| self.0.try_iter().flatten().next()))
     }
 

@@ -55,8 +55,7 @@ impl<'a> Job<'a> {
     pub(crate) fn start(_: &'a Host, launch: &Launch<'_>) -> Result<Self, StartError> {
         let failed = |error| StartError::Other(Failure::internal("can't put the command into a job object", error));
         let object = Rc::new(JobObject::new().map_err(failed)?);
-        // The standard library quotes the arguments. For a batch file it uses the rules of cmd.exe, and refuses an
-        // argument that those can't protect. cmd.exe would take a `/` in a relative path for an option.
+        // cmd.exe would take a `/` in a relative path for an option.
         let mut command = Command::new(std::path::absolute(launch.file).map_err(StartError::Program)?);
         for (name, value) in launch.variables {
             match value {
@@ -64,8 +63,9 @@ impl<'a> Job<'a> {
                 None => command.env_remove(name),
             };
         }
+        super::arguments::add(&mut command, launch.command.get(1..).unwrap_or_default());
         // The process must be in the job object before it can start others.
-        let child = command.args(launch.command.iter().skip(1)).creation_flags(CREATE_SUSPENDED).spawn();
+        let child = command.creation_flags(CREATE_SUSPENDED).spawn();
         let child = child.map_err(StartError::Program)?;
         let mut job = Self { object, child, status: None, is_finished: false, host: PhantomData };
         if let Err(error) = job.object.add(&job.child).and_then(|()| wake_at_exit(&job.child)) {
