@@ -7,13 +7,13 @@ use pilotman::backend::Holder;
 
 /// The guardian's own process name. A backend reports this name if the name of the job's program wasn't stored with the
 /// lock.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 const GUARDIAN_COMMAND: &str = "(pilotman-guard)";
 
 /// Returns the text that describes a holder. For a local `pilotman run`, the text names the wrapper instead of the
 /// guardian, because users know the wrapper's pid.
 pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     if let Some(owner) = replace_guardian(holder) {
         return owner.into();
     }
@@ -60,7 +60,7 @@ fn is_one_of(holder: &Holder, kinds: &[&str]) -> bool {
 }
 
 /// What `/proc` says about a guardian.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[derive(Clone)]
 struct Guardian {
     wrapper: String,
@@ -70,7 +70,7 @@ struct Guardian {
 
 /// Rewrites an owner such as `pid 4711 on web-1 (backup.sh)` to name the wrapper. Returns `None` unless the holder is a
 /// guardian on this machine.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn replace_guardian(holder: &Holder) -> Option<String> {
     let pid = local_pid(holder)?;
     let Guardian { wrapper, job } = guardian(pid)?;
@@ -83,14 +83,14 @@ fn replace_guardian(holder: &Holder) -> Option<String> {
 }
 
 /// Returns the holder's pid if it is on this machine. A pid from another one may equal that of a local guardian.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn local_pid(holder: &Holder) -> Option<u32> {
     holder.pid.filter(|_| holder.host == Some(pilotman::backend::host_name()))
 }
 
 /// Looks up a guardian. The answers are kept for a second, because one guardian may hold thousands of locks, and its
 /// command line then names them all.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn guardian(pid: u32) -> Option<Guardian> {
     use std::cell::RefCell;
     use std::collections::BTreeMap;
@@ -112,7 +112,7 @@ fn guardian(pid: u32) -> Option<Guardian> {
 }
 
 /// Returns the program and the labels of a guardian's job.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn job_of(guardian: i32) -> Option<(String, String)> {
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt;
@@ -165,7 +165,7 @@ mod tests {
         );
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn only_pids_of_this_machine_are_looked_up() {
         let host = pilotman::backend::host_name();

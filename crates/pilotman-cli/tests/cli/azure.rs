@@ -56,7 +56,7 @@ fn two_names_of_one_lock_are_acquired_once() {
     assert_one_lock(pilotman, "x/y", r"x\y");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn last_writer_is_shown_with_pid_of_wrapper() {
     let server = shared("azurite").unwrap();

@@ -124,7 +124,10 @@ fn assert_poller_gets_a_turn(url: &str) {
     let scratch = Scratch::new();
     let run_jobs = |log: &str| {
         while !is_done.load(Ordering::Relaxed) {
-            let output = scratch.run(&["--backend", &job_url, "run", "n", "sh", "-c", "sleep 0.2; echo >>$0", log]);
+            let mut run = scratch.pilotman(&["--backend", &job_url, "run"]);
+            // Only on Linux can the command know that no process shares an inherited lock, and unlock it.
+            run.args((!IS_LINUX).then_some("--close"));
+            let output = run.args(["n", "sh", "-c", "sleep 0.2; echo >>$0", log]).output().unwrap();
             assert_eq!(code(&output), 0, "{output:?}");
         }
     };

@@ -81,7 +81,7 @@ fn command_with_status_fd(scratch: &Scratch, status: &File, arguments: &str) -> 
 }
 
 /// Runs a script with `--status-fd`, in a process that can't start threads.
-#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 fn run_without_threads(status: &File, script: &str) {
     let scratch = Scratch::new();
     let arguments = format!("x -- sh -c '{script}; cat /proc/$PPID/task/*/comm >threads'");
@@ -92,7 +92,7 @@ fn run_without_threads(status: &File, script: &str) {
     assert_eq!((wrapper.wait().unwrap().code(), scratch.read("threads").as_str()), (Some(0), "pilotman-guard\n"));
 }
 
-#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 #[test]
 fn status_events_are_written_if_no_thread_can_start() {
     let status = tempfile::NamedTempFile::new().unwrap();
@@ -103,7 +103,7 @@ fn status_events_are_written_if_no_thread_can_start() {
     assert_eq!(kinds(&events), ["acquired", "warning", "released", "exit"]);
 }
 
-#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 #[test]
 fn stalled_status_reader_does_not_block_if_no_thread_can_start() {
     let (_reader, writer) = full_pipe();

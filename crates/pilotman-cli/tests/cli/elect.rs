@@ -58,7 +58,7 @@ fn leader_campaigns_again_until_a_signal() {
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn candidate_that_is_suspended_between_terms_does_not_campaign() {
     let scratch = Scratch::new();
@@ -120,7 +120,7 @@ fn candidate_with_an_invalid_value_fails_without_waiting() {
     }
 }
 
-#[cfg(all(target_os = "linux", feature = "os"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os"))]
 #[test]
 fn backend_without_records_is_refused_even_if_the_lock_is_held() {
     let scratch = Scratch::new();
@@ -132,7 +132,7 @@ fn backend_without_records_is_refused_even_if_the_lock_is_held() {
     assert_eq!(code(&scratch.run(&["elect", &backend, "x", "--", "true"])), 78);
 }
 
-#[cfg(all(target_os = "linux", feature = "mysql"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
 #[test]
 fn candidates_outlast_a_read_only_server() {
     use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql};

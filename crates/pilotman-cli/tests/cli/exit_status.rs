@@ -26,7 +26,7 @@ fn killed_job_exits_with_128_plus_signal() {
 #[test]
 fn real_time_signal_is_reported() {
     // Real-time signals have no portable names.
-    if cfg!(target_os = "linux") {
+    if cfg!(all(target_os = "linux", not(pilotman_portable))) {
         let output = Scratch::new().run(&["run", "x", "--", "sh", "-c", "kill -40 $$"]);
         assert_eq!(code(&output), 168);
     }
@@ -40,7 +40,7 @@ fn conflict_exits_with_75_or_chosen_status() {
         let arguments = [&["run"], options, &["x", "--", "true"]].concat();
         let output = scratch.run(&arguments);
         assert_eq!(code(&output), 75);
-        assert!(err(&output).contains("held by pid"), "{output:?}");
+        assert!(err(&output).contains(HELD_BY_PID), "{output:?}");
         let arguments = [&["run", "-E", "3", "-q"], options, &["x", "--", "true"]].concat();
         let output = scratch.run(&arguments);
         assert_eq!(code(&output), 3);

@@ -19,12 +19,12 @@ fn status_shows_holder() {
     let status = json(&out(&scratch.run(&["status", "--json", "x"])));
     assert_eq!((&status["held"], &status["name"]), (&true.into(), &"x".into()));
     let owner = status["holders"][0]["owner"].as_str().unwrap();
-    assert!(owner.contains(&holder.wrapper_pid().to_string()), "{owner}");
+    assert!(owner.contains(&holder.shown_pid().to_string()), "{owner}");
     let text = out(&scratch.run(&["status", "x"]));
     assert!(text.contains(owner) && text.contains("physical name: "), "{text}");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn holders_are_shown_with_pid_of_wrapper() {
     let scratch = Scratch::new();
@@ -46,7 +46,7 @@ fn holders_are_shown_with_pid_of_wrapper() {
     assert!(status.contains(&format!("pid {} (sh)", holder.wrapper_pid())), "{status}");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn force_release_names_every_holder_before_it_asks() {
     let scratch = Scratch::new();
@@ -111,12 +111,13 @@ fn lock_can_be_broken_on_request() {
     let holder = scratch.hold("x", &[]);
     let unconfirmed = scratch.run(&["release", "--force", "x"]);
     assert_eq!(code(&unconfirmed), 64, "standard input is not a terminal: {unconfirmed:?}");
-    assert!(err(&unconfirmed).contains("held by pid"), "{unconfirmed:?}");
+    assert!(err(&unconfirmed).contains(HELD_BY_PID), "{unconfirmed:?}");
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 75);
 
+    let shown = format!("pid {}", holder.shown_pid());
     let forced = scratch.run(&["release", "--force", "--yes", "x"]);
     assert_eq!(code(&forced), 0, "{forced:?}");
-    assert!(out(&forced).contains(&format!("pid {}", holder.wrapper_pid())), "{forced:?}");
+    assert!(out(&forced).contains(&shown), "{forced:?}");
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
     assert_eq!(holder.finish().0.code(), Some(76), "the holder notices the loss");
 }

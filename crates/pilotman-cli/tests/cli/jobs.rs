@@ -10,7 +10,7 @@ fn job_is_skipped_while_held() {
     let holder = scratch.hold("x", &[]);
     let output = scratch.run(&["run", "--skip-if-held", "x", "--", "false"]);
     assert_eq!(code(&output), 0);
-    assert!(err(&output).contains("skipped 'x': held by pid"), "{output:?}");
+    assert!(err(&output).contains(&format!("skipped 'x': {HELD_BY_PID}")), "{output:?}");
     let output = scratch.run(&["run", "-n", "-E", "0", "x", "--", "false"]);
     assert!(err(&output).contains("could not acquire 'x'"), "{output:?}");
     let output = scratch.run(&["run", "--skip-if-held", "-w", "50ms", "x", "--", "false"]);
@@ -76,7 +76,7 @@ fn interval_may_be_longer_than_the_time_limit() {
     assert_eq!([code(&scratch.run(&job)), code(&scratch.run(&job))], [0, 75]);
 }
 
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 #[test]
 fn last_run_in_the_future_is_ignored_with_a_warning() {
     let node = pilotman_testkit::servers::redis::Node::start_with_clock(&[]).unwrap();
@@ -119,7 +119,7 @@ fn invalid_durations_and_backends_without_records_are_refused() {
     }
     let output = scratch.run(&["--backend", "memory://", "run", "--at-least", "1h", "x", "--", "true"]);
     assert_eq!(code(&output), 0, "{output:?}");
-    if cfg!(target_os = "linux") {
+    if cfg!(all(target_os = "linux", not(pilotman_portable))) {
         let output = scratch.run(&["--backend", "os://", "run", "--at-least", "1h", "x", "--", "true"]);
         assert_eq!(code(&output), 78, "{output:?}");
         assert!(err(&output).contains("records"), "{output:?}");

@@ -31,7 +31,7 @@ fn labels_are_shown_beside_holder() {
     for (server, kinds) in servers {
         urls.extend(shared_or_skip(server).map(|server| (server.url().to_owned(), kinds)));
     }
-    if cfg!(target_os = "linux") {
+    if cfg!(all(target_os = "linux", not(pilotman_portable))) {
         urls.push(("os://".into(), ""));
     }
     let name = format!("cli-{}-labels", std::process::id());

@@ -246,7 +246,7 @@ fn too_few_descriptors_are_an_error() {
     }
 }
 
-#[cfg(all(target_os = "linux", feature = "os"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os"))]
 #[test]
 fn wait_exits_with_69_at_its_limit_while_another_process_resets_the_lock_table_in_real_time() {
     let scratch = Scratch::new();
@@ -346,7 +346,7 @@ fn timeout_after_long_wait_does_not_report_outdated_holder() {
     assert_eq!(events[1].get("holders"), Some(&serde_json::Value::Null));
 }
 
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 #[test]
 fn lock_is_released_if_no_thread_can_start() {
     use std::os::fd::AsRawFd;

@@ -69,7 +69,7 @@ fn on_lost_option_sends_signal_instead_of_killing_job() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn stop_signal_on_loss_leaves_job_stopped() {
     for action in ["signal:STOP", "signal:TSTP", "signal:TTIN", "signal:TTOU"] {
         let scratch = Scratch::new();

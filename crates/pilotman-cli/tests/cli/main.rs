@@ -1,8 +1,8 @@
 //! Tests the command as users run it.
 
-#[cfg(all(target_os = "linux", feature = "azure"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "azure"))]
 mod azure;
-#[cfg(all(target_os = "linux", feature = "mysql", feature = "postgres", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql", feature = "postgres", feature = "redis"))]
 mod bad_replies;
 #[cfg(unix)]
 mod common;
@@ -10,31 +10,37 @@ mod common;
 mod contention;
 #[cfg(unix)]
 mod diagnostics;
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod distant;
 #[cfg(unix)]
 mod elect;
-#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis", feature = "zookeeper"))]
+#[cfg(all(
+    target_os = "linux",
+    not(pilotman_portable),
+    feature = "postgres",
+    feature = "redis",
+    feature = "zookeeper"
+))]
 mod elections;
 #[cfg(unix)]
 mod exit_status;
-#[cfg(unix)]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod guardian;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod home;
 #[cfg(unix)]
 mod inspection;
-#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_steps;
 #[cfg(unix)]
 mod jobs;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
 mod labels;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod leftovers;
 #[cfg(unix)]
 mod limits;
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod load;
 #[cfg(unix)]
 mod lost;
@@ -42,42 +48,51 @@ mod lost;
 mod mistakes;
 #[cfg(unix)]
 mod nested;
-#[cfg(all(target_os = "linux", feature = "os", feature = "postgres", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os", feature = "postgres", feature = "redis"))]
 mod operator;
-#[cfg(all(target_os = "linux", feature = "mysql", feature = "postgres"))]
+#[cfg(unix)]
+mod process_group;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql", feature = "postgres"))]
 mod prune;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
 #[cfg(all(unix, feature = "redis"))]
 mod redlock;
-#[cfg(all(target_os = "linux", feature = "azure", feature = "zookeeper"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "azure", feature = "zookeeper"))]
 mod rollback;
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod round_trips;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod sandbox;
 #[cfg(unix)]
 mod service;
 #[cfg(unix)]
 mod signals;
 mod source;
-#[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "mysql"))]
 mod sql;
 #[cfg(all(unix, feature = "redis"))]
 mod startup;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod stops;
-#[cfg(all(target_os = "linux", feature = "kubernetes", feature = "s3"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "kubernetes", feature = "s3"))]
 mod stores;
 #[cfg(unix)]
 mod surroundings;
-#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod sweep;
-#[cfg(all(target_os = "linux", feature = "postgres", feature = "mysql"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "mysql"))]
 mod table;
 #[cfg(unix)]
 mod terminal;
-#[cfg(all(target_os = "linux", feature = "top", feature = "mysql", feature = "postgres", feature = "redis"))]
+#[cfg(all(
+    target_os = "linux",
+    not(pilotman_portable),
+    feature = "top",
+    feature = "mysql",
+    feature = "postgres",
+    feature = "redis"
+))]
 mod top;
 
 // With this `#[test]`, plain `cargo test` skips the tests whose servers are not installed.

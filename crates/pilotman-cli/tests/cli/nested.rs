@@ -65,7 +65,7 @@ fn outer_lock_is_recognized_through_fallback_and_linked_table_directory() {
         (format!("file://{a}?fallback={locks}"), format!("file://{b}?fallback={locks}")),
         (format!("file://{locks}?fallback={link}"), scratch.url()),
     ];
-    if cfg!(all(feature = "os", target_os = "linux")) {
+    if cfg!(all(feature = "os", target_os = "linux", not(pilotman_portable))) {
         pairs.push((format!("os://?directory={locks}"), format!("os://?directory={link}")));
     }
     for (outer, inner) in pairs.iter().flat_map(|(one, other)| [(one, other), (other, one)]) {
@@ -84,7 +84,7 @@ fn outer_lock_is_recognized_through_fallback_and_linked_table_directory() {
 fn nested_reader_does_not_deadlock_with_queued_writer() {
     let scratch = Scratch::new();
     let inner = "(PILOTMAN_HELD= ME run -v -x x true 2>writer &); until grep -q waiting writer; do sleep 0.01; done
-                 timeout 20 ME run -s x true";
+                 perl -e 'alarm 20; exec @ARGV' ME run -s x true";
     // Without --close, the writer would inherit the lock that it waits for.
     let output = nested(&scratch, &["--close", "-s", "x"], inner);
     // The inner reader succeeds if it arrives before the writer has queued.
@@ -94,7 +94,7 @@ fn nested_reader_does_not_deadlock_with_queued_writer() {
 /// When the inner wrapper is killed, the outer guardian adopts the inner guardian. The two guardians are in the same
 /// Unix session, so the kernel doesn't treat the stopped one as orphaned, and doesn't resume it. The same happens in a
 /// container whose PID 1 is a shell.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn suspended_waiter_frees_its_locks_when_killed() {
     let scratch = Scratch::new();
@@ -186,7 +186,7 @@ fn lock_in_another_database_is_waited_for() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 #[ignore = "long: waits for time limits"]
 fn nested_job_gets_one_sigterm_at_outer_limit() {
@@ -200,7 +200,7 @@ fn nested_job_gets_one_sigterm_at_outer_limit() {
     }
 }
 
-#[cfg(all(target_os = "linux", feature = "redis"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 #[test]
 fn nested_lease_is_released_when_the_outer_job_is_killed_in_real_time() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
@@ -225,7 +225,7 @@ fn nested_lease_is_released_when_the_outer_job_is_killed_in_real_time() {
 }
 
 /// The name makes a process look like a nested guardian, but this one never exits by itself.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn stuck_nested_guardian_is_killed_before_the_outer_lock_is_free() {
     let scratch = Scratch::new();
@@ -302,7 +302,7 @@ fn outer_lock_is_recognized_regardless_of_password_and_node_order() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn process_that_outlives_its_job_is_refused_the_lock_that_it_inherited() {
     for (outer, inner) in [
@@ -331,7 +331,7 @@ fn job_starts_with_thousands_of_locks() {
 }
 
 /// The command knows nothing about these backends but what they tell it.
-#[cfg(all(target_os = "linux", feature = "kubernetes", feature = "s3"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "kubernetes", feature = "s3"))]
 #[test]
 fn outer_lock_and_its_wrapper_are_recognized_on_stores() {
     use pilotman_testkit::servers::{is_skipped, shared};

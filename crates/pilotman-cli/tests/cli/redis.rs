@@ -211,7 +211,7 @@ fn status_shows_holder_and_waiter_until_force_release() {
     let status = redis.status("x");
     let first = &status["holders"][0];
     let owner = first["owner"].as_str().unwrap();
-    assert!(owner.contains(&format!("pid {}", holder.wrapper_pid())), "{status}");
+    assert!(owner.contains(&format!("pid {}", holder.shown_pid())), "{status}");
     let remaining = first["remaining_ms"].as_f64().unwrap();
     assert!(remaining > 0.0 && remaining <= 30_000.0, "{status}");
     let token: u64 = holder.ready_text.parse().unwrap();
@@ -228,9 +228,10 @@ fn status_shows_holder_and_waiter_until_force_release() {
     assert_eq!(code(&redis.run(&["wait", "-n", "x"])), 75);
     assert_eq!(redis.status("x")["holders"][0]["token"], token, "the first holder still has the lock");
 
+    let shown = format!("pid {}", holder.shown_pid());
     let forced = redis.run(&["release", "--force", "--yes", "x"]);
     assert_eq!(code(&forced), 0, "{forced:?}");
-    assert!(out(&forced).contains(&format!("pid {}", holder.wrapper_pid())), "{forced:?}");
+    assert!(out(&forced).contains(&shown), "{forced:?}");
     let output = waiter.finish();
     assert_eq!(code(&output), 0, "the waiter gets the lock: {output:?}");
     assert!(out(&output).trim().parse::<u64>().unwrap() > token, "{output:?}");
@@ -428,7 +429,7 @@ fn job_is_retried_after_loss_noticed_at_release() {
 
 /// Runs a job that exits with 3 and leaves a daemon. Deletes the lock's key during or after the job. The next renewal
 /// is far off, so no renewal can reveal the loss.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn assert_late_loss(url_options: &str, options: &[&str], deletes_during_job: bool) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
@@ -455,7 +456,7 @@ fn assert_late_loss(url_options: &str, options: &[&str], deletes_during_job: boo
     assert_eq!(kinds(&events(&scratch.read("events"))), ["acquired", "lost", "exit"]);
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 #[ignore = "long: starts servers"]
 fn loss_noticed_at_release_is_reported_and_kills_leftovers() {
@@ -463,7 +464,7 @@ fn loss_noticed_at_release_is_reported_and_kills_leftovers() {
     assert_late_loss("", &["--hold-at-least", "2s"], true);
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 #[ignore = "long: starts servers, and waits for --hold-at-least"]
 fn key_deleted_after_job_does_not_change_exit_status() {

@@ -157,7 +157,7 @@ fn job_runs_while_majority_is_up() {
         Running::start(command_for(&url, &["run", "y", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
     assert_eq!(code(&command_for(&url, &["run", "-n", "y", "--", "true"]).output().unwrap()), 75);
     let status = out(&command_for(&url, &["status", "y"]).output().unwrap());
-    assert!(status.contains(&format!("pid {}", holder.wrapper_pid())), "{status}");
+    assert!(status.contains(&format!("pid {}", holder.shown_pid())), "{status}");
     drop(holder);
 
     nodes[0].kill().unwrap();

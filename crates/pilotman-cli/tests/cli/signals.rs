@@ -2,6 +2,7 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 use std::time::{Duration, Instant};
 
 use crate::common::*;
@@ -105,7 +106,7 @@ fn exit_status_is_passed_on_even_if_sigchld_is_ignored() {
     assert_eq!(status.code(), Some(9));
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn job_inherits_original_signal_state() {
     let scratch = Scratch::new();
@@ -117,7 +118,7 @@ fn job_inherits_original_signal_state() {
 
 /// Kills the holder's wrapper while another process waits for the lock. The holder's job must be dead before the
 /// waiter's job runs, and the waiter's job must start within a second.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn job_of_killed_wrapper_dies_before_next_holder_in_real_time() {
     let scratch = Scratch::new();
@@ -211,7 +212,7 @@ fn output_beyond_file_size_limit_is_an_error() {
 
 /// If Ctrl-Z coincides with the grant, the guardian is stopped while it holds the lock. A stopped guardian can't
 /// supervise a job, so it must not start one.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn suspended_waiter_starts_no_job_without_its_lock() {
     let scratch = Scratch::new();

@@ -167,7 +167,7 @@ fn spaces_around_comma_separated_names_are_trimmed() {
 #[test]
 fn lock_directories_work_with_any_umask() {
     let scratch = Scratch::new();
-    for backend in ["file://DIR/new/locks", "os://?directory=DIR/os/table"] {
+    for backend in ["file://DIR/new/locks"].into_iter().chain(IS_LINUX.then_some("os://?directory=DIR/os/table")) {
         let backend = backend.replace("DIR", scratch.path("").to_str().unwrap());
         for mask in ["0177", "022"] {
             let script =
@@ -191,7 +191,7 @@ fn doctor_creates_no_directory() {
 }
 
 /// Returns a copy of the binary that `user` can run, and a directory that belongs to that user.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn install_for(user: u32, scratch: &Scratch) -> (std::path::PathBuf, std::path::PathBuf) {
     use std::os::unix::fs::PermissionsExt;
 
@@ -208,7 +208,7 @@ fn install_for(user: u32, scratch: &Scratch) -> (std::path::PathBuf, std::path::
     (binary, directory)
 }
 
-#[cfg(all(target_os = "linux", feature = "os"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os"))]
 #[test]
 fn finished_wait_does_not_count_against_the_process_limit() {
     // An unused user id.
@@ -232,7 +232,7 @@ fn finished_wait_does_not_count_against_the_process_limit() {
 
 /// Threads count towards the process limit. A failure to start a thread or process is reported, and never ends a
 /// running job.
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn process_limit_never_ends_running_job() {
     // An unused user id.
@@ -261,7 +261,7 @@ fn process_limit_never_ends_running_job() {
     assert!(codes.first() == Some(&69) && codes.last() == Some(&0), "{codes:?}");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn unrelated_files_next_to_physical_lock_keep_their_mode() {
     let scratch = Scratch::new();
@@ -277,7 +277,7 @@ fn unrelated_files_next_to_physical_lock_keep_their_mode() {
     assert_eq!((run("--token"), mode("api.token") & 0o1000), (0, 0o1000));
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn command_is_position_independent() {
     const ET_DYN: u16 = 3;

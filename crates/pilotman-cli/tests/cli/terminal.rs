@@ -284,7 +284,7 @@ fn nested_job_in_a_script_gets_the_terminal() {
     session.expect("got-world");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn two_jobs_of_a_script_take_turns_at_the_terminal() {
     let scratch = Scratch::new();
@@ -311,7 +311,7 @@ fn job_in_a_command_substitution_can_read_the_terminal() {
     session.expect("<got-hello>");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn job_gets_the_terminal_even_if_the_command_itself_does_not_stop() {
     let scratch = Scratch::new();
@@ -329,7 +329,7 @@ fn job_gets_the_terminal_even_if_the_command_itself_does_not_stop() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn job_and_pager_take_turns_at_the_terminal() {
     let scratch = Scratch::new();
@@ -345,7 +345,7 @@ fn job_and_pager_take_turns_at_the_terminal() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn script_gets_the_terminal_back_if_the_guardian_is_killed() {
     let scratch = Scratch::new();
@@ -358,7 +358,7 @@ fn script_gets_the_terminal_back_if_the_guardian_is_killed() {
     session.expect("got-world");
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn job_that_handles_ctrl_c_keeps_lock_until_its_workers_end() {
     let scratch = Scratch::new();
@@ -376,7 +376,7 @@ fn wait_is_reported_on_terminal() {
     let holder = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
     session.send(&format!("{} run x -- echo its\"\" turn\n", binary()));
-    session.expect("pilotman: waiting for 'x', held by pid");
+    session.expect(&format!("pilotman: waiting for 'x', {HELD_BY_PID}"));
     drop(holder);
     session.expect("its turn");
 }
@@ -427,12 +427,12 @@ fn force_release_asks_again_if_holder_has_changed() {
     let first = scratch.hold("x", &[]);
     let mut session = Session::start(&scratch);
     session.send(&format!("{} release --force x\n", binary()));
-    session.expect(&format!("pid {}", first.wrapper_pid()));
+    session.expect(&format!("pid {}", first.shown_pid()));
     session.expect("[y/N]");
     drop(first);
     let second = scratch.hold("x", &[]);
     session.send("y\n");
-    session.expect(&format!("pid {}", second.wrapper_pid()));
+    session.expect(&format!("pid {}", second.shown_pid()));
     session.expect("[y/N]");
     session.send("n\n");
     session.expect("nothing was done");

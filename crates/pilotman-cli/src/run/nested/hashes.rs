@@ -108,7 +108,8 @@ mod tests {
         let mut wrong = Vec::new();
         for line in VECTORS.lines() {
             let url = line.split(' ').next().unwrap();
-            if pilotman::url_format(url).is_err() || !cfg!(unix) && url.starts_with("file:") {
+            // The sockets of Unix are in `/run`.
+            if pilotman::url_format(url).is_err() || !cfg!(unix) && (url.starts_with("file:") || url.contains("run")) {
                 continue;
             }
             let backend = Backend::choose(Some(url.into())).unwrap();

@@ -15,6 +15,12 @@ use rustix::time::{ClockId, clock_gettime};
 /// A timeout that is long enough for a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Whether the command uses what only Linux has.
+pub const IS_LINUX: bool = cfg!(all(target_os = "linux", not(pilotman_portable)));
+
+/// How a message introduces the holder of a file lock.
+pub const HELD_BY_PID: &str = if IS_LINUX { "held by pid" } else { "held by last recorded holder: pid" };
+
 /// A temporary directory for one test and its locks.
 pub struct Scratch(tempfile::TempDir);
 
@@ -139,6 +145,17 @@ impl Running {
 
     pub fn wrapper_pid(&self) -> i32 {
         self.wrapper.id() as i32
+    }
+
+    /// Returns the pid that `status` shows. Only on Linux can it name the wrapper instead of the guardian.
+    pub fn shown_pid(&self) -> i32 {
+        if IS_LINUX {
+            return self.wrapper_pid();
+        }
+        out(&Command::new("pgrep").arg("-P").arg(self.wrapper_pid().to_string()).output().unwrap())
+            .trim()
+            .parse()
+            .unwrap()
     }
 
     /// Returns the pid that the job printed on the line that `start` waited for.
