@@ -8,7 +8,7 @@ use crate::workspace::Package;
 const ALLOWED: [(&str, &str); 4] = [
     ("pilotman-cli", "code that runs between fork and exec in the child"),
     ("pilotman-core", "fork detection, the exit handler"),
-    ("pilotman-file", "the memory-mapped waiter table, byte-range locks"),
+    ("pilotman-file", "the memory-mapped waiter table, byte-range locks, the file calls of Windows"),
     ("pilotman-os", "the shared-memory lock table, the kernel's robust futex list, Windows kernel objects"),
 ];
 
