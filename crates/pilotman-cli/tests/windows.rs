@@ -245,6 +245,7 @@ fn stdout_of(command: &mut Command) -> String {
 #[test]
 fn cmd_gets_its_quotes_whether_they_are_typed_or_escaped() {
     let name = lock_name(r#"a "quoted" name\"#);
+    assert_eq!(stdout_of(pilotman(&["run", &name, "cmd", "/c"]).raw_arg(r#""echo D:\""#)), r"D:\");
     for line in [r#""echo "a  b" c""#, r#""echo \"a  b\" c""#, r#"echo "a  b" c"#] {
         assert_eq!(
             stdout_of(pilotman(&["run", &name, "--", "CMD", "/d", "/C"]).raw_arg(line)),

@@ -22,8 +22,11 @@ pub(super) fn add(command: &mut Command, arguments: &[OsString]) {
     let (options, words) = arguments.split_at(switch + 1);
     let typed = OsString::from_wide((words.len()..own.len()).fold(command_line(), |rest, _| skip_word(rest)));
     command.args(options).raw_arg(match words {
-        // The caller has escaped the line for this program, as PowerShell 7 does.
-        [line] if typed.to_string_lossy().contains(r#"\""#) => {
+        // The caller has escaped the line for this program, as PowerShell 7 does. A lone quote comes from `D:\"`.
+        [line]
+            if typed.to_string_lossy().contains(r#"\""#)
+                && line.to_string_lossy().matches('"').count().is_multiple_of(2) =>
+        {
             OsString::from_iter([OsStr::new("\""), line, OsStr::new("\"")])
         }
         // Splitting the line into words has dropped its quotes, so take it as it was typed.
