@@ -18,3 +18,12 @@ fn end_of_job_is_noticed() {
     until("the exit", || job.wrapper.try_wait().unwrap().is_some());
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "true"])), 0);
 }
+
+#[test]
+fn interrupted_job_keeps_lock_until_its_group_has_ended() {
+    let scratch = Scratch::new();
+    let script = "(trap '' TERM; echo held; sleep 1; echo ended >log) & wait";
+    let job = Running::start(scratch.pilotman(&["run", "--close", "x", "sh", "-c", script]), "held");
+    signal(job.wrapper_pid(), nix::sys::signal::Signal::SIGTERM);
+    assert_eq!(out(&scratch.run(&["run", "-w", "20s", "x", "cat", "log"])), "ended\n");
+}

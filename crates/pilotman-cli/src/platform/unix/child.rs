@@ -1,5 +1,6 @@
 //! Starts, signals and reaps the guardian's child: the process that runs the job's command.
 
+use std::cell::Cell;
 use std::os::unix::process::parent_id;
 
 use nix::errno::Errno as NixErrno;
@@ -33,6 +34,7 @@ pub(super) enum Change {
 pub(super) struct Child {
     pub(super) pid: Pid,
     pub(super) has_inherited_lock: bool,
+    pub(super) is_reaped: Cell<bool>,
 }
 
 impl Child {
@@ -78,7 +80,7 @@ impl Child {
                 Aborted::WaitFailed(errno) => Failure::system("can't wait for the command to start (ppoll)", errno),
             })
         })?;
-        Ok(Self { pid, has_inherited_lock })
+        Ok(Self { pid, has_inherited_lock, is_reaped: Cell::new(false) })
     }
 
     /// Sends `signal` to the child's group. An empty group is not an error.
@@ -111,7 +113,22 @@ impl Child {
     /// Waits for the child to end.
     pub(super) fn reap(&self) -> Result<(), Failure> {
         job_group::set(None);
-        self.wait(WaitIdOptions::EXITED).map(drop).map_err(cant_wait)
+        self.reap_once().map_err(cant_wait)
+    }
+
+    /// Returns whether the group of the ended child has other members. Reaps the child, which would count as one. The
+    /// other members keep the group's id from being reused.
+    pub(super) fn is_outlived_by_group(&self) -> bool {
+        // `reap` reports an error.
+        self.reap_once().is_ok() && killpg(self.pid, None).is_ok()
+    }
+
+    fn reap_once(&self) -> Result<(), Errno> {
+        if !self.is_reaped.get() {
+            self.wait(WaitIdOptions::EXITED)?;
+            self.is_reaped.set(true);
+        }
+        Ok(())
     }
 
     fn wait(&self, options: WaitIdOptions) -> Result<Option<WaitIdStatus>, Errno> {

@@ -21,6 +21,9 @@ use crate::platform::common::{Launch, Request, StartError, now};
 /// How often to check whether a process other than the child is waiting for the terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Whether the job's orphans become children of this process. If not, only the child's group can be found.
+const ADOPTS_ORPHANS: bool = cfg!(all(target_os = "linux", not(pilotman_portable)));
+
 /// The command (the child) and its descendants. Dropping an unfinished job kills them all.
 #[derive(Debug)]
 pub(crate) struct Job<'a> {
@@ -81,6 +84,9 @@ impl<'a> Job<'a> {
 
     /// Returns how the command has ended, if it has.
     pub(crate) fn ending(&mut self) -> Result<Option<Ending>, Failure> {
+        if self.child.is_reaped.get() {
+            return Ok(self.state.ending);
+        }
         while let Some(change) = self.child.change()? {
             match change {
                 Change::Ended(ending) => {
@@ -114,7 +120,7 @@ impl<'a> Job<'a> {
 
     /// Returns whether processes that the ended command started are still running.
     pub(crate) fn has_leftovers(&self) -> bool {
-        tree::reap_orphans(self.child.pid)
+        if ADOPTS_ORPHANS { tree::reap_orphans(self.child.pid) } else { self.child.is_outlived_by_group() }
     }
 
     /// Does the work that no notice announces, and returns when to call again.
@@ -124,6 +130,8 @@ impl<'a> Job<'a> {
                 self.host.signal_wrapper(SIGCONT);
                 return Ok(now().after(RESUME_INTERVAL));
             }
+            // Nothing announces the end of the group's last member.
+            _ if self.child.is_reaped.get() => return Ok(now().after(Self::KILL_INTERVAL)),
             Some(_) => return Ok(Time::NEVER),
             None if now() < self.terminal_check => return Ok(self.terminal_check),
             None => {}
@@ -193,6 +201,10 @@ impl<'a> Job<'a> {
 
     /// Asks the processes that outlived the command to end. Returns what to tell the user about that.
     pub(crate) fn terminate_leftovers(&mut self) -> Result<&'static str, Failure> {
+        if !ADOPTS_ORPHANS {
+            self.child.signal(SIGTERM)?;
+            self.resume()?;
+        }
         tree::terminate_all(None);
         tree::signal_all_except(SIGCONT, &[], &[], Time::ZERO);
         // The next Ctrl-C must reach the wrapper.
