@@ -6,7 +6,7 @@ use crate::events::{Event, Reporter};
 use crate::exit::{Ending, Failure};
 use crate::platform::{Host, now};
 use crate::run::acquire::acquire;
-use crate::run::client::Client;
+use crate::run::client::{Client, Stop};
 use crate::run::lock_request::LockRequest;
 use crate::run::main_loop::MainLoop;
 use crate::run::plan::WaitPlan;
@@ -38,7 +38,9 @@ async fn until_free(
     };
     let request = LockRequest::until_free(args.name.clone(), args.kind.primitive());
     let mut cleanup = Cleanup::new(&client, &request, Some(wait));
-    let result = match acquire(&client, &request, wait).await {
+    let acquired = acquire(&client, &request, wait).await;
+    let is_refused = matches!(acquired, Err(Stop::NotAcquired { .. }));
+    let result = match acquired {
         Ok(hold) => {
             let granted = now();
             // The other holders are gone, so the wait has succeeded even if the release fails.
@@ -50,6 +52,6 @@ async fn until_free(
         }
         Err(stop) => stop.conclude(reporter),
     };
-    cleanup.close().await;
+    cleanup.close(is_refused).await;
     result
 }

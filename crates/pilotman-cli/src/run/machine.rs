@@ -416,7 +416,7 @@ impl<'a> Round<'a> {
             self.record_end(Some(false), "that the run lost its lock").await;
         }
         if is_last {
-            self.cleanup.close().await;
+            self.cleanup.close(matches!(result, Err(Stop::NotAcquired { .. }))).await;
         }
         result.map_or_else(|stop| stop.conclude(reporter), |outcome| Ok(ending(outcome)))
     }

@@ -156,15 +156,16 @@ impl<'a> Cleanup<'a> {
         }
     }
 
-    /// Closes the connection. Reports a lock that an unanswered attempt or an earlier hold may have left.
-    pub(crate) async fn close(mut self) {
+    /// Closes the connection. Reports a lock that an unanswered attempt or an earlier hold may have left,
+    /// unless the wait `is_refused`: then others have the lock.
+    pub(crate) async fn close(mut self, is_refused: bool) {
         if self.is_closed {
             return;
         }
         let Client { locks, reporter, capabilities, .. } = self.client;
         let is_settled = locks.close_and_report(self.time_left().min(self.close_timeout)).await.is_empty();
         // A database may be slow to cancel a wait, but the exit ends its session anyway.
-        let is_only_a_wait = capabilities.lease.is_none() && self.client.is_contended.get();
+        let is_only_a_wait = is_refused || capabilities.lease.is_none() && self.client.is_contended.get();
         // The caller has reported a failed release.
         if !is_settled && !is_only_a_wait && !self.has_release_failed && !self.drain(0).await {
             let reason = describe_silence(self.client.lease(self.request.lease), capabilities.lease.is_some());
