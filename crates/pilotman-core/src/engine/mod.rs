@@ -72,6 +72,7 @@ mod budget;
 mod close;
 mod contention;
 mod deadlines;
+mod detach;
 mod exit;
 mod grant;
 mod hold;

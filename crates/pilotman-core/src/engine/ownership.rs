@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Wake, Waker};
 
 use super::lock_queue::Waiter;
-use super::queue::{ReleaseStep, Ticketed};
+use super::queue::{Queue, ReleaseStep, Ticketed};
 use super::release::ReleaseProgress;
 use super::{Hold, LockQueue};
 use crate::clock::Time;
@@ -88,6 +88,28 @@ impl Ownership {
     /// Ends the ownership by handing the hold off to the next local waiter or releasing it.
     pub(crate) fn end(mut self) -> ReleaseProgress {
         self.release()
+    }
+
+    /// Ends the ownership without a release, because the hold goes on under another id.
+    pub(super) fn forget(mut self) {
+        let hold = self.hold().clone();
+        let (lock_queue, mut status) = (hold.lock_queue(), hold.lease.status());
+        if !status.is_live() {
+            return;
+        }
+        (self.hold, status.released) = (None, true);
+        hold.epoch.store(self.epoch.wrapping_add(1), Ordering::Release);
+        let (limit_alarm, _wakers) = (status.limit_alarm.take(), status.wakers.take());
+        drop(status);
+        if let Some(alarm) = limit_alarm {
+            hold.engine().clock.disarm(alarm);
+        }
+        lock_queue.metrics.held(self.since, &*hold.engine().clock);
+        hold.remove_from_gauge();
+        lock_queue.hold_ended(true);
+        lock_queue.unregister(&hold);
+        lock_queue.update(Queue::returned);
+        hold.engine().close_backend_if_unused();
     }
 
     fn release(&mut self) -> ReleaseProgress {

@@ -1,0 +1,127 @@
+//! Turns a hold into one long lease that no process renews, and ends such a lease.
+//!
+//! The hold gets a new id. So a renewal that is still on its way can't shorten the lease, and the id, which others will
+//! see, reveals nothing about this process's other holds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::wait_group::Pending;
+use super::{Engine, ExitDelay, LockQueue, Ownership};
+use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
+use crate::clock::Sleep;
+use crate::{Error, LossReason, Primitive, Release, Result};
+
+const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Releases the long lease unless the caller has received its id.
+struct LeaseGuard {
+    engine: Arc<Engine>,
+    lease: Option<Arc<Holding>>,
+    /// Makes `close` and the exit wait.
+    _pending: (Pending, Option<ExitDelay>),
+}
+
+impl Drop for LeaseGuard {
+    fn drop(&mut self) {
+        if let Some(lease) = self.lease.take() {
+            self.engine.clean_up(lease);
+        }
+    }
+}
+
+impl Ownership {
+    pub(crate) async fn detach(self, duration: Duration) -> Result<AttemptId> {
+        let hold = self.hold().clone();
+        let (lock_queue, engine) = (hold.lock_queue().clone(), hold.engine().clone());
+        engine.check_not_forked()?;
+        lock_queue.check_detach(Some(duration))?;
+        hold.disable_hand_off();
+        engine.renewer.forget(&hold);
+        let id = AttemptId(u128::from(engine.random.next()) << 64 | u128::from(engine.random.next()));
+        let _pending = (engine.releaser.begin(), engine.delay_exit());
+        let guard = LeaseGuard { engine: engine.clone(), lease: Some(lock_queue.holding_of(id)), _pending };
+        let detach = async move {
+            let request = || hold.engine().backend.detach(hold.holding(), id, duration);
+            let error = match lock_queue.repeat_in_outage(request).await {
+                (Ok(true), _) => {
+                    self.forget();
+                    return Ok(guard);
+                }
+                (Ok(false), _) => Error::lost(LossReason::Gone),
+                (Err(error), false) => error,
+                (Err(error), true) => error
+                    .may_have_taken_effect()
+                    .with_advice("the lock may stay held for the whole time; check its status, and force its release"),
+            };
+            // The old id goes first, so that a late request finds nothing to detach. A failure has been logged.
+            let _ = self.end().answer().await;
+            Err(lock_queue.add_context(error))
+        };
+        engine.call_backend(detach).await?.lease = None;
+        Ok(id)
+    }
+}
+
+impl LockQueue {
+    pub(crate) fn check_detach(&self, duration: Option<Duration>) -> Result<()> {
+        let capabilities = &self.engine.capabilities;
+        let shortest = capabilities.lease.map_or(Duration::ZERO, |bounds| bounds.min);
+        Err(self.add_context(match duration {
+            _ if !capabilities.detach => Error::unsupported("this backend can't keep a lock without a process")
+                .with_advice("use `run`, or Redis, Kubernetes, S3 or a database URL with scope=lease"),
+            _ if self.spec.target.primitive != Primitive::Mutex => Error::unsupported("only a mutex can be detached"),
+            Some(duration) if !(shortest..=LONGEST_LEASE).contains(&duration) => Error::misconfigured(format!(
+                "a lease of {duration:?} is outside the allowed range of {shortest:?} to seven days"
+            )),
+            Some(duration) if self.spec.options.hold_at_most.is_some_and(|limit| limit < duration) => {
+                Error::misconfigured(format!("a lease of {duration:?} is longer than hold-at-most"))
+            }
+            _ => return Ok(()),
+        }))
+    }
+
+    pub(crate) async fn release_detached(self: &Arc<Self>, id: AttemptId) -> Result<Release> {
+        self.engine.check_open()?;
+        self.check_detach(None)?;
+        let (lock_queue, lease) = (self.clone(), self.holding_of(id));
+        let release = async move {
+            match lock_queue.repeat_in_outage(|| lock_queue.engine.backend.release_detached(&lease)).await {
+                (Ok(Released::Gone(reason)), false) => Ok(Release::AlreadyLost(reason)),
+                // A request whose reply was lost may be the reason why the hold is gone.
+                (Ok(_), _) => Ok(Release::Released),
+                (Err(error), is_uncertain) => Err(lock_queue.add_context(error.no_effect(!is_uncertain))),
+            }
+        };
+        self.engine.call_backend(release).await
+    }
+
+    fn holding_of(&self, id: AttemptId) -> Arc<Holding> {
+        Arc::new(Holding { attempt: Attempt { id, spec: self.spec.clone(), waits: false }, state: None })
+    }
+
+    /// Repeats a request for [`SHORT_OUTAGE`]. Also returns whether a failed one may have taken effect.
+    async fn repeat_in_outage<'a, T: Send>(
+        &self,
+        request: impl Fn() -> BoxFuture<'a, Result<T>> + Send,
+    ) -> (Result<T>, bool) {
+        let (engine, mut deadline, mut is_uncertain) = (&self.engine, None, false);
+        loop {
+            let ready = if let Some(ready) = engine.backend.ready() { ready.await } else { Ok(()) };
+            let error = match ready {
+                Ok(()) => match engine.with_timeout(&self.spec, request()).await {
+                    Ok(reply) => return (Ok(reply), is_uncertain),
+                    Err(error) => error,
+                },
+                Err(error) => error.no_effect(true),
+            };
+            is_uncertain |= !error.has_no_effect();
+            let now = engine.clock.now();
+            if !error.is_outage() || now >= *deadline.get_or_insert(now.after(SHORT_OUTAGE)) {
+                return (Err(error), is_uncertain);
+            }
+            Sleep::new(engine.clock.clone(), RETRY_INTERVAL).await;
+        }
+    }
+}
