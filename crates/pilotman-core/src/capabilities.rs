@@ -112,6 +112,8 @@ pub struct Capabilities {
     pub records: bool,
     /// [`Backend::prune`](crate::backend::Backend::prune) removes what unused locks leave behind.
     pub prune: bool,
+    /// A mutex can stay held without a process: see [`Guard::detach`](crate::Guard::detach).
+    pub detach: bool,
     /// Locks can be named by their [physical names](crate::Name::physical).
     pub physical_names: bool,
     /// Physical names that differ only in case might refer to the same lock, so acquiring locks in sorted order doesn't

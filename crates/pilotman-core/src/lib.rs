@@ -67,8 +67,8 @@ pub use name::{Name, NameRule};
 pub use primitives::JobClaim;
 pub use primitives::{
     Candidate, Election, Fenced, FencedGuard, Guard, Held, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart,
-    LastRun, Leader, LeaderStatus, Leadership, Lock, Lost, MultiGuard, Mutex, Observer, Release, RwLock, Semaphore,
-    Term, UpgradeableGuard,
+    JobState, JobStatus, LastRun, Leader, LeaderStatus, Leadership, LeaseId, Lock, Lost, MultiGuard, Mutex, Observer,
+    Release, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 pub use provider::LockProvider;
 pub use target::{LockOptions, Primitive, Target};

@@ -8,10 +8,10 @@ pub use pilotman_core::JobClaim;
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
     Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held,
-    HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, Labels, LastRun, Leader, LeaderStatus, Leadership,
-    LeaseBounds, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule, Observer,
-    Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting, address, clock, memory, random,
-    testing,
+    HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, Labels, LastRun, Leader,
+    LeaderStatus, Leadership, LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard,
+    Mutex, Name, NameRule, Observer, Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting,
+    address, clock, memory, random, testing,
 };
 
 #[cfg(feature = "azure")]

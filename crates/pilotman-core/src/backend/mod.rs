@@ -52,7 +52,7 @@ pub use holder::Holder;
 pub use host::{host_name, parent_namespace_uid};
 pub use identity::Identity;
 pub use leftover::Leftover;
-pub use records::{NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+pub use records::{ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use text::printable;
 pub(crate) use timing::operation_timeout;
 pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, before_timeout, drift, next_pause, operation_limit};
@@ -433,6 +433,21 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// [`records`](Capabilities::records) capability.
     fn records(&self) -> Option<&dyn RecordStore> {
         None
+    }
+
+    /// Atomically gives the hold of a mutex the new `id`, and a lease of `duration` from now. Returns `false` if no hold
+    /// has either id. [`Self::release`] must accept the new id without any state. The engine calls this only with the
+    /// [capability](Capabilities::detach), and may repeat it.
+    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        let _ = (hold, id, duration);
+        Box::pin(async { Err(Error::unsupported("this backend can't keep a lock without a process")) })
+    }
+
+    /// Releases a hold that any process has [detached](Self::detach). No guard knows its deadline, so override this if
+    /// [`Self::release`] doesn't report an expired lease as gone.
+    fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
+        let no_result = || Error::new(crate::ErrorKind::Internal, "the backend returned no result for a release");
+        Box::pin(async move { self.release(std::slice::from_ref(hold)).await.pop().ok_or_else(no_result)? })
     }
 
     /// Returns whether the lock is in a [free turn](FreeTurns): an interval in which waiters leave the lock free, so

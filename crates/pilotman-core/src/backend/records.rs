@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::BoxFuture;
-use crate::{Name, Result};
+use crate::{Error, Name, Result};
 
 /// The purpose of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -83,6 +83,27 @@ impl NewRecord {
     pub const MAX_BYTES: usize = 2048;
 }
 
+/// A job that [`RecordStore::list_jobs`] has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ListedJob {
+    /// The name under which [`RecordStore::read`] finds the record. It may be a physical name.
+    Named(Name),
+    /// A text to show in place of a name that the backend can't recover, and the record.
+    Unnamed(String, Record),
+}
+
+impl ListedJob {
+    /// Names a job by its logical `name` if that is known, and else by its physical one.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidName` if neither is valid.
+    pub fn named(name: Option<String>, physical: &str) -> Result<Self> {
+        name.and_then(|name| Name::new(name).ok()).map_or_else(|| Name::physical(physical), Ok).map(Self::Named)
+    }
+}
+
 /// A backend's storage for records; see [`Backend::records`](super::Backend::records). The engine applies a timeout to
 /// each call.
 pub trait RecordStore: Sync {
@@ -101,6 +122,12 @@ pub trait RecordStore: Sync {
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         let _ = (key, seen);
         Box::pin(std::future::pending())
+    }
+
+    /// Returns each job that has a record, once. A listing can be long, so the backend applies its own timeouts. The
+    /// default implementation fails with `Unsupported`.
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async { Err(Error::unsupported("this backend can't list its jobs")) })
     }
 }
 

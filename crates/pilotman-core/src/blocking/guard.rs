@@ -1,6 +1,7 @@
 //! Guards of the blocking locks.
 
 use super::*;
+use crate::LeaseId;
 
 impl_deref!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
 
@@ -45,6 +46,18 @@ pub struct Guard(pub(super) crate::Guard);
 
 impl Guard {
     guard_methods!();
+
+    /// Leaves the mutex held for `duration`, without this process; see [`crate::Guard::detach`].
+    pub fn detach(self, duration: Duration) -> Result<LeaseId> {
+        block_on(self.0.detach(duration))
+    }
+}
+
+impl Mutex {
+    /// Ends the hold that [`Guard::detach`] has left; see [`crate::Mutex::release_lease`].
+    pub fn release_lease(&self, id: &LeaseId) -> Result<Release> {
+        block_on(self.inner.release_lease(id))
+    }
 }
 
 /// The blocking form of [`crate::FencedGuard`], to which it dereferences.
@@ -54,6 +67,11 @@ pub struct FencedGuard(pub(super) crate::FencedGuard);
 
 impl FencedGuard {
     guard_methods!();
+
+    /// Leaves the mutex held for `duration`, without this process; see [`crate::Guard::detach`].
+    pub fn detach(self, duration: Duration) -> Result<LeaseId> {
+        block_on(self.0.detach(duration))
+    }
 }
 
 /// The blocking form of [`crate::UpgradeableGuard`], to which it dereferences.

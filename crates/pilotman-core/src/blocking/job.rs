@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 
 use super::*;
 use crate::primitives::{BeginOutcome, JobReturn};
-use crate::{JobOutcome, LastRun, Lost};
+use crate::{JobOutcome, JobStatus, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
 ///
@@ -32,9 +32,10 @@ pub struct Job {
 
 impl Job {
     setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed(), owner_pid(pid: u32));
+    setters!(Job: tick(tick: impl Into<String>));
 
-    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
-    /// the run.
+    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
+    /// [`at_least`](Self::at_least) skips the run.
     ///
     /// The work gets a [`CancelToken`] that is cancelled when [`at_most`](Self::at_most) elapses or the lock is lost.
     /// The work should then return promptly: it can't be interrupted, and the lock is not released while it runs.
@@ -78,6 +79,11 @@ impl Job {
         block_on(self.inner.last_run())
     }
 
+    /// See [`crate::Job::status`].
+    pub fn status(&self) -> Result<JobStatus> {
+        block_on(self.inner.status())
+    }
+
     /// See [`crate::Job::start`].
     pub fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         Ok(match block_on(self.inner.start(&guard.0))? {
@@ -87,12 +93,19 @@ impl Job {
     }
 }
 
+impl Locks {
+    /// See [`crate::Locks::jobs`].
+    pub fn jobs(&self) -> Result<Vec<JobStatus>> {
+        block_on(self.0.jobs())
+    }
+}
+
 /// The blocking form of [`crate::JobStart`].
 #[derive(Debug)]
 pub enum JobStart {
     /// The start has been recorded, and the work may begin.
     Started(JobRun),
-    /// The job ran less than [`at_least`](Job::at_least) ago, and must be skipped.
+    /// The job ran less than [`at_least`](Job::at_least) ago, or its tick has run. It must be skipped.
     Recent(LastRun),
 }
 

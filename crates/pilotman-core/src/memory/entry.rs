@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio::sync::oneshot;
 
@@ -205,6 +205,13 @@ impl Entry<'_> {
         let before = self.state.holders.len();
         self.state.holders.retain(|holder| holder.id != id);
         self.state.holders.len() < before
+    }
+
+    pub(super) fn detach(&mut self, old: AttemptId, new: AttemptId, lease: Duration) -> bool {
+        if let Some(holder) = self.state.holder(old) {
+            (holder.id, holder.expires) = (new, self.context.lease_start.after(lease));
+        }
+        self.holds(new)
     }
 
     pub(super) fn renew(&mut self, attempt: &Attempt) -> bool {

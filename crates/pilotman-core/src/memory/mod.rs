@@ -8,8 +8,8 @@ use std::time::Duration;
 #[cfg(feature = "url")]
 pub use self::url::URL_FORMAT;
 use crate::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, Leftover, LocalBackend, Outcome,
-    Prepared, RecordStore, Released, Renewal,
+    Attempt, AttemptId, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, Leftover, LocalBackend,
+    Outcome, Prepared, RecordStore, Released, Renewal,
 };
 use crate::clock::{Sleep, SystemClock};
 use crate::engine::select::{Either, either};
@@ -156,6 +156,7 @@ impl Backend for MemoryBackend {
             force_release_ends_session: false,
             records: true,
             prune: true,
+            detach: true,
             physical_names: true,
             ..Capabilities::default()
         }
@@ -197,14 +198,15 @@ impl Backend for MemoryBackend {
             };
             loop {
                 // An expired lease is noticed only when its lock is accessed, so the waiter has to wake up at the next
-                // expiry.
+                // expiry. Detaching a hold can bring that forward.
+                let detached = std::pin::pin!(self.space.hold_detached.notified());
                 let expiry = self.space.with(&key, clock.now(), |entry| entry.next_expiry_ahead_of(attempt.id));
                 let expired = std::pin::pin!(Sleep::until(clock.clone(), expiry));
-                match either(std::pin::pin!(&mut receiver), expired).await {
+                match either(std::pin::pin!(&mut receiver), std::pin::pin!(either(expired, detached))).await {
                     Either::First(grant) => {
                         return grant.map_err(|_| Error::new(ErrorKind::Internal, "the queue was dropped"));
                     }
-                    Either::Second(()) => {}
+                    Either::Second(_) => {}
                 }
             }
         })
@@ -273,6 +275,15 @@ impl Backend for MemoryBackend {
             self.space
                 .with(&key, now, |entry| entry.try_upgrade(hold.attempt.id))
                 .ok_or_else(|| Error::lost(LossReason::Gone))
+        })
+    }
+
+    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let (key, now) = (Key::for_target(&hold.attempt.spec.target), self.environment().clock.now());
+            let is_held = self.space.with(&key, now, |entry| entry.detach(hold.attempt.id, id, duration));
+            self.space.hold_detached.notify_waiters();
+            Ok(is_held)
         })
     }
 

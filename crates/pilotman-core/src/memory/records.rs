@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::MemoryBackend;
 use super::space::Key;
-use crate::backend::{BoxFuture, Leftover, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use crate::backend::{
+    BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
 use crate::clock::Time;
 use crate::sync::lock;
 use crate::{Primitive, Result, Target};
@@ -74,6 +76,11 @@ impl RecordStore for MemoryBackend {
             self.space.record_written.notify_waiters();
             Ok(true)
         })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        let job = |key: &RecordKey| (key.kind == RecordKind::Job).then(|| ListedJob::Named(key.name.clone()));
+        Box::pin(async move { Ok(lock(&self.space.records).keys().filter_map(job).collect()) })
     }
 
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {

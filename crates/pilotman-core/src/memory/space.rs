@@ -20,6 +20,7 @@ pub(super) struct Space {
     is_always_renewed: bool,
     pub(super) records: Mutex<Records>,
     pub(super) record_written: tokio::sync::Notify,
+    pub(super) hold_detached: tokio::sync::Notify,
 }
 
 /// Identifies a lock. Different kinds of lock with the same name are independent.

@@ -1,6 +1,6 @@
 //! Scheduled jobs that run in one process at a time.
 //!
-//! With `at_least`, the last run is kept in the mutex's *record*, a small entry that the backend stores.
+//! With a tick or `at_least`, the last run is kept in the mutex's *record*, a small entry that the backend stores.
 
 use std::fmt;
 use std::future::{Future, pending};
@@ -9,20 +9,24 @@ use std::time::Duration;
 
 use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Guard, Held, Mutex};
-use crate::backend::{Holder, NewRecord, RecordKind, RecordVersion};
+use crate::backend::{Holder, RecordKind};
 use crate::clock::Sleep;
 use crate::engine::select::{Either, either};
 use crate::{Error, Result};
 
 mod claim;
+mod history;
 mod retries;
+mod run;
+mod status;
 
 pub use claim::JobClaim;
+use history::{History, MAX_TICK_BYTES, is_tick};
+pub use run::JobRun;
+pub use status::{JobState, JobStatus, LastRun};
 
 /// The pause between attempts while too many nodes of a quorum are quarantined.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The least time for which the record of a run is kept, so that an operator can look it up.
-const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
@@ -42,7 +46,7 @@ type JobError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// # async fn example() -> pilotman::Result<()> {
 /// let locks = pilotman::Locks::memory();
-/// let job = locks.mutex("invoices").job().skip_if_held().at_least(Duration::from_secs(300)).at_most(Duration::from_secs(3600));
+/// let job = locks.mutex("invoices").job().tick("2026-03-29").skip_if_held().at_most(Duration::from_secs(3600));
 /// match job.run(async |_held| send_invoices().await).await? {
 ///     JobOutcome::Ran(count) => println!("sent {count} invoices"),
 ///     JobOutcome::Failed(error) => eprintln!("no invoices were sent: {error}"),
@@ -57,6 +61,7 @@ type JobError = Box<dyn std::error::Error + Send + Sync>;
 pub struct Job {
     mutex: Mutex,
     skip_if_held: bool,
+    tick: Option<String>,
     at_least: Option<Duration>,
     pub(crate) at_most: Option<Duration>,
     retry_failed: bool,
@@ -72,7 +77,8 @@ pub enum JobOutcome<T> {
     Ran(T),
     /// The job was skipped because it is already running. Contains the holder, if the backend reports it.
     SkippedHeld(Option<Holder>),
-    /// The job was skipped because it ran less than [`at_least`](Job::at_least) ago.
+    /// The job was skipped because its [tick](Job::tick) has run, or because it ran less than
+    /// [`at_least`](Job::at_least) ago. That run may have failed.
     SkippedRecent(LastRun),
     /// The job exceeded [`at_most`](Job::at_most). Async work is dropped and has no result. Blocking work is asked to
     /// stop and keeps the lock until it returns; this variant then contains its result.
@@ -104,29 +110,6 @@ impl<T> fmt::Display for JobOutcome<T> {
             Self::Overran(_) => f.write_str("the job took longer than allowed"),
             Self::Failed(error) => write!(f, "the job failed: {error}"),
         }
-    }
-}
-
-/// The last run of a [`Job`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LastRun {
-    /// The process that ran the job, such as `pid 4711 on web-1`.
-    pub owner: String,
-    /// The time since the job acquired the lock, by the server's clock.
-    pub ago: Duration,
-    /// Whether the job succeeded, or `None` if it was killed or could not record its outcome.
-    pub succeeded: Option<bool>,
-}
-
-impl fmt::Display for LastRun {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let how = match self.succeeded {
-            Some(true) => "ran",
-            Some(false) => "failed",
-            None => "started an unfinished run",
-        };
-        write!(f, "the job {how} {} s ago ({})", self.ago.as_secs(), crate::error::printable_name(&self.owner))
     }
 }
 
@@ -164,18 +147,8 @@ impl<T, E: Into<JobError>> JobReturn for std::result::Result<T, E> {
 pub enum JobStart {
     /// The start has been recorded, and the work may begin.
     Started(JobRun),
-    /// The job ran less than [`at_least`](Job::at_least) ago, and must be skipped.
+    /// The job ran less than [`at_least`](Job::at_least) ago, or its tick has run. It must be skipped.
     Recent(LastRun),
-}
-
-/// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
-#[derive(Debug, Clone)]
-pub struct JobRun {
-    /// Where the run is recorded, and the `at_least` interval. `None` if the job has no such interval.
-    record: Option<(Records, Duration)>,
-    token: u64,
-    pid: u32,
-    warning: Option<&'static str>,
 }
 
 /// The result of `Job::begin`.
@@ -189,6 +162,7 @@ impl Job {
         Self {
             mutex: mutex.clone(),
             skip_if_held: false,
+            tick: None,
             at_least: None,
             at_most: None,
             retry_failed: false,
@@ -204,12 +178,37 @@ impl Job {
         Self { skip_if_held: true, ..self }
     }
 
+    /// Names this run, such as `2026-03-29` or a commit, so that it happens once on all machines. A tick has 1 to 64
+    /// bytes and no white space. The record remembers the last 16 ticks.
+    ///
+    /// | the tick | by default | with [`skip_if_held`](Self::skip_if_held) |
+    /// |---|---|---|
+    /// | is running | waits for its end | `SkippedHeld` |
+    /// | has succeeded | `SkippedRecent` | the same |
+    /// | has failed or crashed | `SkippedRecent`, or runs with [`retry_failed`](Self::retry_failed) | the same |
+    /// | hasn't started | waits for the lock | waits for one lease plus 5 s, then fails with `TimedOut` |
+    #[must_use]
+    pub fn tick(self, tick: impl Into<String>) -> Self {
+        Self { tick: Some(tick.into()), ..self }
+    }
+
+    /// Fails if `tick` is invalid. The command asks before it locks.
+    #[doc(hidden)]
+    pub fn check_tick(tick: &str) -> Result<()> {
+        is_tick(tick).then_some(()).ok_or_else(|| {
+            Error::misconfigured(format!(
+                "a tick needs 1 to {MAX_TICK_BYTES} bytes, and no spaces or control characters"
+            ))
+            .with_advice("use a text such as a date or a commit")
+        })
+    }
+
     /// Skips the job if it ran less than `interval` ago on any machine. Use this when several machines schedule the
     /// same job. The interval starts when the job gets the lock, and is measured by the server's clock. All callers
-    /// should use the same interval.
+    /// should use the same interval. A caller that has to wait counts it back from its arrival.
     ///
     /// The interval must cover the spread of start times across machines, and be shorter than the period of the
-    /// schedule. A few minutes are enough for a nightly job.
+    /// schedule. A [`tick`](Self::tick) needs no such guess.
     ///
     /// A run starts the interval even if it fails, panics or is killed; see [`retry_failed`](Self::retry_failed).
     #[must_use]
@@ -224,7 +223,8 @@ impl Job {
         Self { at_most: Some(limit), ..self }
     }
 
-    /// Lets the job run again within the [`at_least`](Self::at_least) interval if the last run did not succeed.
+    /// Lets the job run again for its [`tick`](Self::tick), or within the [`at_least`](Self::at_least) interval, if the
+    /// last run did not succeed.
     #[must_use]
     pub fn retry_failed(self) -> Self {
         Self { retry_failed: true, ..self }
@@ -237,8 +237,8 @@ impl Job {
         Self { owner_pid: Some(pid), ..self }
     }
 
-    /// Returns the last run that had an [`at_least`](Self::at_least) interval, on any machine. A run that is still in
-    /// progress counts. Returns `None` if there is no record, or if the last start was
+    /// Returns the last run that had a tick or an [`at_least`](Self::at_least) interval, on any machine. A run that is
+    /// still in progress counts. Returns `None` if there is no record, or if the last start was
     /// [withdrawn](JobRun::withdraw). [`LastRun::ago`] is `Duration::MAX` if the run is dated in the future.
     ///
     /// # Errors
@@ -249,12 +249,16 @@ impl Job {
     ///
     /// One round trip. ZooKeeper adds a durable write, to read its clock.
     pub async fn last_run(&self) -> Result<Option<LastRun>> {
-        let record = Records::new(&self.mutex, RecordKind::Job)?.read().await?;
-        let record = record.filter(|record| !record.value.starts_with(State::Withdrawn.as_str()));
-        Ok(record.map(|record| LastRun::parse(&record.value, record.age)))
+        let history = History::of(Records::new(&self.mutex, RecordKind::Job)?.read().await?.as_ref());
+        Ok(history.last.filter(|_| !history.is_withdrawn))
+    }
+
+    fn has_record(&self) -> bool {
+        self.tick.is_some() || self.at_least.is_some()
     }
 
     fn check(&self) -> Result<()> {
+        self.tick.as_deref().map_or(Ok(()), Self::check_tick).map_err(|error| error.with_lock(self.mutex.name()))?;
         let refuse = |why: &'static str, advice: &'static str| {
             Err(Error::misconfigured(why).with_advice(advice).with_lock(self.mutex.name()))
         };
@@ -274,20 +278,24 @@ impl Job {
         checked.map_err(|error| error.with_lock(self.mutex.name()).with_backend(engine.kind))
     }
 
-    /// Acquires the lock. Returns `None` if the job must be skipped because it is already running.
-    async fn acquire(&self) -> Result<Option<Guard>> {
+    /// Acquires the lock. Returns `None` if the job stops waiting for its holder.
+    async fn acquire(&self, claim: &mut JobClaim) -> Result<Option<Guard>> {
         self.check()?;
-        let lock = match self.at_least {
+        let lock = match self.has_record() {
             // Fail before acquiring the lock if the backend can't store records.
-            Some(_) => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
-            None => &*self.mutex,
+            true => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
+            false => &*self.mutex,
         };
-        if !self.skip_if_held {
-            return lock.acquire().await.map(Some);
+        let wait = async { lock.acquire().await.map(Some) };
+        if !self.skip_if_held && self.tick.is_none() {
+            return wait.await;
         }
         loop {
             match lock.try_acquire().await {
                 Err(error) if error.is_quarantine() => {}
+                Ok(None) if self.tick.is_some() => return claim.wait(wait).await,
+                // Only a wait retries an unreachable backend.
+                Err(error) if !self.skip_if_held && lock.should_retry(&error) => return claim.wait(wait).await,
                 result => return result,
             }
             Sleep::new(self.mutex.engine().clock.clone(), QUARANTINE_POLL_INTERVAL).await;
@@ -299,7 +307,7 @@ impl Job {
     pub(crate) async fn begin<T>(&self, cancelled: impl Future<Output = Error> + Send) -> Result<BeginOutcome<T>> {
         let (mut claim, mut cancelled) = (JobClaim::new(self.clone()), pin!(cancelled));
         let (result, guard) = loop {
-            let acquired = match either(cancelled.as_mut(), pin!(self.acquire())).await {
+            let acquired = match either(cancelled.as_mut(), pin!(self.acquire(&mut claim))).await {
                 Either::First(error) => break (Err(error), None),
                 Either::Second(acquired) => acquired,
             };
@@ -310,7 +318,10 @@ impl Job {
                     Err(error) => (error, Some(guard)),
                 },
                 Ok(None) => match claim.confirm_refusal().await {
-                    Ok(()) => {
+                    Ok(Some(last)) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
+                        break (Ok(last), None);
+                    }
+                    Ok(_) => {
                         let holder = mutex_holders(&self.mutex).await.ok().and_then(|all| all.into_iter().next());
                         return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
                     }
@@ -335,9 +346,9 @@ impl Job {
         result.map(|last| BeginOutcome::Skipped(JobOutcome::SkippedRecent(last)))
     }
 
-    /// Starts a run with an existing guard of this job's mutex. Records the start, unless the job ran less than
-    /// [`at_least`](Self::at_least) ago. Use this instead of [`run`](Self::run) for work that isn't a future, such as a
-    /// child process. The caller releases the guard. Use a new guard for each run.
+    /// Starts a run with an existing guard of this job's mutex. Records the start, unless [`tick`](Self::tick) or
+    /// [`at_least`](Self::at_least) skips it. Use this instead of [`run`](Self::run) for work that isn't a future, such
+    /// as a child process. The caller releases the guard. Use a new guard for each run.
     ///
     /// # Errors
     ///
@@ -350,7 +361,7 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// A read and a durable write; nothing without `at_least`.
+    /// A read and a durable write; nothing without a tick or `at_least`.
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         self.check()?;
         self.mutex.check_guard(guard)?;
@@ -362,8 +373,8 @@ impl Job {
         started
     }
 
-    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held) or [`at_least`](Self::at_least) skips
-    /// the run.
+    /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
+    /// [`at_least`](Self::at_least) skips the run.
     ///
     /// A job that may have won the lock tries to start for 5 s from its first error, because other machines may have
     /// skipped for it. If it loses the lock before the work begins, it acquires the lock again.
@@ -371,8 +382,8 @@ impl Job {
     /// # Errors
     ///
     /// Any error of [`Lock::acquire`](crate::Lock::acquire). `Lost` if the lock is lost, in which case the work is
-    /// dropped. `Misconfigured` for a zero duration. `Unsupported` for [`at_least`](Self::at_least) on
-    /// a backend without records. An outage is an error, never a reason to skip.
+    /// dropped. `Misconfigured` for a zero duration or an invalid tick. `TimedOut` for a missed tick. `Unsupported` for
+    /// a tick or an interval on a backend without records. An outage is an error, never a reason to skip.
     ///
     /// # Cancel safety
     ///
@@ -380,7 +391,7 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. [`at_least`](Self::at_least) adds a
+    /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. A tick or an interval adds a
     /// fencing token, a read and two durable writes.
     pub async fn run<F, Fut>(&self, work: F) -> Result<JobOutcome<<Fut::Output as JobReturn>::Value>>
     where
@@ -412,125 +423,5 @@ impl Job {
             Either::Second(None) => JobOutcome::Overran(None),
         };
         run.end(guard, outcome).await
-    }
-}
-
-impl JobRun {
-    /// Returns what an operator should know about this start, such as a last run that was ignored because it is dated
-    /// in the future. The warning is also logged.
-    pub fn warning(&self) -> Option<&str> {
-        self.warning
-    }
-
-    /// Records how the run ended. Call it before the guard is released.
-    ///
-    /// The release may then report that the lock was lost. For that case, keep a clone of this `JobRun` and call
-    /// `finish(false)` on the clone: a recorded failure overrides a recorded success.
-    ///
-    /// # Errors
-    ///
-    /// If the backend can't write the record within two operation timeouts. The run then counts as failed.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the end may or may not be recorded.
-    ///
-    /// # Cost
-    ///
-    /// A durable write, and for a failure also a read; nothing without [`at_least`](Job::at_least).
-    pub async fn finish(self, succeeded: bool) -> Result<()> {
-        self.record_end(if succeeded { State::Succeeded } else { State::Failed }).await
-    }
-
-    /// Records that the work never began, so that this run doesn't start the [`at_least`](Job::at_least) interval. Call
-    /// it instead of [`finish`](Self::finish), which has the same errors, cancel safety and cost.
-    pub async fn withdraw(self) -> Result<()> {
-        self.record_end(State::Withdrawn).await
-    }
-
-    /// Records the outcome and releases the lock. Fails if the lock was lost.
-    pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
-        guard.ensure_held()?;
-        let succeeded = matches!(outcome, JobOutcome::Ran(_));
-        if let Err(error) = self.clone().finish(succeeded).await {
-            tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as failed");
-        }
-        let released = guard.release_after_work().await;
-        if succeeded
-            && released.is_err()
-            && let Err(error) = self.finish(false).await
-        {
-            tracing::warn!(%error, "the job lost its lock, but may still count as a successful run");
-        }
-        released.map(|()| outcome)
-    }
-
-    async fn record_end(&self, state: State) -> Result<()> {
-        let Some((records, _)) = &self.record else { return Ok(()) };
-        retries::record_end(records, || self.try_record_end(records, state)).await
-    }
-
-    async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {
-        // A run may have failed because the server lost its lock and its record. A new record would start the interval
-        // again, and so could skip the next run.
-        if matches!(state, State::Failed) {
-            match records.read().await {
-                Ok(stored) if stored.as_ref().is_none_or(|stored| stored.version.token != self.token) => return Ok(()),
-                Err(error) if error.is_outage() => return Err(error),
-                // The write replaces an unreadable record, or reports why it can't.
-                _ => {}
-            }
-        }
-        // A rejected write is not an error: it means that a later holder has replaced the record.
-        self.write(state).await.map(drop)
-    }
-
-    /// Returns `false` if a later holder has already written the record.
-    async fn write(&self, state: State) -> Result<bool> {
-        match self.record.as_ref().zip(self.to_record(state)) {
-            Some(((records, _), record)) => records.write(record).await,
-            None => Ok(true),
-        }
-    }
-
-    fn to_record(&self, state: State) -> Option<NewRecord> {
-        let (records, at_least) = self.record.as_ref()?;
-        let version = RecordVersion { token: self.token, revision: state as u32 };
-        let owner = crate::labels::describe_pid(self.pid, records.engine.labels.as_str());
-        let value = format!("{} {owner}", state.as_str());
-        Some(NewRecord { version, value, keep: Some(RECORD_LIFETIME.max(*at_least)) })
-    }
-}
-
-/// The recorded state of a run. The discriminant is the record's revision, so a later variant overrides an earlier one.
-#[derive(Clone, Copy)]
-enum State {
-    Running,
-    Succeeded,
-    Failed,
-    /// The start may have been recorded, but the work never began.
-    Withdrawn,
-}
-
-impl State {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Failed => "failed",
-            Self::Succeeded => "succeeded",
-            Self::Withdrawn => "withdrawn",
-        }
-    }
-}
-
-impl LastRun {
-    fn parse(record: &str, ago: Duration) -> Self {
-        let (state, owner) = record.split_once(' ').unwrap_or((record, "another process"));
-        let succeeded = match state {
-            "succeeded" => Some(true),
-            "failed" => Some(false),
-            _ => None,
-        };
-        Self { owner: owner.to_owned(), ago, succeeded }
     }
 }

@@ -146,7 +146,7 @@ impl Lock {
         }
     }
 
-    fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
+    pub(super) fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
         let lock_queue = self.lock_queue.get_or_init(|| {
             let target = self.target.clone()?;
             self.engine.lock_queue(target, self.options.clone())
@@ -396,7 +396,7 @@ impl Mutex {
         Self(self.0.without_token())
     }
 
-    /// Returns a [`Job`] that runs under this mutex, with an optional minimum interval and time limit.
+    /// Returns a [`Job`] that runs under this mutex, with an optional tick, minimum interval and time limit.
     pub fn job(&self) -> Job {
         Job::new(self)
     }

@@ -72,9 +72,9 @@ impl std::fmt::Debug for Records {
     }
 }
 
-fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
+pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
     engine.backend.records().ok_or_else(|| {
-        Error::unsupported("this backend can't store records, which elections and 'at least' intervals need")
+        Error::unsupported("this backend can't store records, which elections, ticks and 'at least' intervals need")
             .with_advice("use a backend with the 'records' capability, such as file, redis or postgres")
     })
 }

@@ -1,14 +1,23 @@
 //! Takes one run of a job from its first attempt to its recorded start, which may need several holds.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::history::History;
 use super::retries::{END_TIMEOUTS, StartRetries};
-use super::{Job, JobRun, JobStart, LastRun, State};
-use crate::backend::{Record, RecordKind};
-use crate::clock::Sleep;
+use super::run::{Start, State};
+use super::status::read_history;
+use super::{Job, JobRun, JobStart, JobState, LastRun};
+use crate::backend::{Record, RecordKind, SHORT_OUTAGE};
+use crate::clock::{Sleep, Time};
+use crate::engine::select::{Either, either, within};
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
 use crate::{Error, ErrorKind, Guard, Result};
+
+/// The first and the longest pause between a waiter's reads of the record. A winner normally starts at once.
+const READ_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(4));
 
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
@@ -17,10 +26,16 @@ const FUTURE_RUN_WARNING: &str =
 ///
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
 /// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
+/// A wait that follows a refused attempt goes through `wait`.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct JobClaim {
     job: Job,
+    arrival: Time,
+    /// Whether the caller limits the wait, in place of `skip_if_held`.
+    has_own_limit: bool,
+    /// The run for which the last wait was given up.
+    skipped_for: Option<LastRun>,
     retries: StartRetries,
     /// Why the last hold was lost.
     loss: Option<Error>,
@@ -31,10 +46,95 @@ pub struct JobClaim {
 impl JobClaim {
     /// Begins a run. Sends nothing.
     pub fn new(job: Job) -> Self {
-        Self { retries: StartRetries::new(job.mutex.engine()), job, loss: None, starts: Vec::new() }
+        let (retries, arrival) = (StartRetries::new(job.mutex.engine()), job.mutex.engine().clock.now());
+        Self { job, arrival, has_own_limit: false, skipped_for: None, retries, loss: None, starts: Vec::new() }
     }
 
-    /// Records the start, unless the job ran recently. Repeats its requests only while `guard` is held.
+    /// Says whether the caller limits the wait for a tick.
+    #[must_use]
+    pub fn with_own_limit(self, has_own_limit: bool) -> Self {
+        Self { has_own_limit, ..self }
+    }
+
+    /// Runs a wait for the lock. A job with a tick reads its record before and during the wait, and ends the wait with
+    /// `None` once the record gives a reason to skip.
+    #[allow(clippy::future_not_send, reason = "the command's wait is not Send")]
+    pub async fn wait<T>(&mut self, wait: impl Future<Output = Result<Option<T>>>) -> Result<Option<T>> {
+        if self.job.tick.is_none() {
+            return wait.await;
+        }
+        let clock = self.job.mutex.engine().clock.clone();
+        // A winner that has died before its start keeps the lock for one lease.
+        let limit = match self.job.skip_if_held && !self.has_own_limit {
+            true => self.job.mutex.lock_queue()?.spec.lease.unwrap_or_default().saturating_add(SHORT_OUTAGE),
+            false => Duration::MAX,
+        };
+        if self.look_for_skip().await? {
+            return Ok(None);
+        }
+        let watch = async {
+            let (mut pause, longest) = READ_INTERVALS;
+            loop {
+                Sleep::new(clock.clone(), pause).await;
+                if self.look_for_skip().await? {
+                    return Ok(None);
+                }
+                pause = longest.min(pause * 2);
+            }
+        };
+        match within(&clock, limit, either(pin!(wait), pin!(watch))).await {
+            Some(Either::First(result) | Either::Second(result)) => result,
+            None => Ok(None),
+        }
+    }
+
+    async fn look_for_skip(&mut self) -> Result<bool> {
+        match self.read_without_lock().await {
+            Ok(run) => self.skipped_for = run.filter(|run| !self.waits_for(run)),
+            // The wait has its own rules for outages, and a read follows it in any case.
+            Err(error) if error.is_outage() => tracing::debug!(%error, "a waiting job can't read its record"),
+            Err(error) => return Err(error),
+        }
+        Ok(self.skipped_for.is_some())
+    }
+
+    fn waits_for(&self, run: &LastRun) -> bool {
+        !self.job.skip_if_held && matches!(run.state, JobState::Running | JobState::Unfinished)
+    }
+
+    async fn read_without_lock(&mut self) -> Result<Option<LastRun>> {
+        let waited = self.waited();
+        let (record, history) = read_history(&self.job.mutex).await?;
+        match record {
+            Some(record) if self.own_start(&record).is_none() => self.run_in_the_way(&history, waited),
+            _ => Ok(None),
+        }
+    }
+
+    fn waited(&self) -> Duration {
+        self.job.mutex.engine().clock.now().since(self.arrival)
+    }
+
+    /// Returns the run that keeps this one from starting: that of its tick, or one within the interval.
+    fn run_in_the_way(&mut self, history: &History, waited: Duration) -> Result<Option<LastRun>> {
+        let Job { tick, at_least, retry_failed, .. } = &self.job;
+        let of_tick = history.runs_with_ticks().map(|(_, run)| run).find(|run| run.tick == *tick);
+        // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
+        let is_recent = |run: &&LastRun| at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited));
+        let recent = history.last.as_ref().filter(|_| !history.is_withdrawn).filter(is_recent);
+        let is_retried = |run: &LastRun| *retry_failed && matches!(run.state, JobState::Failed | JobState::Crashed);
+        let run = of_tick.into_iter().chain(recent).find(|run| !is_retried(run));
+        // A later holder has carried a crash forward. It may be this claim's own start, whose work never began.
+        if let Some(loss) = self.loss.as_ref().filter(|_| !self.starts.is_empty())
+            && run.is_some_and(|run| run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run)))
+        {
+            self.retries.give_up();
+            return Err(loss.clone());
+        }
+        Ok(run.cloned())
+    }
+
+    /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
     pub async fn start(&mut self, guard: &Guard) -> Result<JobStart> {
         self.retries.note_grant();
         loop {
@@ -49,24 +149,33 @@ impl JobClaim {
     }
 
     async fn try_start(&mut self, guard: &Guard) -> Result<JobStart> {
-        let (token, pid) = (guard.token().unwrap_or_default(), self.job.owner_pid.unwrap_or_else(std::process::id));
-        let Some(at_least) = self.job.at_least else {
-            return guard.ensure_held().map(|()| JobStart::Started(JobRun { record: None, token, pid, warning: None }));
-        };
-        let records = Records::new(&self.job.mutex, RecordKind::Job)?;
+        let token = guard.token().unwrap_or_default();
+        let run = JobRun { start: None, token, warning: None, exit_status: None };
+        if !self.job.has_record() {
+            return guard.ensure_held().map(|()| JobStart::Started(run));
+        }
+        let (records, waited) = (Records::new(&self.job.mutex, RecordKind::Job)?, self.waited());
         let record = records.read().await?;
-        let warning = record.as_ref().filter(|record| record.age == Duration::MAX).map(|_| FUTURE_RUN_WARNING);
+        let is_in_future = record.as_ref().is_some_and(|record| record.age == Duration::MAX);
+        let warning = (is_in_future && self.job.at_least.is_some()).then_some(FUTURE_RUN_WARNING);
         if let Some(warning) = warning {
             tracing::warn!(lock.name = guard.name(), lock.backend = guard.backend_kind(), "{warning}");
         }
-        if let Some(record) = record.filter(|record| record.age < at_least && self.is_other_run(record)) {
-            let last = LastRun::parse(&record.value, record.age);
-            if last.succeeded == Some(true) || !self.job.retry_failed {
-                return Ok(JobStart::Recent(last));
+        let (history, time) = match record.as_ref().and_then(|record| Some((record, self.own_start(record)?))) {
+            // A second write with the same token keeps the record's age.
+            Some((record, own)) if record.version.token == token => (own.history.clone(), own.time),
+            Some((record, own)) => (own.history.after(record.age), records.engine.clock.now()),
+            None => {
+                let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
+                if let Some(last) = self.run_in_the_way(&history, waited)? {
+                    return Ok(JobStart::Recent(last));
+                }
+                (history, records.engine.clock.now())
             }
-        }
+        };
         guard.ensure_held()?;
-        let run = JobRun { record: Some((records, at_least)), token, pid, warning };
+        let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time }));
+        let run = JobRun { start, warning, ..run };
         // Remember the start first, because the caller may drop this future.
         self.starts.push(run.clone());
         let written = run.write(State::Running).await;
@@ -82,20 +191,35 @@ impl JobClaim {
         Ok(JobStart::Started(run))
     }
 
-    /// Returns whether the record shows a run, and not a withdrawn start or a start of this claim.
-    fn is_other_run(&self, record: &Record) -> bool {
+    /// Returns the start of this claim that the record shows.
+    fn own_start(&self, record: &Record) -> Option<&Start> {
         // A server that has lost its data may issue a token twice, so compare the owner too.
-        let mut own = self.starts.iter().filter_map(|run| run.to_record(State::Running));
-        !record.value.starts_with(State::Withdrawn.as_str())
-            && !own.any(|own| own.version == record.version && own.value == record.value)
+        let is_shown = |run: &&JobRun| {
+            run.to_record(State::Running).is_some_and(|own| own.version == record.version && own.value == record.value)
+        };
+        self.starts.iter().find(is_shown)?.start.as_deref()
     }
 
-    /// Fails if a refusal is no reason to skip the job. While this job's start may be on record, the holder may be a
-    /// machine that skips for it. Then only the record of a later run counts.
-    pub async fn confirm_refusal(&self) -> Result<()> {
-        let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else { return Ok(()) };
+    /// Fails if a refusal is no reason to skip the job, and with `TimedOut` if that misses its tick. Returns the run
+    /// for which a job with a tick is skipped, or `None` if all there is to say is that others hold the lock.
+    pub async fn confirm_refusal(&mut self) -> Result<Option<LastRun>> {
+        if let Some(run) = self.skipped_for.take() {
+            return Ok(Some(run));
+        }
+        if let Some(tick) = self.job.tick.clone() {
+            let run = self.read_without_lock().await?.ok_or_else(|| {
+                Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because others kept the lock"))
+                    .with_advice("check whether an earlier run hangs")
+                    .with_lock(self.job.mutex.name())
+            })?;
+            return Ok(Some(run).filter(|run| !self.waits_for(run)));
+        }
+        // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
+        // of a later run counts.
+        let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else { return Ok(None) };
+        let is_run = |record: &Record| !History::of(Some(record)).is_withdrawn && self.own_start(record).is_none();
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
-            Some(record) if record.version.token > own.token && self.is_other_run(&record) => Ok(()),
+            Some(record) if record.version.token > own.token && is_run(&record) => Ok(None),
             _ => Err(loss.clone()),
         }
     }
@@ -133,6 +257,6 @@ impl JobClaim {
     /// Returns how long to wait for a silent server after the run. `None` if the job has no record or no server.
     pub fn end_timeout(&self) -> Option<Duration> {
         let mutex = &self.job.mutex;
-        self.job.at_least.filter(|_| mutex.engine().adapter.has_outages).map(|_| mutex.record_timeout() * END_TIMEOUTS)
+        (self.job.has_record() && mutex.engine().adapter.has_outages).then(|| mutex.record_timeout() * END_TIMEOUTS)
     }
 }

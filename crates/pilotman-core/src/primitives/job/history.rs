@@ -1,0 +1,193 @@
+//! The text of a job's record: the last run, and what is remembered of earlier ones.
+//!
+//! ```text
+//! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 ok=85000 s:86400:b f:172800:a
+//! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
+//! ```
+//!
+//! Releases before 0.1.3 read the first word, and take the rest for the owner. A record has an age but no date, so
+//! earlier times are milliseconds before the record's start.
+
+use std::time::Duration;
+
+use super::{JobState, LastRun};
+use crate::Name;
+use crate::backend::{NewRecord, Record};
+
+/// Ends the owner. Labels never contain two spaces in a row.
+const SEPARATOR: &str = "  ";
+const REMEMBERED_TICKS: usize = 16;
+/// Enough for a SHA-256 in hexadecimal digits.
+pub(super) const MAX_TICK_BYTES: usize = 64;
+/// Leaves room for a withdrawn start with the longest host name and labels.
+const MAX_RUN_BYTES: usize = NewRecord::MAX_BYTES - 256;
+const UNKNOWN_OWNER: &str = "another process";
+const WITHDRAWN: &str = "withdrawn";
+
+/// The runs that a record shows.
+#[derive(Debug, Clone, Default)]
+pub(super) struct History {
+    /// The last run whose start was not withdrawn.
+    pub(super) last: Option<LastRun>,
+    /// The ticks before that run, newest first.
+    pub(super) earlier: Vec<LastRun>,
+    /// The time since the last successful run ended.
+    pub(super) last_success: Option<Duration>,
+    /// The job's name, if it is one that a backend may be unable to list.
+    pub(super) name: Option<String>,
+    /// Whether a withdrawn start has followed the last run.
+    pub(super) is_withdrawn: bool,
+    /// The record of the last run.
+    text: String,
+}
+
+impl History {
+    pub(super) fn of(record: Option<&Record>) -> Self {
+        let Some(Record { value, age, .. }) = record else { return Self::default() };
+        if !value.starts_with(WITHDRAWN) {
+            return Self::parse(value, *age);
+        }
+        let carried = || {
+            let (offset, text) = value.split_once(SEPARATOR)?.1.split_once(SEPARATOR)?;
+            Some(Self::parse(text, age.saturating_add(parse_millis(offset)?)))
+        };
+        Self { is_withdrawn: true, ..carried().unwrap_or_default() }
+    }
+
+    /// Ignores unknown fields, which a later release may add.
+    fn parse(text: &str, age: Duration) -> Self {
+        let (head, fields) = text.split_once(SEPARATOR).unwrap_or((text, ""));
+        let field = |key: &str| fields.split(' ').find_map(|field| field.strip_prefix(key));
+        let ago = |offset: &str| Some(age.saturating_add(parse_millis(offset)?));
+        let (state, owner) = head.split_once(' ').unwrap_or((head, UNKNOWN_OWNER));
+        let state = [JobState::Succeeded, JobState::Failed].into_iter().find(|known| known.as_str() == state);
+        let last = LastRun {
+            duration: field("took=").and_then(parse_millis),
+            exit_status: field("exit=").and_then(|status| status.parse().ok()),
+            ..LastRun::new(state.unwrap_or(JobState::Unfinished), owner, age, field("tick=").filter(|it| is_tick(it)))
+        };
+        let earlier_tick = |field: &str| {
+            let (state, rest) = field.split_once(':')?;
+            let (offset, tick) = rest.split_once(':').filter(|(_, tick)| is_tick(tick))?;
+            let mut states = [JobState::Succeeded, JobState::Failed, JobState::Crashed].into_iter();
+            Some(LastRun::new(states.find(|known| letter(*known) == state)?, UNKNOWN_OWNER, ago(offset)?, Some(tick)))
+        };
+        let last_success = match last.state {
+            JobState::Succeeded if age == Duration::MAX => Some(age),
+            JobState::Succeeded => Some(age.saturating_sub(last.duration.unwrap_or_default())),
+            _ => field("ok=").and_then(ago),
+        };
+        Self {
+            last: Some(last),
+            earlier: fields.split(' ').filter_map(earlier_tick).collect(),
+            last_success,
+            name: field("name=").map(|name| name.replace("%20", " ").replace("%25", "%")),
+            is_withdrawn: false,
+            text: text.to_owned(),
+        }
+    }
+
+    /// Returns this history as it reads after `time`.
+    pub(super) fn after(&self, time: Duration) -> Self {
+        let later = self.last.as_ref().map(|last| Self::parse(&self.text, last.ago.saturating_add(time)));
+        Self { is_withdrawn: self.is_withdrawn, ..later.unwrap_or_default() }
+    }
+
+    pub(super) fn runs_with_ticks(&self) -> impl Iterator<Item = (&str, &LastRun)> {
+        self.last.iter().chain(&self.earlier).filter_map(|run| Some((run.tick.as_deref()?, run)))
+    }
+
+    /// Returns the record of `run`, which has started when this history was read.
+    pub(super) fn text_with(&self, run: &LastRun, name: &Name) -> String {
+        let own = [
+            run.tick.as_ref().map(|tick| format!("tick={tick}")),
+            run.duration.map(|duration| format!("took={}", millis(duration))),
+            run.exit_status.map(|status| format!("exit={status}")),
+            self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
+        ];
+        let earlier = self.runs_with_ticks().filter(|(_, earlier)| earlier.tick != run.tick);
+        let earlier = earlier.take(REMEMBERED_TICKS - usize::from(run.tick.is_some()));
+        let earlier = earlier.map(|(tick, run)| format!("{}:{}:{tick}", letter(run.state), millis(run.ago)));
+        let mut text = format!("{} {}{SEPARATOR}", run.state.as_str(), run.owner);
+        text.extend(own.into_iter().flatten().chain(earlier).map(|field| field + " "));
+        text.extend(name_field(name).filter(|field| text.len() + field.len() <= MAX_RUN_BYTES));
+        text.trim_end_matches(' ').to_owned()
+    }
+
+    /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
+    pub(super) fn text_withdrawn(&self, owner: &str) -> String {
+        match self.last.as_ref().filter(|_| self.text.len() <= MAX_RUN_BYTES) {
+            Some(last) => format!("{WITHDRAWN} {owner}{SEPARATOR}{}{SEPARATOR}{}", millis(last.ago), self.text),
+            None => format!("{WITHDRAWN} {owner}"),
+        }
+    }
+}
+
+pub(super) fn is_tick(text: &str) -> bool {
+    (1..=MAX_TICK_BYTES).contains(&text.len()) && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+}
+
+/// Backends hash or clean unusual names, so the record keeps those for the list of jobs.
+fn name_field(name: &Name) -> Option<String> {
+    let text = name.as_str();
+    let is_plain = text.len() <= 200 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c));
+    (!is_plain && !name.is_physical()).then(|| format!("name={}", text.replace('%', "%25").replace(' ', "%20")))
+}
+
+fn letter(state: JobState) -> &'static str {
+    match state {
+        JobState::Succeeded => "s",
+        JobState::Failed => "f",
+        JobState::Running | JobState::Unfinished | JobState::Crashed => "c",
+    }
+}
+
+/// An unknown time, which is `Duration::MAX`, stays unknown.
+fn millis(time: Duration) -> String {
+    u64::try_from(time.as_millis()).map_or("?".into(), |millis| millis.to_string())
+}
+
+fn parse_millis(text: &str) -> Option<Duration> {
+    if text == "?" { Some(Duration::MAX) } else { text.parse().ok().map(Duration::from_millis) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::RecordVersion;
+
+    fn read(value: &str, age: Duration) -> History {
+        History::of(Some(&Record { version: RecordVersion { token: 1, revision: 0 }, value: value.into(), age }))
+    }
+
+    /// Later releases must keep reading these texts.
+    #[test]
+    fn stored_format_is_read_and_written() {
+        let failed = r#"failed pid 7 on a x="b tick=d"  tick=c took=12 exit=3 ok=85 new=1 s:86:b:1 c:?:a name=a%20%25"#;
+        let withdrawn = format!("withdrawn pid 8 on b  5000  {failed}");
+        assert_eq!(read(failed, Duration::from_secs(5)).text_withdrawn("pid 8 on b"), withdrawn);
+        let history = read(&withdrawn, Duration::from_secs(1));
+        let last = history.last.as_ref().unwrap();
+        assert_eq!((&*last.owner, last.exit_status), (r#"pid 7 on a x="b tick=d""#, Some(3)));
+        let next = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
+        assert_eq!(
+            history.text_with(&next, &Name::new(history.name.as_deref().unwrap()).unwrap()),
+            "running pid 9 on c  tick=d ok=6085 f:6000:c s:6086:b:1 c:?:a name=a%20%25"
+        );
+    }
+
+    #[test]
+    fn longest_record_fits_and_survives_a_withdrawn_start() {
+        let owner = format!("pid {} on {} {}", u32::MAX, "h".repeat(64), "l".repeat(crate::Labels::MAX_LENGTH));
+        let (mut history, century) = (History::default(), Duration::from_secs(100 * 365 * 86_400));
+        for number in 1..400 {
+            let run = LastRun::new(JobState::Succeeded, &owner, Duration::ZERO, Some(&format!("{number:064}")));
+            let run = LastRun { duration: Some(century), exit_status: Some(u32::MAX), ..run };
+            let text = history.text_with(&run, &Name::new("/".repeat(number)).unwrap());
+            let text = read(&text, century).text_withdrawn(&owner);
+            assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");
+            history = read(&text, century);
+            assert_eq!(history.runs_with_ticks().count(), number.min(REMEMBERED_TICKS));
+        }
+    }
+}

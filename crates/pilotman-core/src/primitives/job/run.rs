@@ -1,0 +1,152 @@
+//! Writes the record of one run: its start, and its end or its withdrawal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::history::History;
+use super::{Job, JobOutcome, JobState, LastRun, retries};
+use crate::backend::{NewRecord, RecordVersion};
+use crate::clock::Time;
+use crate::primitives::records::Records;
+use crate::{Guard, Result};
+
+/// The least time for which the record of a run is kept, so that an operator can look it up.
+const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// The same for a record with ticks. It outlasts a quarter of a year.
+const TICK_LIFETIME: Duration = Duration::from_secs(100 * 24 * 60 * 60);
+
+/// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
+#[derive(Debug, Clone)]
+pub struct JobRun {
+    /// `None` if the job has neither a tick nor an interval.
+    pub(super) start: Option<Arc<Start>>,
+    pub(super) token: u64,
+    pub(super) warning: Option<&'static str>,
+    pub(super) exit_status: Option<u32>,
+}
+
+/// What all writes of one run share.
+#[derive(Debug)]
+pub(super) struct Start {
+    pub(super) job: Job,
+    pub(super) records: Records,
+    /// The runs before this one.
+    pub(super) history: History,
+    pub(super) time: Time,
+}
+
+impl JobRun {
+    /// Returns what an operator should know about this start, such as a last run that was ignored because it is dated
+    /// in the future. The warning is also logged.
+    pub fn warning(&self) -> Option<&str> {
+        self.warning
+    }
+
+    /// Sets the exit status that [`finish`](Self::finish) records, for the command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_exit_status(self, status: u32) -> Self {
+        Self { exit_status: Some(status), ..self }
+    }
+
+    /// Records how the run ended. Call it before the guard is released.
+    ///
+    /// The release may then report that the lock was lost. For that case, keep a clone of this `JobRun` and call
+    /// `finish(false)` on the clone: a recorded failure overrides a recorded success.
+    ///
+    /// # Errors
+    ///
+    /// If the backend can't write the record within two operation timeouts. The run then counts as failed.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the end may or may not be recorded.
+    ///
+    /// # Cost
+    ///
+    /// A durable write, and for a failure also a read; nothing without a tick or [`at_least`](Job::at_least).
+    pub async fn finish(self, succeeded: bool) -> Result<()> {
+        self.record_end(if succeeded { State::Succeeded } else { State::Failed }).await
+    }
+
+    /// Records that the work never began, so that this run uses up neither its tick nor the interval. Call it
+    /// instead of [`finish`](Self::finish), which has the same errors, cancel safety and cost.
+    pub async fn withdraw(self) -> Result<()> {
+        self.record_end(State::Withdrawn).await
+    }
+
+    /// Records the outcome and releases the lock. Fails if the lock was lost.
+    pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
+        guard.ensure_held()?;
+        let succeeded = matches!(outcome, JobOutcome::Ran(_));
+        if let Err(error) = self.clone().finish(succeeded).await {
+            tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as failed");
+        }
+        let released = guard.release_after_work().await;
+        if succeeded
+            && released.is_err()
+            && let Err(error) = self.finish(false).await
+        {
+            tracing::warn!(%error, "the job lost its lock, but may still count as a successful run");
+        }
+        released.map(|()| outcome)
+    }
+
+    async fn record_end(&self, state: State) -> Result<()> {
+        let Some(Start { records, .. }) = self.start.as_deref() else { return Ok(()) };
+        retries::record_end(records, || self.try_record_end(records, state)).await
+    }
+
+    async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {
+        // A run may have failed because the server lost its lock and its record. A new record would start the interval
+        // again, and so could skip the next run.
+        if matches!(state, State::Failed) {
+            match records.read().await {
+                Ok(stored) if stored.as_ref().is_none_or(|stored| stored.version.token != self.token) => return Ok(()),
+                Err(error) if error.is_outage() => return Err(error),
+                // The write replaces an unreadable record, or reports why it can't.
+                _ => {}
+            }
+        }
+        // A rejected write is not an error: it means that a later holder has replaced the record.
+        self.write(state).await.map(drop)
+    }
+
+    /// Returns `false` if a later holder has already written the record.
+    pub(super) async fn write(&self, state: State) -> Result<bool> {
+        match self.start.as_ref().zip(self.to_record(state)) {
+            Some((start, record)) => start.records.write(record).await,
+            None => Ok(true),
+        }
+    }
+
+    pub(super) fn to_record(&self, state: State) -> Option<NewRecord> {
+        let Start { job, records, history, time } = self.start.as_deref()?;
+        let pid = job.owner_pid.unwrap_or_else(std::process::id);
+        let owner = crate::labels::describe_pid(pid, records.engine.labels.as_str());
+        let text = |state, duration| {
+            let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
+            history.text_with(&LastRun { duration, exit_status: self.exit_status, ..run }, &records.key.name)
+        };
+        let duration = Some(records.engine.clock.now().since(*time));
+        let value = match state {
+            State::Running => text(JobState::Running, None),
+            State::Succeeded => text(JobState::Succeeded, duration),
+            State::Failed => text(JobState::Failed, duration),
+            State::Withdrawn => history.text_withdrawn(&owner),
+        };
+        let has_ticks = job.tick.is_some() || history.runs_with_ticks().next().is_some();
+        let keep = Some(if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME }).max(job.at_least);
+        Some(NewRecord { version: RecordVersion { token: self.token, revision: state as u32 }, value, keep })
+    }
+}
+
+/// The recorded state of a run. The discriminant is the record's revision, so a later variant overrides an earlier one.
+#[derive(Clone, Copy)]
+pub(super) enum State {
+    Running,
+    Succeeded,
+    Failed,
+    /// The start may have been recorded, but the work never began.
+    Withdrawn,
+}

@@ -1,0 +1,214 @@
+//! What an operator asks about jobs: how the last run went, and when one last succeeded.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::Job;
+use super::history::History;
+use crate::backend::{Holder, ListedJob, Record, RecordKind};
+use crate::error::printable_name;
+use crate::primitives::records::{Records, mutex_holders, record_store};
+use crate::{Locks, Mutex, Name, Result};
+
+/// How far a run of a [`Job`] has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum JobState {
+    /// The run has recorded no end, and holds the lock. A dead process holds it until its lease ends.
+    Running,
+    /// The run has succeeded.
+    Succeeded,
+    /// The run has failed, has reached its time limit, or has lost its lock.
+    Failed,
+    /// The run has recorded no end, and no longer holds the lock.
+    Crashed,
+    /// The run has recorded no end, and the lock's holder is unknown.
+    Unfinished,
+}
+
+impl JobState {
+    /// Returns the stable lower-case name.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Crashed => "crashed",
+            Self::Unfinished => "unfinished",
+        }
+    }
+}
+
+/// The last run of a [`Job`], or of one of its ticks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LastRun {
+    /// The process that ran the job, such as `pid 4711 on web-1`. For an earlier tick, it is `another process`.
+    pub owner: String,
+    /// The time since the job acquired the lock, by the server's clock.
+    pub ago: Duration,
+    /// Whether the job succeeded, or `None` if it is running, was killed or could not record its outcome.
+    pub succeeded: Option<bool>,
+    /// How far the run has got.
+    pub state: JobState,
+    /// The run's [tick](Job::tick).
+    pub tick: Option<String>,
+    /// How long the run took, if that is on record.
+    pub duration: Option<Duration>,
+    /// The exit status, if the `pilotman` command has recorded the end.
+    pub exit_status: Option<u32>,
+}
+
+impl LastRun {
+    pub(super) fn new(state: JobState, owner: &str, ago: Duration, tick: Option<&str>) -> Self {
+        let succeeded = matches!(state, JobState::Succeeded | JobState::Failed).then(|| state == JobState::Succeeded);
+        let (owner, tick) = (owner.to_owned(), tick.map(str::to_owned));
+        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None }
+    }
+}
+
+impl fmt::Display for LastRun {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.tick, self.state) {
+            (Some(tick), state) => {
+                let verb = if matches!(state, JobState::Running | JobState::Unfinished) { "is" } else { "has" };
+                write!(f, "the tick {} {verb} {}; it started", printable_name(tick), state.as_str())?;
+            }
+            (None, JobState::Succeeded) => f.write_str("the job ran")?,
+            (None, JobState::Failed) => f.write_str("the job failed")?,
+            (None, _) => f.write_str("the job started an unfinished run")?,
+        }
+        match self.ago {
+            Duration::MAX => write!(f, " at an unknown time ({})", printable_name(&self.owner)),
+            ago => write!(f, " {} s ago ({})", ago.as_secs(), printable_name(&self.owner)),
+        }
+    }
+}
+
+/// What is on record about a [`Job`]. A time is `Duration::MAX` if its run is dated in the future.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobStatus {
+    /// The name of the job's mutex. In a list, it is the physical name if the backend knows no other.
+    pub name: String,
+    /// The last run whose start was not withdrawn.
+    pub last_run: Option<LastRun>,
+    /// The time since the last successful run ended, by the server's clock.
+    pub last_success: Option<Duration>,
+}
+
+impl JobStatus {
+    fn new(name: String, history: History) -> Self {
+        Self { name, last_run: history.last, last_success: history.last_success }
+    }
+}
+
+impl Job {
+    /// Returns the last run and the last success, on any machine. Unlike [`last_run`](Self::last_run), it tells a
+    /// running job from a crashed one, and looks past a withdrawn start.
+    ///
+    /// Database sessions don't show their tokens, so a crashed run counts as running while anybody holds its lock.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` on a backend without records, or another error of the backend.
+    ///
+    /// # Cost
+    ///
+    /// One [`last_run`](Self::last_run), and up to two more requests if the run has recorded no end.
+    pub async fn status(&self) -> Result<JobStatus> {
+        Ok(JobStatus::new(self.mutex.name().to_owned(), read_history(&self.mutex).await?.1))
+    }
+}
+
+impl Locks {
+    /// Returns the [status](Job::status) of every job that has run with a tick or an interval, sorted by name.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported` if the backend can't list its records, like a Redis cluster, or another error of the backend.
+    ///
+    /// # Cost
+    ///
+    /// A listing, and one [`Job::status`] for each job.
+    pub async fn jobs(&self) -> Result<Vec<JobStatus>> {
+        let engine = self.engine().clone();
+        engine.check_open()?;
+        let mutex = |name| Mutex::new(self.engine(), &self.default_options(), Ok(name));
+        let writers_mutex = |history: &History| Name::new(history.name.as_deref()?).ok().map(mutex);
+        let mut jobs = Vec::new();
+        for job in self.engine().call_backend(async move { record_store(&engine)?.list_jobs().await }).await? {
+            let (name, history) = match job {
+                ListedJob::Named(listed) => {
+                    let listed = mutex(listed);
+                    let (Some(_), history) = read_history(&listed).await? else { continue };
+                    // A writer with another prefix has another name for the lock.
+                    let own =
+                        writers_mutex(&history).filter(|own| own.physical_name().ok() == listed.physical_name().ok());
+                    (own.unwrap_or(listed).name().to_owned(), history)
+                }
+                ListedJob::Unnamed(shown, record) => {
+                    let mut history = History::of(Some(&record));
+                    if let Some(own) = writers_mutex(&history)
+                        && let (Some(_), current) = read_history(&own).await?
+                    {
+                        history = current;
+                    }
+                    (history.name.clone().unwrap_or(shown), history)
+                }
+            };
+            jobs.push(JobStatus::new(name, history));
+        }
+        jobs.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(jobs)
+    }
+}
+
+impl History {
+    /// Says what has become of the last run, unless it has recorded its end.
+    pub(super) fn with_unfinished_as(mut self, state: JobState) -> Self {
+        self.last.iter_mut().filter(|last| last.succeeded.is_none()).for_each(|last| last.state = state);
+        self
+    }
+}
+
+/// Reads a job's record without holding its lock.
+pub(super) async fn read_history(mutex: &Mutex) -> Result<(Option<Record>, History)> {
+    let records = Records::new(mutex, RecordKind::Job)?;
+    let mut record = records.read().await?;
+    loop {
+        let history = History::of(record.as_ref());
+        let is_unfinished = !history.is_withdrawn && history.last.as_ref().is_some_and(|last| last.succeeded.is_none());
+        let Some(start) = record.as_ref().filter(|_| is_unfinished) else {
+            return Ok((record, history.with_unfinished_as(JobState::Crashed)));
+        };
+        let is_local = mutex.engine().capabilities.local;
+        let state = match mutex_holders(mutex).await {
+            Ok(holders) if holders.iter().any(|holder| may_have_written(holder, start, is_local)) => JobState::Running,
+            // The run may have ended just after the read.
+            Ok(_) => match records.read().await? {
+                Some(again) if again.version == start.version => JobState::Crashed,
+                later => {
+                    record = later;
+                    continue;
+                }
+            },
+            Err(error) if error.is_outage() => return Err(records.add_context(error)),
+            Err(error) => {
+                tracing::debug!(%error, "can't tell whether an unfinished run holds its lock");
+                JobState::Unfinished
+            }
+        };
+        return Ok((record, history.with_unfinished_as(state)));
+    }
+}
+
+fn may_have_written(holder: &Holder, record: &Record, is_local: bool) -> bool {
+    // Only on one machine do the hold and the record share a clock.
+    let held = holder.since.filter(|_| is_local && record.age != Duration::MAX).and_then(|since| since.elapsed().ok());
+    match holder.token {
+        // A node of a quorum may still show a lower token than the one that the holder uses.
+        Some(token) => token <= record.version.token,
+        None => held.is_none_or(|held| held + Duration::from_secs(1) >= record.age),
+    }
+}
