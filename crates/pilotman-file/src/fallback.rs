@@ -7,8 +7,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, LocalBackend,
-    NewRecord, Outcome, Prepared, Record, RecordKey, RecordStore, Released, Spec, Watch,
+    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, ListedJob,
+    LocalBackend, NewRecord, Outcome, Prepared, Record, RecordKey, RecordStore, Released, Spec, Watch,
 };
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, NameRule, Primitive, Result, Target};
 
@@ -277,6 +277,15 @@ impl RecordStore for FallbackBackend {
             // Processes that can't see the main directory write only to the fallback.
             let fallback = self.fallback.read_record(key, &mutex)?;
             Ok(main.into_iter().chain(fallback).max_by_key(|record| record.version))
+        })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async {
+            let main = self.main.jobs()?;
+            let mut others = if self.uses_fallback()? { self.fallback.jobs()? } else { Vec::new() };
+            others.retain(|job| !main.contains(job));
+            Ok([main, others].concat())
         })
     }
 

@@ -2,13 +2,16 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
-use pilotman_core::{Error, Primitive, Result, Target};
+use pilotman_core::backend::{
+    BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
+use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::FileOptions;
 use crate::backend::FileBackend;
 use crate::failure::{failed, unusable};
 use crate::file::{LockFile, LockMode};
+use crate::inspect::{entries, stored_name};
 use crate::lock_path::LockPath;
 use crate::names;
 use crate::open::{self, Access};
@@ -90,6 +93,18 @@ impl FileBackend {
         paths.iter().try_fold(true, |is_latest, path| Ok(is_latest && self.write_record_file(path, record)?))
     }
 
+    pub(crate) fn jobs(&self) -> Result<Vec<ListedJob>> {
+        let FileOptions { directory, names: rule, .. } = &self.shared.options;
+        let mut jobs = Vec::new();
+        for file in entries(directory)?.iter().filter_map(|file| file.to_str()?.strip_suffix(names::JOB)) {
+            let lock = LockPath::new(directory, file.into())?;
+            let name = if *rule == NameRule::Exact { Some(file.to_owned()) } else { stored_name(&self.shared, &lock) };
+            let name = name.filter(|name| names::map(directory, *rule, name).is_ok_and(|base| base.file == file));
+            jobs.push(ListedJob::named(name, file)?);
+        }
+        Ok(jobs)
+    }
+
     fn read_record_file(&self, lock_path: &LockPath) -> Result<Option<Record>> {
         let Some(file) = open::open_existing(lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
         lock_briefly(&file, lock_path, LockMode::Shared)?;
@@ -134,6 +149,10 @@ fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {
 impl RecordStore for FileBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async move { self.read_record(key, &mutex_of(key)) })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async { self.jobs() })
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
