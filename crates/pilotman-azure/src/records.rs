@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, Result};
 
-use crate::backend::AzureBackend;
+use crate::backend::{AzureBackend, LIST_TIMEOUT};
 use crate::blob::{Blob, Metadata, Properties};
+use crate::inspect::list_blobs;
 use crate::retry::retry;
+use crate::store::with_timeout;
 use crate::{failure, names};
 
 /// The metadata key of a record. It must differ from the keys that identify a lock.
@@ -115,6 +117,17 @@ impl RecordStore for AzureBackend {
             let since = Duration::from_secs(since.saturating_add(1));
             let age = Record::age_at(since, Duration::from_secs(properties.reported_at));
             Ok(Some(Record { version, value, age }))
+        })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        let job = |blob: String, found: Properties| {
+            // If the lock's name was hashed to fit, the result leads to the same record all the same.
+            let lock = found.value(RECORD_KEY).and(blob.strip_suffix(".pm-job"))?;
+            Some(ListedJob::named(self.store.naming.lock_name(lock), lock))
+        };
+        Box::pin(async move {
+            with_timeout(&self.store, LIST_TIMEOUT, list_blobs(&self.store, job)).await?.into_iter().collect()
         })
     }
 

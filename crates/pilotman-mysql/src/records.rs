@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use mysql_async::Row;
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Name, Result};
-use pilotman_session::{from_hex, hex, record_id};
+use pilotman_session::{from_hex, hex, listed_job, record_id};
 
 use crate::backend::MySqlBackend;
 use crate::failure;
@@ -29,16 +29,32 @@ async fn run(
     last.map_err(|error| (results.len().saturating_sub(all.len() - sql.len()), error))
 }
 
-async fn read(session: &mut MySqlSession, is_checked: bool, key: RecordKey) -> Result<Option<Record>> {
-    let key = &with_prefix(session, key)?;
+async fn select(session: &mut MySqlSession, is_checked: bool, condition: &str) -> Result<Vec<Row>> {
     let table = session.mysql().quoted_record_table();
-    let sql = format!("SELECT token,revision,since,{NOW_MICROS},HEX(value) FROM {table} WHERE id='{}'", record_id(key));
-    let rows = match run(session, is_checked, &[&sql]).await {
-        Ok(rows) => rows,
-        Err((_, error)) if failure::is_missing_table(&error) => return Ok(None),
-        Err((_, error)) => return Err(failure::statement_error(error)),
+    let sql =
+        format!("SELECT token,revision,since,{NOW_MICROS},HEX(value),id,HEX(name) FROM {table} WHERE {condition}");
+    match run(session, is_checked, &[&sql]).await {
+        Err((_, error)) if failure::is_missing_table(&error) => Ok(Vec::new()),
+        rows => rows.map_err(|(_, error)| failure::statement_error(error)),
+    }
+}
+
+async fn read(session: &mut MySqlSession, is_checked: bool, key: RecordKey) -> Result<Option<Record>> {
+    let condition = format!("id='{}'", record_id(&with_prefix(session, key)?));
+    only_row(&select(session, is_checked, &condition).await?)?.map(parse_record).transpose()
+}
+
+async fn list_jobs(session: &mut MySqlSession) -> Result<Vec<ListedJob>> {
+    let prefix = session.mysql().prefix.clone();
+    let condition = format!("id LIKE 'job:%' AND LEFT(name,{})=X'{}'", prefix.len(), hex(prefix.as_bytes()));
+    let job = |row: &Row| {
+        let name = text(row, 6).and_then(|digits| from_hex(&digits)).unwrap_or_default();
+        Ok(listed_job(&text(row, 5).unwrap_or_default(), &String::from_utf8_lossy(&name), &prefix, parse_record(row)?))
     };
-    let Some(row) = only_row(&rows)? else { return Ok(None) };
+    select(session, true, &condition).await?.iter().map(job).collect()
+}
+
+fn parse_record(row: &Row) -> Result<Record> {
     let record = || {
         Some(Record {
             version: RecordVersion { token: number(row, 0)?, revision: number(row, 1)?.try_into().ok()? },
@@ -46,9 +62,7 @@ async fn read(session: &mut MySqlSession, is_checked: bool, key: RecordKey) -> R
             age: Record::age_at(Duration::from_micros(number(row, 2)?), Duration::from_micros(number(row, 3)?)),
         })
     };
-    record()
-        .map(Some)
-        .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
+    record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
 }
 
 async fn write(session: &mut MySqlSession, is_checked: bool, key: RecordKey, record: &NewRecord) -> Result<bool> {
@@ -119,6 +133,10 @@ impl RecordStore for MySqlBackend {
         let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, None));
         let key = key.clone();
         Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| Box::pin(read(session, is_checked, key))))
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(self.sessions.visit(|session| Box::pin(list_jobs(session))))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{from_hex, hex, record_id};
+use pilotman_session::{from_hex, hex, listed_job, record_id};
 use tokio_postgres::error::SqlState;
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::backend::PostgresBackend;
 use crate::failure;
@@ -18,33 +19,43 @@ mod prune;
 /// The maximum number of characters of a name that the table keeps for display.
 const MAX_SHOWN_CHARS: usize = 200;
 
+fn parse_record(row: &SimpleQueryRow) -> Result<Record> {
+    let record = || {
+        let number = |index: usize| row.get(index)?.parse::<u64>().ok();
+        Some(Record {
+            version: RecordVersion { token: number(0)?, revision: number(1)?.try_into().ok()? },
+            value: String::from_utf8(from_hex(row.get(4)?)?).ok()?,
+            age: Record::age_at(Duration::from_micros(number(2)?), Duration::from_micros(number(3)?)),
+        })
+    };
+    record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
+}
+
 impl PostgresSession {
-    async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
+    async fn select_records(&self, condition: &str) -> Result<Vec<SimpleQueryMessage>> {
         let sql = format!(
             "select where {} is null;\
              select token,revision,(extract(epoch from since)*1000000)::int8,{NOW_MICROS},\
-             pg_catalog.encode(value,'hex') from {} where id='{}'",
+             pg_catalog.encode(value,'hex'),id,name from {} where {condition}",
             self.lock_timeout_sql(),
             self.connector.postgres.quoted_record_table(),
-            record_id(key)
         );
-        let messages = match self.query(&sql).await {
-            Ok(messages) => messages,
-            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => return Ok(None),
-            Err(error) => return Err(failure::statement_error(error)),
+        match self.query(&sql).await {
+            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(Vec::new()),
+            messages => messages.map_err(failure::statement_error),
+        }
+    }
+
+    async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
+        let messages = self.select_records(&format!("id='{}'", record_id(key))).await?;
+        statements::first_row(&messages).map(parse_record).transpose()
+    }
+
+    async fn list_jobs(&self) -> Result<Vec<ListedJob>> {
+        let job = |row: &SimpleQueryRow| {
+            Ok(listed_job(row.get(5).unwrap_or_default(), row.get(6).unwrap_or_default(), "", parse_record(row)?))
         };
-        let Some(row) = statements::first_row(&messages) else { return Ok(None) };
-        let record = || {
-            let number = |index: usize| row.get(index)?.parse::<u64>().ok();
-            Some(Record {
-                version: RecordVersion { token: number(0)?, revision: number(1)?.try_into().ok()? },
-                value: String::from_utf8(from_hex(row.get(4)?)?).ok()?,
-                age: Record::age_at(Duration::from_micros(number(2)?), Duration::from_micros(number(3)?)),
-            })
-        };
-        record()
-            .map(Some)
-            .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
+        statements::rows(&self.select_records("id like 'job:%'").await?).map(job).collect()
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
@@ -104,6 +115,10 @@ impl RecordStore for PostgresBackend {
             self.sessions
                 .visit_holder(lock, move |session, _| Box::pin(async move { session.read_record(&key).await })),
         )
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(self.sessions.visit(|session| Box::pin(session.list_jobs())))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding,
-    Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
+    Attempt, AttemptId, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder,
+    Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
@@ -210,6 +210,7 @@ impl Backend for RedisBackend {
         capabilities.list = !self.node.spec.is_clustered();
         capabilities.force_release = true;
         capabilities.records = true;
+        capabilities.detach = true;
         capabilities.prune = capabilities.list;
         capabilities.physical_names = true;
         capabilities.pipelines_attempts = true;
@@ -304,6 +305,13 @@ impl Backend for RedisBackend {
             self.node.confirm(&live).await?;
             Ok(token)
         })
+    }
+
+    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        let attempt = &hold.attempt;
+        Box::pin(
+            async move { self.in_batch(pin!(lock_of(attempt).detach(&self.node, attempt.id, id, duration))).await },
+        )
     }
 
     fn is_left_free(&self, spec: &Spec) -> bool {

@@ -4,7 +4,7 @@
 //! that programs that poll can get a mutex.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, drift};
@@ -24,6 +24,9 @@ use crate::scripts::{self, Script, ScriptWords};
 /// The minimum *initial lease*. The initial lease is what a hand-off grants: normally only a third of the lease,
 /// because the waiter may be hung. The minimum leaves the new holder time to renew.
 const MIN_INITIAL_LEASE: Duration = Duration::from_secs(3);
+
+static DETACH: LazyLock<Script> =
+    LazyLock::new(|| Script::new("mutex_detach", &[include_str!("scripts/mutex_detach.lua")]));
 
 /// One lock, as prepared for its scripts.
 #[derive(Debug)]
@@ -313,6 +316,22 @@ impl RedisLock {
             // The hold didn't exist. But if this was a retry, the first request may have released it.
             Value::Int(0 | 2) => Ok(answer.repeated),
             value => Err(unexpected_reply("a release", &value)),
+        }
+    }
+
+    /// Gives the hold of a mutex a new id and lease. Returns whether the hold exists.
+    pub(crate) async fn detach(
+        &self,
+        node: &Arc<Node>,
+        old: AttemptId,
+        new: AttemptId,
+        lease: Duration,
+    ) -> Result<bool> {
+        let answer = self.run(node, &DETACH, &[&format_id(old), &format_id(new), &millis(lease).to_string()]).await?;
+        node.confirm(&answer.live).await?;
+        match answer.value {
+            Value::Int(found) => Ok(found == 1),
+            value => Err(unexpected_reply("a longer lease", &value)),
         }
     }
 

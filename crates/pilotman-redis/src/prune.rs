@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use pilotman_core::backend::{Leftover, RecordKind};
+use pilotman_core::backend::{Leftover, ListedJob, RecordKind};
 use pilotman_core::{Name, Primitive, Result, Target};
 use redis::Value;
 
@@ -94,6 +94,11 @@ pub(crate) async fn records(node: &Arc<Node>) -> Result<BTreeSet<StoredRecord>> 
         cursor = next;
     }
     Ok(found)
+}
+
+pub(crate) fn jobs(records: BTreeSet<StoredRecord>) -> Result<Vec<ListedJob>> {
+    let jobs = records.into_iter().filter(|record| record.kind == RecordKind::Job.as_str());
+    jobs.map(|job| ListedJob::named((!job.is_physical).then(|| job.name.clone()), &job.name)).collect()
 }
 
 /// Prunes a single server.

@@ -3,7 +3,9 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{
+    AttemptId, BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion,
+};
 use pilotman_core::{Primitive, Result, Target};
 use redis::Value;
 
@@ -14,7 +16,7 @@ use crate::lock::millis;
 use crate::node::Node;
 use crate::push::format_id;
 use crate::scripts::Script;
-use crate::waiting;
+use crate::{prune, waiting};
 
 static READ: LazyLock<Script> =
     LazyLock::new(|| Script::new("record_read", &[include_str!("scripts/record_read.lua")]));
@@ -100,6 +102,10 @@ pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord)
 impl RecordStore for RedisBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(waiting::with_admin_timeout(&self.node, read(&self.node, key)))
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async { prune::jobs(prune::records(&self.node).await?) })
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

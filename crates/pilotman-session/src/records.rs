@@ -1,6 +1,7 @@
 //! Primary keys and hex encoding for the table that stores election and job records.
 
-use pilotman_core::backend::RecordKey;
+use pilotman_core::Name;
+use pilotman_core::backend::{ListedJob, Record, RecordKey, RecordKind};
 use sha2::{Digest, Sha256};
 
 /// Returns the key of a record: its kind and the SHA-256 of its name. The name itself might be too long for a key
@@ -9,6 +10,16 @@ pub fn record_id(key: &RecordKey) -> String {
     let mut id = format!("{}:", key.kind.as_str());
     id.push_str(&hex(&Sha256::digest(key.name.as_str())));
     id
+}
+
+/// Returns the job of a row. The row's `name` begins with `prefix`, and may have been shortened or cleaned.
+#[doc(hidden)]
+pub fn listed_job(id: &str, name: &str, prefix: &str, record: Record) -> ListedJob {
+    let is_whole = Name::new(name).is_ok_and(|name| record_id(&RecordKey { name, kind: RecordKind::Job }) == id);
+    match Name::new(name.strip_prefix(prefix).unwrap_or(name)) {
+        Ok(name) if is_whole => ListedJob::Named(name),
+        name => ListedJob::Unnamed(name.map_or(id.to_owned(), |name| name.to_string()), record),
+    }
 }
 
 /// Encodes bytes as hexadecimal digits, for SQL literals that don't depend on the server's settings.
@@ -28,8 +39,6 @@ pub fn from_hex(digits: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pilotman_core::Name;
-    use pilotman_core::backend::RecordKind;
 
     #[test]
     fn ids_differ_by_name_and_kind() {

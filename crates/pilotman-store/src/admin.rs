@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use pilotman_core::backend::{Holder, Inspection, Leftover};
+use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob};
 use pilotman_core::retry::repeat;
-use pilotman_core::{Result, Target};
+use pilotman_core::{Name, Result, Target};
 
 use crate::lock::{Decision, View};
 use crate::record::{Entry, Stamp};
 use crate::requests::stamp;
-use crate::{Store, StoreBackend};
+use crate::{Family, Store, StoreBackend};
 
 /// A listing may need a request for each key.
 const LIST_LIMIT: Duration = Duration::from_secs(60);
@@ -56,6 +56,19 @@ impl<S: Store> StoreBackend<S> {
         let inspect =
             |Listed { key, view, .. }: Listed<S::Version>| self.inspection(key, view.record.name.clone(), view);
         Ok(self.listing().await?.into_iter().map(inspect).collect())
+    }
+
+    pub(crate) async fn jobs(&self) -> Result<Vec<ListedJob>> {
+        let job = |Listed { key, view: View { record, store_time, .. }, .. }: Listed<S::Version>| {
+            let job = record.job?;
+            let has_key = |name: &Name| self.store().key(name, Family::Mutex).is_ok_and(|found| found == key);
+            let physical = S::PHYSICAL_NAMES.then(|| Name::physical(key.as_str()));
+            Some(match record.name.map(Name::new).into_iter().chain(physical).flatten().find(has_key) {
+                Some(name) => ListedJob::Named(name),
+                None => ListedJob::Unnamed(key, job.into_record::<S>(store_time)),
+            })
+        };
+        Ok(self.listing().await?.into_iter().filter_map(job).collect())
     }
 
     /// Ends the holds of `only`, or all, in one write.

@@ -113,7 +113,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     fn capabilities(&self) -> Capabilities {
         let mut can = Capabilities::default();
         (can.mutex, can.rw_lock, can.semaphore, can.writer_preference) = (true, true, true, true);
-        (can.loss, can.cross_process, can.records) = (true, true, true);
+        (can.loss, can.cross_process, can.records, can.detach) = (true, true, true, true);
         (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, S::DELETES);
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
@@ -167,6 +167,14 @@ impl<S: Store> Backend for StoreBackend<S> {
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         let Attempt { id, spec, .. } = &hold.attempt;
         Box::pin(spec.prepared::<Lock<S>>().mint(*id))
+    }
+
+    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().detach(hold.attempt.id, id, duration))
+    }
+
+    fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
+        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().release_detached(hold.attempt.id))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -1,13 +1,21 @@
 //! Renews and ends holds. All holds that a batch has on one lock share a write.
 
+use std::time::Duration;
+
 use pilotman_core::backend::{AttemptId, Released, Renewal};
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::lock::{Decision, Lock};
+use crate::record::millis;
 use crate::{Store, locked};
 
 fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
     if has_changed { Decision::Write(result) } else { Decision::Keep(result) }
+}
+
+fn released(was_held: bool) -> Released {
+    // Claims and pauses of the protocol give others their turn.
+    if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) }
 }
 
 impl<S: Store> Lock<S> {
@@ -59,10 +67,33 @@ impl<S: Store> Lock<S> {
         // Only now, so that a hold without a guard never counts as a rival.
         self.settle(attempts);
         locked(&self.releasing).retain(|id| !attempts.contains(id));
-        // Claims and pauses of the protocol give others their turn.
-        let released =
-            |was_held| if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) };
         Ok(were_held.into_iter().map(released).collect())
+    }
+
+    pub(crate) async fn detach(&self, old: AttemptId, new: AttemptId, lease: Duration) -> Result<bool> {
+        self.settle(&[old]);
+        let is_held = self.update(|draft| match draft.record.hold(&old.to_string()) {
+            Some(hold) => {
+                (hold.id, hold.lease_ms) = (new.to_string(), millis(lease));
+                hold.renew(draft.nonce);
+                Decision::Write(true)
+            }
+            None => Decision::Keep(draft.record.hold(&new.to_string()).is_some()),
+        });
+        is_held.await
+    }
+
+    /// An entry stays after its lease until somebody wants the lock, so only its age shows that the hold has ended.
+    pub(crate) async fn release_detached(&self, id: AttemptId) -> Result<Released> {
+        let (id, mut was_live) = (id.to_string(), false);
+        let was_held = self.update(|draft| {
+            was_live = match draft.record.hold(&id) {
+                Some(hold) => hold.age(draft.store_time).is_none_or(|age| age < hold.lease() + S::CLOCK_RESOLUTION),
+                None => was_live && draft.follows_failure,
+            };
+            write_if(draft.record.remove(&id), was_live)
+        });
+        was_held.await.map(released)
     }
 
     /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails. A

@@ -10,7 +10,7 @@ use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::retry::Backoff;
 use pilotman_core::{Error, Primitive, Result};
 
-use crate::record::{MAX_BYTES, Record, Stamp};
+use crate::record::{LONG_LEASE, MAX_BYTES, Record, Stamp};
 use crate::requests::{Requests, Slot, micros, stamp};
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 
@@ -95,11 +95,12 @@ impl<V> View<V> {
         Ok(Self::watching(requests, record, object.version, store_time))
     }
 
-    /// Starts the time of each entry that is seen for the first time.
+    /// Starts the time of each entry that is seen for the first time. A long lease is judged anew at each read, so that
+    /// a waiter is not hours behind a newcomer.
     fn watching<S: Store>(requests: &Requests<S>, mut record: Record, version: V, store_time: Stamp) -> Self {
         let now = requests.now();
-        for entry in record.entries().filter(|entry| entry.expires == Time::NEVER) {
-            entry.expires = now.after(entry.lasts(store_time, S::CLOCK_RESOLUTION));
+        for entry in record.entries().filter(|entry| entry.expires == Time::NEVER || entry.lease() > LONG_LEASE) {
+            entry.expires = entry.expires.min(now.after(entry.lasts(store_time, S::CLOCK_RESOLUTION)));
         }
         Self { record, version: Some(version), store_time }
     }

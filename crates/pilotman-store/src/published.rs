@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::backend::{
+    BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
 use pilotman_core::{Error, Result};
 
 use crate::lock::Decision;
-use crate::record::{self, Published};
+use crate::record::{self, Published, Stamp};
 use crate::{Family, Store, StoreBackend};
 
 fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Published>> {
@@ -18,6 +20,13 @@ fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Pub
 }
 
 impl Published {
+    pub(crate) fn into_record<S: Store>(self, store_time: Stamp) -> Record {
+        // The store rounds down. Err on the young side, so that a job never runs twice in its interval.
+        let since = Duration::from_micros(self.since.unwrap_or(store_time)) + S::CLOCK_RESOLUTION;
+        let age = Record::age_at(since, Duration::from_micros(store_time));
+        Record { version: self.version(), value: self.value, age }
+    }
+
     fn version(&self) -> RecordVersion {
         RecordVersion { token: self.token, revision: self.revision }
     }
@@ -27,13 +36,12 @@ impl<S: Store> RecordStore for StoreBackend<S> {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async move {
             let mut view = self.lock(&key.name, Family::Mutex)?.read().await?;
-            Ok(slot(&mut view.record, key.kind)?.take().map(|published| {
-                // The store rounds down. Err on the young side, so that a job never runs twice in its interval.
-                let since = Duration::from_micros(published.since.unwrap_or(view.store_time)) + S::CLOCK_RESOLUTION;
-                let age = Record::age_at(since, Duration::from_micros(view.store_time));
-                Record { version: published.version(), value: published.value, age }
-            }))
+            Ok(slot(&mut view.record, key.kind)?.take().map(|published| published.into_record::<S>(view.store_time)))
         })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(self.jobs())
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, new: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -14,6 +14,8 @@ const FORMAT: u32 = 1;
 pub(crate) const MAX_BYTES: usize = 200_000;
 /// How long a free lock is kept for the waiter that has claimed the next turn. That waiter may be dead.
 const CLAIM_GRACE_MS: u64 = 2000;
+/// The margins for clocks stop growing at this lease. A tenth of a week would be 17 hours.
+pub(crate) const LONG_LEASE: Duration = Duration::from_secs(300);
 
 /// A time on the store's clock, in microseconds since 1970.
 pub(crate) type Stamp = u64;
@@ -136,11 +138,14 @@ impl Entry {
     /// shows `now`. That is a whole lease, less what the store's own times prove to have passed.
     pub(crate) fn lasts(&self, now: Stamp, resolution: Duration) -> Duration {
         // The store may be several servers, whose clocks differ a little.
-        let margin = resolution + self.lease() / 10;
-        (self.lease() + drift(self.lease())).saturating_sub(self.age(now).unwrap_or_default().saturating_sub(margin))
+        let margin = resolution + self.lease().min(LONG_LEASE) / 10;
+        let passed = self.age(now).unwrap_or_default().saturating_sub(margin);
+        // This process's clock can drift only over the time that it measures.
+        let measured = self.lease().saturating_sub(passed.saturating_sub(LONG_LEASE));
+        (self.lease() + drift(measured)).saturating_sub(passed)
     }
 
-    fn age(&self, now: Stamp) -> Option<Duration> {
+    pub(crate) fn age(&self, now: Stamp) -> Option<Duration> {
         self.renewed.map(|renewed| Duration::from_micros(now.saturating_sub(renewed)))
     }
 

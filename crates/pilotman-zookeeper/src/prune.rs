@@ -88,7 +88,7 @@ impl Candidate {
 }
 
 /// Returns the path of the lock that a record belongs to.
-fn lock_of(record: &str) -> Option<String> {
+pub(crate) fn lock_of(record: &str) -> Option<String> {
     [RecordKind::Job, RecordKind::Election].into_iter().find_map(|kind| {
         let lock = path::name(record).strip_prefix(kind.as_str())?.replace("%2F", "/").replace("%25", "%");
         (record_node(kind, &lock) == record).then_some(lock)
@@ -96,7 +96,7 @@ fn lock_of(record: &str) -> Option<String> {
 }
 
 /// Returns the paths of a node's children.
-async fn children(client: &Client, node: &str) -> Result<Vec<String>> {
+pub(crate) async fn children(client: &Client, node: &str) -> Result<Vec<String>> {
     match client.list_children(node).await {
         Ok(names) => Ok(names.iter().map(|name| path::child(node, name)).collect()),
         Err(DriverError::NoNode) => Ok(Vec::new()),

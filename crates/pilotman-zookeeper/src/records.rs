@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join3};
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::backend::{
+    BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
 use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
 use zookeeper_client::{Client, CreateMode, Error as DriverError, MultiWriteResult, Stat};
 
 use crate::backend::ZooKeeperBackend;
 use crate::node_state::SeenRecord;
+use crate::prune::{children, lock_of};
 use crate::reconnection::Reconnection;
-use crate::{failure, parents, path};
+use crate::{failure, names, parents, path};
 
 /// The parent of all records.
 pub(crate) const DIRECTORY: &str = "/pilotman-records";
@@ -217,6 +220,19 @@ fn contention_error(node: &str) -> Error {
 impl RecordStore for ZooKeeperBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(self.read_record(key))
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async {
+            let (session, options) = (self.sessions.session().await?, &self.sessions.zookeeper);
+            let job = |node: &String| {
+                let lock = lock_of(node).filter(|lock| record_node(RecordKind::Job, lock) == *node)?;
+                let name = names::lock_name(path::name(&lock), &options.directory, options.names);
+                // Applications with other lock directories share the directory of records.
+                (path::parent(&lock) == Some(options.directory.as_str())).then(|| ListedJob::named(name, &lock))
+            };
+            children(&session.client, DIRECTORY).await?.iter().filter_map(job).collect()
+        })
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -13,8 +13,8 @@ use crate::prune::{self, BATCH_SIZE, State, StoredRecord};
 use crate::waiting::with_admin_timeout;
 
 impl Quorum {
-    /// Prunes all nodes that answer, which must be a majority. An unreachable node keeps its copies for the next prune.
-    pub(super) async fn prune(self: &Arc<Self>, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
+    /// Returns the records of all nodes that answer, and those nodes. They must be a majority.
+    pub(super) async fn stored_records(self: &Arc<Self>) -> Result<(BTreeSet<StoredRecord>, Vec<usize>)> {
         let scan = |index: usize| async move {
             self.admit(index).await?;
             prune::records(&self.members[index].node).await
@@ -30,6 +30,12 @@ impl Quorum {
         if reached.len() < self.majority() {
             return Err(no_quorum(self.votes(self.majority(), votes)));
         }
+        Ok((records, reached))
+    }
+
+    /// Prunes all nodes that answer, which must be a majority. An unreachable node keeps its copies for the next prune.
+    pub(super) async fn prune(self: &Arc<Self>, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
+        let (records, reached) = self.stored_records().await?;
         let mut leftovers = Vec::new();
         for batch in Vec::from_iter(records).chunks(BATCH_SIZE) {
             let pruned = batch.iter().map(|record| self.prune_record(record, &reached, older_than, is_dry_run));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::{BoxFuture, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Result, Vote};
 
 use super::backend::RedlockBackend;
@@ -59,6 +59,10 @@ impl RecordStore for RedlockBackend {
             // late reports too low an age. A node whose clock was corrected doesn't know the age, so the others decide.
             Ok(found.max_by_key(|record| (record.version, record.age != Duration::MAX, record.age)))
         })
+    }
+
+    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
+        Box::pin(async { crate::prune::jobs(self.quorum.stored_records().await?.0) })
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
