@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pilotman::backend::{Inspection, OPERATION_LIMIT, SHORT_OUTAGE};
 use pilotman::clock::Time;
-use pilotman::{Error, ErrorKind};
+use pilotman::{Error, ErrorKind, JobClaim};
 
 use super::client::{Client, Stop, interruptible};
 use super::hold::Hold;
@@ -27,7 +27,12 @@ const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_HOLDERS_AGE: Duration = Duration::from_millis(500);
 
 /// Acquires the locks. Returns [`Hold::Nothing`] if the request only waits, and has found the lock free.
-pub(crate) async fn acquire(client: &Client<'_>, request: &LockRequest, wait: WaitPlan) -> Result<Hold, Stop> {
+pub(crate) async fn acquire(
+    client: &Client<'_>,
+    request: &LockRequest,
+    wait: WaitPlan,
+    claim: Option<&mut JobClaim>,
+) -> Result<Hold, Stop> {
     // A job that holds the lock may itself be waiting for this process.
     let nested = OuterHolds::from_env().wait_limit(request, &client.locks, &client.backend)?;
     let wait = nested.map_or(wait, |nested| wait.at_most(nested.wait));
@@ -35,7 +40,7 @@ pub(crate) async fn acquire(client: &Client<'_>, request: &LockRequest, wait: Wa
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
     let mut acquire = Acquire { client, request, wait, deadline, holders: None, is_refused: false, outage: None };
-    let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquire.run())).await?;
+    let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquire.run(claim))).await?;
     match answer {
         Some(Ok(Some(hold))) => return Ok(hold),
         Some(Ok(None)) => {}
@@ -66,8 +71,8 @@ struct Acquire<'a> {
 }
 
 impl Acquire<'_> {
-    async fn run(&mut self) -> Result<Option<Hold>, Error> {
-        let Client { main_loop, reporter, locks, .. } = self.client;
+    async fn run(&mut self, claim: Option<&mut JobClaim>) -> Result<Option<Hold>, Error> {
+        let Client { main_loop, reporter, .. } = self.client;
         loop {
             let error = match self.attempt(Duration::ZERO).await {
                 Ok(None) if self.wait.limit.is_some() => break,
@@ -82,6 +87,14 @@ impl Acquire<'_> {
         }
         self.client.is_contended.set(true);
         self.is_refused = true;
+        match claim {
+            Some(claim) => claim.wait(self.announce_and_wait()).await,
+            None => self.announce_and_wait().await,
+        }
+    }
+
+    async fn announce_and_wait(&mut self) -> Result<Option<Hold>, Error> {
+        let Client { reporter, locks, .. } = self.client;
         let inspection = self.query_holders().await;
         reporter.report(&Event::Waiting { backend: locks.backend_kind(), inspection: inspection.as_ref() });
         self.holders = inspection.map(|inspection| (inspection, now()));
