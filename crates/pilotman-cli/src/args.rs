@@ -4,15 +4,19 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand};
 use pilotman::parse_duration;
 
 use crate::exit;
 use crate::labels::LabelOptions;
 use crate::on_lost::OnLost;
+use crate::period::Period;
 
 mod help;
+mod lease;
 mod pair;
+
+pub(crate) use lease::{Acquire, Release};
 
 /// Run a job under a lock, and manage locks.
 ///
@@ -57,7 +61,8 @@ impl Cli {
             {
                 let shorten =
                     |sub: clap::Command| if sub.get_name() == "run" { sub.override_help(help::RUN) } else { sub };
-                Err(Self::command().mut_subcommands(shorten).try_get_matches_from(&line).err().unwrap_or(error))
+                let command = Self::command().help_template(help::MAIN).mut_subcommands(shorten);
+                Err(command.try_get_matches_from(&line).err().unwrap_or(error))
             }
             parsed => parsed,
         }
@@ -77,6 +82,8 @@ pub(crate) enum Command {
     Elect(Box<Elect>),
     /// Show a lock's holders and waiters, its leader, and its last run
     Status(Status),
+    /// List the scheduled jobs, with last run and last success
+    Jobs(Jobs),
     /// List the locks on the backend
     List(List),
     /// Show locks and their holders, live
@@ -87,17 +94,22 @@ pub(crate) enum Command {
     Name(Physical),
     /// Wait until a lock is free
     Wait(Wait),
-    /// Break a held lock
+    /// Hold a lock across several steps, and print its lease id
+    ///
+    /// No process stays. The mutex is held until `release --lease-id`, or until DURATION has passed. This needs Redis,
+    /// Kubernetes, S3, or a database URL with scope=lease.
+    Acquire(Acquire),
+    /// End the hold of `acquire`, or break a held lock
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
     /// Held and awaited locks, fences and token counters always stay. A job whose record is pruned can run again, so
-    /// DURATION must be longer than the --at-least of every job on the backend.
+    /// DURATION must be longer than the period or --at-least of every job on the backend.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
-    /// This command is read-only. It exits with 78 if it finds a problem or the backend refuses access, and with 69
-    /// if the backend is unreachable. Otherwise it exits with 0, even after warnings and notes.
+    /// With scope=lease, it creates a missing lock table. It exits with 78 if it finds a problem or the backend refuses
+    /// access, and with 69 if the backend is unreachable. Otherwise it exits with 0, even after warnings and notes.
     Doctor(Doctor),
     /// List the backends in this build and their capabilities
     Backends(Backends),
@@ -170,6 +182,7 @@ fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
 #[derive(Debug, Args)]
 #[command(
     after_help = exit::table(),
+    group = ArgGroup::new("schedule").multiple(true).conflicts_with_all(["shared", "exclusive", "permits", "all"]),
     override_usage = "pilotman run [OPTIONS] NAME [--] COMMAND [ARG]...\n       pilotman run [OPTIONS] --all NAMES -- COMMAND [ARG]..."
 )]
 pub(crate) struct Run {
@@ -185,21 +198,26 @@ pub(crate) struct Run {
     pub(crate) wait_options: WaitOptions,
 
     /// Skip COMMAND and exit with 0 if others hold the lock. An outage is still an error, unless the backend had
-    /// reported a holder before the -w timeout
+    /// reported a holder before the -w timeout. A job with a tick is skipped only once that tick has started
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 
-    /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. A skip exits with 75, or
-    /// with 0 if --skip-if-held is set
-    #[arg(
-        long,
-        value_name = "DURATION",
-        value_parser = parse_duration,
-        conflicts_with_all = ["shared", "exclusive", "permits", "all"], help_heading = "Scheduled jobs")]
+    /// Run COMMAND once in each minute, hour, day, week or month, or in a part of a day such as 15m, on all machines.
+    /// Days follow TZ. Waits for one period at most, unless -w or --skip-if-held is set
+    #[arg(long, value_name = "PERIOD", group = "schedule", conflicts_with = "tick", help_heading = "Scheduled jobs")]
+    pub(crate) once_per: Option<Period>,
+
+    /// Run COMMAND once for this text, such as a date or a commit. A later call exits with 0 if that run succeeded
+    #[arg(long, value_name = "TEXT", value_parser = parse_tick, group = "schedule", help_heading = "Scheduled jobs")]
+    pub(crate) tick: Option<String>,
+
+    /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Must be shorter than the
+    /// schedule's period. A skip exits with 75, or with 0 if --skip-if-held is set
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, group = "schedule", help_heading = "Scheduled jobs")]
     pub(crate) at_least: Option<Duration>,
 
-    /// Let COMMAND run again within --at-least if the last run did not succeed
-    #[arg(long, requires = "at_least", help_heading = "Scheduled jobs")]
+    /// Let COMMAND run again for its tick, or within --at-least, if the last run did not succeed
+    #[arg(long, requires = "schedule", help_heading = "Scheduled jobs")]
     pub(crate) retry_failed: bool,
 
     /// Keep the lock at least this long, even if COMMAND ends sooner
@@ -254,7 +272,16 @@ pub(crate) struct Run {
     pub(crate) label_options: LabelOptions,
 }
 
+fn parse_tick(tick: &str) -> pilotman::Result<String> {
+    pilotman::Job::check_tick(tick).map(|()| tick.to_owned())
+}
+
 impl Run {
+    /// Returns whether the backend keeps a record of this job's runs.
+    pub(crate) fn has_record(&self) -> bool {
+        self.once_per.is_some() || self.tick.is_some() || self.at_least.is_some()
+    }
+
     /// With `--all` there is no NAME, so clap has stored the command's first word in `name`. This moves that word to
     /// `command`. With `--all`, the command must also follow `--`, or clap would mistake its options for pilotman's.
     /// Fails if that `--` is missing, or if there is no command.
@@ -325,6 +352,8 @@ impl Elect {
             hold_at_least: None,
             hold_at_most: None,
             skip_if_held: false,
+            once_per: None,
+            tick: None,
             at_least: None,
             retry_failed: false,
             on_lost: OnLost::Kill,
@@ -426,27 +455,24 @@ pub(crate) struct Wait {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Release {
-    /// The name of the lock
-    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
-    pub(crate) name: String,
+pub(crate) struct Jobs {
+    /// Show only these jobs. This works even if the backend can't list its jobs
+    #[arg(value_name = "NAME", allow_negative_numbers = true)]
+    pub(crate) names: Vec<String>,
 
-    #[command(flatten)]
-    pub(crate) kind: Kind,
+    /// Exit with 1 if a job has not succeeded within this time, such as 25h, or if there is no job
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) max_age: Option<Duration>,
 
-    /// Break the lock; its holder may keep running
+    /// Print JSON
     #[arg(long)]
-    pub(crate) force: bool,
-
-    /// Don't ask for confirmation
-    #[arg(short, long)]
-    pub(crate) yes: bool,
+    pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
-    /// Remove what was last used this long ago, such as 90d. It must be longer than the --at-least of every job, or
-    /// that job can run again too early
+    /// Remove what was last used this long ago, such as 90d. It must be longer than the period or --at-least of
+    /// every job, or that job can run again too early
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     pub(crate) older_than: Duration,
 
@@ -500,70 +526,4 @@ pub(crate) struct Man {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn definition_is_valid() {
-        Cli::command().debug_assert();
-    }
-
-    fn run(line: &[&str]) -> Result<Run, clap::Error> {
-        let line = ["pilotman", "run"].iter().chain(line);
-        match Cli::read(line)?.command {
-            Command::Run(run) => Ok(*run),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn arguments_after_dashes_belong_to_job() {
-        let run = run(&["-w", "2m", "x", "--", "prog", "-n", "--", "--json", ""]).unwrap();
-        assert_eq!(run.command, ["prog", "-n", "--", "--json", ""]);
-        assert_eq!(run.wait_options.wait, Some(Duration::from_secs(120)));
-        assert!(!run.wait_options.no_wait && !run.verbosity.json);
-    }
-
-    #[test]
-    fn flags_that_contradict_each_other_are_refused() {
-        for line in [
-            &["-n", "-w", "1", "x"][..],
-            &["-s", "-x", "x"],
-            &["-s", "--permits", "2", "x"],
-            &["-x", "--permits", "2", "x"],
-            &["--all", "a,b", "x"],
-            &["--all", "a,b", "-s"],
-            &["--all", "a,b", "--physical"],
-            &["--all", "a,b", "--permits", "2"],
-            &["-q", "-v", "x"],
-            &["--permits", "0", "x"],
-            &["--permits", "-1", "x"],
-            &["--grace", "soon", "x"],
-            &["--on-lost", "weep", "x"],
-            &["-E", "256", "x"],
-            &["--status-fd", "0", "x"],
-            &["--skip-if-held", "-E", "3", "x"],
-            &["--at-least", "5m", "-s", "x"],
-            &["--retry-failed", "x"],
-            &[],
-        ] {
-            let line: Vec<_> = line.iter().copied().chain(["--", "true"]).collect();
-            assert!(run(&line).is_err(), "{line:?} was accepted");
-        }
-        assert!(run(&["x", "--"]).is_err() && run(&["x"]).is_err(), "a command is needed");
-    }
-
-    #[test]
-    fn dashes_are_optional_after_a_name() {
-        for line in [&["-n", "x", "prog", "-n", "--", "-v"][..], &["x", "-n", "prog", "-n", "--", "-v"]] {
-            let run = run(line).unwrap();
-            assert_eq!((run.name.unwrap(), run.wait_options.no_wait, run.verbosity.verbose), ("x".into(), true, false));
-            assert_eq!(run.command, ["prog", "-n", "--", "-v"]);
-        }
-        let all = run(&["--all", "a,b", "-n", "--", "prog", "-v"]).unwrap();
-        assert_eq!((all.name, all.command), (None, vec!["prog".into(), "-v".into()]));
-        for line in [&["--all", "a,b", "prog"][..], &["--all", "a,b", "x", "--", "prog"], &["--all", "a,b"], &["x"]] {
-            assert!(run(line).is_err(), "{line:?} was accepted");
-        }
-    }
-}
+mod tests;

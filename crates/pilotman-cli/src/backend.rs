@@ -20,6 +20,9 @@ pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
 /// Set in the job's environment when [`VARIABLE`] is withheld because it contains a secret.
 pub(crate) const WITHHELD_VARIABLE: &str = "PILOTMAN_BACKEND_WITHHELD";
 
+/// Set in the job's environment unless its backend is the default one.
+pub(crate) const CHOSEN_VARIABLE: &str = "PILOTMAN_BACKEND_CHOSEN";
+
 /// Whether a job inherits [`VARIABLE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Inheritance {
@@ -125,12 +128,19 @@ impl Backend {
             .collect()
     }
 
-    /// Returns a warning if other users can read a secret, or if the default lock directory is private to this service.
+    /// Returns a warning if other users can read a secret, or if the default backend is probably not the intended one.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
             Origin::Argument if secret::contains_secret(&self.url) => Some(format!(
                 "the URL contains a password, and other users can read command lines; set {VARIABLE} instead"
             )),
+            // An empty variable asks for the default.
+            Origin::Default if env::var_os(CHOSEN_VARIABLE).is_some() && env::var_os(VARIABLE).is_none() => {
+                Some(format!(
+                    "the outer job uses another backend, but this call falls back to the default one on this machine; \
+                 pass --backend here too, or give the outer call its URL in {VARIABLE}"
+                ))
+            }
             Origin::Default if default::is_isolated(&self.url) => Some(format!(
                 "this service can't see its user's home or the shared /var/tmp (ProtectHome=, PrivateTmp=), so its locks \
                  don't exclude other jobs; set {VARIABLE}"

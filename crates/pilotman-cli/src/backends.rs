@@ -8,6 +8,7 @@ use crate::args::Backends;
 use crate::duration::format_duration;
 use crate::events::millis;
 use crate::exit::{Ending, Failure};
+use crate::layout::wrap;
 use crate::output::{print, print_json};
 use crate::table::{render, with_header};
 
@@ -21,32 +22,24 @@ pub(crate) fn backends(args: &Backends) -> Result<Ending, Failure> {
     Ok(Ending::Success)
 }
 
+/// Two tables, so that the page fits 80 columns.
 fn as_text(all: &[BackendInfo]) -> String {
-    let mut table = with_header(&["BACKEND", "URL", "LOCKS", "TOKENS", "LEASE", "WAITING", "DEAD HOLDER FREED"]);
+    let mut urls = with_header(&["BACKEND", "URL", "DEAD HOLDER FREED"]);
+    let (mut locks, mut notes) = (with_header(&["BACKEND", "LOCKS", "TOKENS", "LEASE", "WAITING"]), String::new());
     for info in all {
-        if let Some(caps) = &info.capabilities {
-            let lease = caps.lease.and_then(|bounds| bounds.default);
-            table.add_row([
-                info.kind.into(),
-                info.example_url.into(),
-                primitives(caps).join(" "),
-                fencing(caps).into(),
-                lease.map_or("-".into(), format_duration),
-                waiting(caps).into(),
-                dead_holder_recovery(caps),
-            ]);
-        } else {
-            let missing = format!("not in this build; cargo feature '{}'", info.feature);
-            table.add_row([info.kind.into(), info.example_url.into(), missing]);
-        }
+        let freed = info.capabilities.as_ref().map_or("-".into(), dead_holder_recovery);
+        urls.add_row([info.kind, info.example_url, &freed]);
+        let note = match &info.capabilities {
+            Some(caps) => {
+                let lease = caps.lease.and_then(|bounds| bounds.default).map_or("-".into(), format_duration);
+                locks.add_row([info.kind, &primitives(caps).join(" "), fencing(caps), &lease, waiting(caps)]);
+                caps.unverified.map(|unverified| format!("not verified: {unverified}"))
+            }
+            None => Some(format!("not in this build; cargo feature '{}'", info.feature)),
+        };
+        notes.extend(note.map(|note| wrap(&format!("{}: ", info.kind), &note, 2, 80)));
     }
-    let mut page = render(&table);
-    for info in all {
-        if let Some(unverified) = info.capabilities.as_ref().and_then(|caps| caps.unverified) {
-            page += &format!("{}: not verified: {unverified}\n", info.kind);
-        }
-    }
-    page
+    [render(&urls), render(&locks), notes].join("\n")
 }
 
 fn primitives(caps: &Capabilities) -> Vec<&'static str> {
@@ -107,6 +100,7 @@ fn urls(format: &UrlFormat) -> Value {
 fn capabilities(caps: &Capabilities) -> Value {
     let claims = caps.claims().into_iter().map(|(name, is_supported)| (name.to_owned(), json!(is_supported)));
     let mut all = Value::Object(claims.collect());
+    all["detach"] = json!(caps.detach);
     all["fencing"] = json!(fencing(caps));
     all["fencing_scope"] = json!(caps.fencing_scope);
     all["waiting"] = json!(waiting(caps));

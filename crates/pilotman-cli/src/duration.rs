@@ -20,7 +20,6 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 }
 
 /// Formats a duration in at most five characters, for columns: `3m05`.
-#[cfg(feature = "top")]
 pub(crate) fn format_compact(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {

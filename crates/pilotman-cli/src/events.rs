@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::duration::format_duration;
 use crate::exit::{Ending, Failure};
 use crate::holder::owner;
+use crate::records::run_json;
 
 mod reporter;
 mod sink;
@@ -38,8 +39,10 @@ pub(crate) enum Event<'a> {
     Unreleased { held: Duration, reason: &'a str },
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
-    /// The job was skipped because it ran recently.
-    Skipped(&'a LastRun),
+    /// The job was skipped because of this run. `is_failure` means that its tick has failed, and the exit status says so.
+    Skipped { run: &'a LastRun, is_failure: bool },
+    /// Others kept the lock until the wait ended, and none of them ran this tick.
+    Missed { tick: &'a str, waited: Duration, inspection: Option<&'a Inspection> },
     /// `pilotman wait` found the lock free.
     Free { waited: Duration },
     /// The command has ended, and `elect --restart` campaigns again after `pause`.
@@ -72,8 +75,9 @@ impl Event<'_> {
             Self::NotAcquired { waited, inspection } => {
                 ("not-acquired", json!({ "waited_ms": millis(*waited), "holders": inspection.map(holders) }))
             }
-            Self::Skipped(last) => {
-                ("skipped", json!({ "owner": last.owner, "ago_ms": millis(last.ago), "succeeded": last.succeeded }))
+            Self::Skipped { run, .. } => ("skipped", run_json(run)),
+            Self::Missed { tick, waited, inspection } => {
+                ("missed", json!({ "tick": tick, "waited_ms": millis(*waited), "holders": inspection.map(holders) }))
             }
             Self::Free { waited } => ("free", json!({ "waited_ms": millis(*waited) })),
             Self::Warning(message) => ("warning", json!({ "message": message })),

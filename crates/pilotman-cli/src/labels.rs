@@ -39,7 +39,7 @@ impl LabelOptions {
     }
 }
 
-fn parse(label: &str) -> Result<(String, String), Error> {
+pub(crate) fn parse(label: &str) -> Result<(String, String), Error> {
     let (key, value) = label.split_once('=').unwrap_or((label, ""));
     Labels::of([(key, value)]).map(|_| (key.to_owned(), value.to_owned()))
 }

@@ -12,6 +12,7 @@ mod elect;
 mod events;
 mod exit;
 mod holder;
+mod jobs;
 mod kind;
 mod labels;
 mod layout;
@@ -20,6 +21,7 @@ mod on_lost;
 mod output;
 mod pages;
 mod panics;
+mod period;
 mod physical;
 mod platform;
 mod prune;
@@ -63,6 +65,8 @@ fn dispatch(cli: Cli) -> Ending {
         Command::Run(args) => return run::run(*args, backend),
         Command::Wait(args) => return wait::wait(args, backend),
         Command::Elect(args) => return elect::elect(*args, backend),
+        Command::Acquire(args) => return run::detach::acquire(&args, backend),
+        Command::Jobs(args) => jobs::jobs(&args, backend),
         Command::Status(args) => status::status(&args, backend),
         Command::List(args) => list::list(&args, backend),
         Command::Top(args) => top::top(&args, backend),

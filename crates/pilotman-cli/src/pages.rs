@@ -13,8 +13,10 @@ const REVISED: &str = "2026-12-25";
 const EXAMPLES: &str = "\
 Run a job, first waiting for any other run of it to finish:
     pilotman run nightly ./backup.sh --full
-Skip it if it is already running, or ran less than an hour ago:
-    pilotman run --skip-if-held --at-least 1h nightly ./backup.sh
+Run it once a day, for two hours at most:
+    TZ=UTC pilotman run --once-per day --at-most 2h nightly ./backup.sh
+Exit with 1 if it has not succeeded for 25 hours:
+    pilotman jobs --max-age 25h nightly
 Wait at most ten minutes, then exit with 75:
     pilotman run -w 10m nightly ./backup.sh
 Run a shell pipeline, at most four at a time:
@@ -30,7 +32,11 @@ PILOTMAN_BACKEND
 PILOTMAN_NAME, PILOTMAN_OWNER, PILOTMAN_TOKEN, PILOTMAN_BACKEND_KIND
     Set for the job: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
     backend.
-PILOTMAN_HELD, PILOTMAN_BACKEND_WITHHELD
+PILOTMAN_TICK
+    Set for a job with --once-per or --tick: the name of this run.
+TZ
+    The time zone of --once-per.
+PILOTMAN_HELD, PILOTMAN_BACKEND_CHOSEN, PILOTMAN_BACKEND_WITHHELD
     Set for the job. Nested calls of pilotman read them.";
 
 const FILES: &str = "\

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
-use pilotman::{Error, LastRun, Leader};
+use pilotman::{Error, JobState, JobStatus, LastRun, Leader};
 use serde_json::{Value, json};
 
 use crate::duration::format_duration;
@@ -14,7 +14,7 @@ use crate::events::{millis, printable};
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     pub(crate) leader: Option<Leader>,
-    pub(crate) last_run: Option<LastRun>,
+    pub(crate) job: Option<JobStatus>,
     /// Why the records are unknown. That is no failure of the command: an account may see locks, but no records.
     pub(crate) error: Option<Error>,
 }
@@ -24,7 +24,7 @@ impl Records {
     pub(crate) fn read(locks: &Locks, name: &str, inspection: &Inspection) -> Self {
         let read = || {
             let leader = if inspection.holders.is_empty() { None } else { locks.election(name).leader()? };
-            Ok(Self { leader, last_run: locks.mutex(name).job().last_run()?, error: None })
+            Ok(Self { leader, job: Some(locks.mutex(name).job().status()?), error: None })
         };
         match locks.capabilities().records {
             true => read().unwrap_or_else(|error: Error| Self { error: Some(error), ..Self::default() }),
@@ -35,32 +35,57 @@ impl Records {
     /// Returns a line for each record.
     pub(crate) fn lines(&self) -> Vec<String> {
         let leader = self.leader.as_ref().map(|leader| format!("leader: {}", printable(leader.value())));
-        let last_run = self.last_run.as_ref().map(|last| {
-            let outcome = match last.succeeded {
-                Some(true) => "succeeded",
-                Some(false) => "failed",
-                None => "unfinished",
-            };
-            let start = ago(last).map_or("in the future".into(), |ago| format!("{} ago", format_duration(ago)));
-            format!("last run: {outcome}, started {start} by {}", printable(&last.owner))
+        let last = self.job.as_ref().and_then(|job| job.last_run.as_ref());
+        let last_run = last.map(|last| {
+            let details = [
+                last.tick.as_ref().map(|tick| format!(", tick {}", printable(tick))),
+                last.duration.map(|duration| format!(", took {}", format_duration(duration))),
+                last.exit_status.map(|status| format!(", exit status {status}")),
+            ];
+            let (state, details) = (last.state.as_str(), String::from_iter(details.into_iter().flatten()));
+            format!("last run: {state}, started {} by {}{details}", describe_ago(last.ago), printable(&last.owner))
         });
+        let success =
+            last.filter(|last| last.state != JobState::Succeeded).and_then(|_| self.job.as_ref()?.last_success);
+        let success = success.map(|ago| format!("last success: {}", describe_ago(ago)));
         let error = self.error.as_ref().map(|error| format!("leader and last run unknown: {error}"));
-        [leader, last_run, error].into_iter().flatten().collect()
+        [leader, last_run, success, error].into_iter().flatten().collect()
     }
 
     /// Adds the records to the JSON of their lock.
     pub(crate) fn add_to(&self, lock: &mut Value) {
         let leader = |leader: &Leader| json!({ "value": leader.value(), "token": leader.token() });
-        let last_run = |last: &LastRun| json!({ "owner": last.owner, "ago_ms": ago(last).map(millis), "succeeded": last.succeeded });
         lock["leader"] = self.leader.as_ref().map(leader).into();
-        lock["last_run"] = self.last_run.as_ref().map(last_run).into();
+        add_job(self.job.as_ref(), lock);
         if let Some(error) = &self.error {
             lock["records_error"] = error.to_string().into();
         }
     }
 }
 
+/// Adds the last run and the last success to a JSON object.
+pub(crate) fn add_job(job: Option<&JobStatus>, object: &mut Value) {
+    object["last_run"] = job.and_then(|job| job.last_run.as_ref()).map(run_json).into();
+    object["last_success_ago_ms"] = job.and_then(|job| known(job.last_success?)).map(millis).into();
+}
+
+pub(crate) fn run_json(run: &LastRun) -> Value {
+    json!({
+        "owner": run.owner,
+        "ago_ms": known(run.ago).map(millis),
+        "succeeded": run.succeeded,
+        "state": run.state.as_str(),
+        "tick": run.tick,
+        "duration_ms": run.duration.map(millis),
+        "exit_status": run.exit_status,
+    })
+}
+
 /// Returns `None` if the run is dated in the future.
-fn ago(last: &LastRun) -> Option<Duration> {
-    Some(last.ago).filter(|ago| *ago != Duration::MAX)
+pub(crate) fn known(ago: Duration) -> Option<Duration> {
+    Some(ago).filter(|ago| *ago != Duration::MAX)
+}
+
+pub(crate) fn describe_ago(ago: Duration) -> String {
+    known(ago).map_or("in the future".into(), |ago| format!("{} ago", format_duration(ago)))
 }

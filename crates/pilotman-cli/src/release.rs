@@ -1,4 +1,4 @@
-//! `pilotman release --force`: force-releases ("breaks") a lock.
+//! `pilotman release`: ends the hold of `acquire`, or force-releases ("breaks") a lock.
 
 use std::num::NonZeroU32;
 
@@ -14,10 +14,22 @@ use crate::output::{confirm, print};
 use crate::physical;
 
 pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
+    if let Some(id) = &args.lease_id {
+        let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
+        if locks.mutex(&args.name).release_lease(id)? == pilotman::Release::Released {
+            return Ok(Ending::Success);
+        }
+        let name = printable(&args.name);
+        let message = format!(
+            "this lease of '{name}' had already ended, so others may have held the lock; if --for was long enough, \
+             check the name and the backend"
+        );
+        return Err(Failure::new(Code::Lost, message));
+    }
     if !args.force {
         return Err(Failure::usage(
-            "only the holder can release a lock; use --force to break it, but the holder \
-             may still be running when the next one starts",
+            "only the holder can release a lock; pass the --lease-id of `acquire`, or use --force to break it, but \
+             the holder may still be running when the next one starts",
         ));
     }
     let primitive = args.kind.primitive();

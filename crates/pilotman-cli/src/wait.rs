@@ -38,7 +38,7 @@ async fn until_free(
     };
     let request = LockRequest::until_free(args.name.clone(), args.kind.primitive());
     let mut cleanup = Cleanup::new(&client, &request, Some(wait));
-    let acquired = acquire(&client, &request, wait).await;
+    let acquired = acquire(&client, &request, wait, None).await;
     let is_refused = matches!(acquired, Err(Stop::NotAcquired { .. }));
     let result = match acquired {
         Ok(hold) => {

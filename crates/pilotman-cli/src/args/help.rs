@@ -1,4 +1,14 @@
-//! The short help of `run`. It is written by hand, because the generated one fills several screens.
+//! The short help of `pilotman` and of `run`. The generated ones fill more than a screen.
+
+/// A template for clap. Fits a terminal of 80 × 24 together with the next prompt.
+pub(super) const MAIN: &str = "\
+{about}
+Usage: pilotman [--backend URL] COMMAND
+
+{subcommands}
+
+`pilotman COMMAND -h` explains a command.
+`pilotman --help` lists the global options and the exit statuses.";
 
 /// Fits a terminal of 80 × 24 together with the next prompt.
 pub(super) const RUN: &str = "\
@@ -10,7 +20,7 @@ If the lock is held (default: wait without a limit):
   -w, --wait DURATION      Wait at most this long, such as 10s; then exit 75
   --skip-if-held           Exit with 0
 Scheduled jobs:
-  --at-least DURATION      Skip COMMAND if it started less than this long ago
+  --once-per PERIOD        Run once per hour, day, 15m, ... on all machines
   --at-most DURATION       Stop COMMAND after this long, and exit with 76
 Which lock (default: a mutex in a per-user directory):
   --backend URL            Such as redis://10.0.0.5 [env: PILOTMAN_BACKEND]
@@ -21,7 +31,7 @@ Output:
   --label KEY=VALUE        Show this next to the holder in `pilotman status`
 
 Example:
-  pilotman run --skip-if-held --at-least 1h nightly -- ./backup.sh --full
+  TZ=UTC pilotman run --once-per day --at-most 2h nightly -- ./backup.sh
 
 `pilotman run --help` lists all options and the exit statuses.";
 

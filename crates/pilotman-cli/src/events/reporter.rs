@@ -170,7 +170,17 @@ impl Reporter {
                     if waited.is_zero() { String::new() } else { format!(" within {}", format_duration(*waited)) };
                 Some(format!("could not acquire '{name}'{waited}: {}", held_by(*inspection)))
             }
-            Event::Skipped(last) if !quiet => Some(format!("skipped '{name}': {}", printable(&last.to_string()))),
+            Event::Skipped { run, is_failure: true } => {
+                Some(format!("skipped '{name}': {}; --retry-failed runs it again", printable(&run.to_string())))
+            }
+            Event::Skipped { run, .. } if !quiet => Some(format!("skipped '{name}': {}", printable(&run.to_string()))),
+            Event::Missed { tick, waited, inspection } => {
+                let (tick, waited) = (printable(tick), format_duration(*waited));
+                Some(format!(
+                    "missed the tick {tick} of '{name}': after {waited}, it is still {}",
+                    held_by(*inspection)
+                ))
+            }
             Event::Free { waited } if verbose => Some(format!("'{name}' was free after {}", format_duration(*waited))),
             Event::Restarting { ending, pause } if !quiet => {
                 let how = match ending {

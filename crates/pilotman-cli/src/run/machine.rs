@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::{Error, Guard, JobClaim, LossReason, Release};
+use pilotman::{Error, ErrorKind, Guard, JobClaim, LastRun, LossReason, Release};
 
 use super::acquire::acquire;
 use super::client::{Client, Stop, interruptible};
@@ -21,11 +21,12 @@ use super::record::{self, Record};
 use super::release::Cleanup;
 use super::restart::{Backoff, with_jitter};
 use super::supervise::{Outcome, Rules, Supervisor};
-use crate::backend::{Backend, Inheritance, VARIABLE, WITHHELD_VARIABLE};
+use crate::backend::{Backend, CHOSEN_VARIABLE, Inheritance, Origin, VARIABLE, WITHHELD_VARIABLE};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::holder::holders_of_lock;
 use crate::on_lost::OnLost;
+use crate::period::Period;
 use crate::platform::{self, Job, Launch, StartError, Suspend, now};
 
 /// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
@@ -75,6 +76,7 @@ struct Setup<'a> {
     plan: &'a Plan,
     client: Client<'a>,
     file: PathBuf,
+    tick: Option<String>,
     lease: Option<Duration>,
     /// The hold limit in the URL, which the library enforces.
     url_limit: Option<Duration>,
@@ -93,6 +95,7 @@ impl<'a> Setup<'a> {
     ) -> Result<(Self, WaitPlan), Stop> {
         let args = &plan.args;
         plan.check()?;
+        let tick = args.once_per.map(Period::current_tick).transpose()?.or_else(|| args.tick.clone());
         let name = args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
         let labels = args.label_options.labels(&args.command).map_err(|error| Failure::usage(error.to_string()))?;
         let backend = Backend::choose_for_job(backend, name, labels)?;
@@ -101,16 +104,16 @@ impl<'a> Setup<'a> {
         nested::check_size(&plan.request)?;
         let file = program::resolve(name)?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
-        let wait = WaitPlan::new(args.wait_options, args.skip_if_held, now());
+        let wait = plan.wait(now());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
         let (kind, url_limit) = (client.locks.backend_kind(), client.locks.default_options().hold_at_most);
         // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
         if let Err(conflict) = plan.check_hold_limit(url_limit, "the URL's hold-at-most") {
             reporter.warn(&conflict);
         }
-        if (plan.leader_value.is_some() || args.at_least.is_some()) && !client.capabilities.records {
+        if (plan.leader_value.is_some() || args.has_record()) && !client.capabilities.records {
             let message = format!(
-                "the {kind} backend can't store records, which elections and --at-least need; \
+                "the {kind} backend can't store records, which elections, ticks and --at-least need; \
                  `pilotman backends --json` shows which backends have 'records'"
             );
             return Err(Failure::new(Code::Misconfigured, message).into());
@@ -120,7 +123,7 @@ impl<'a> Setup<'a> {
         }
         let (lease, at_most) = (client.lease(args.lease), args.hold_at_most.into_iter().chain(url_limit).min());
         let grace = plan.grace(lease, at_most)?;
-        Ok((Self { plan, client, file, lease, url_limit, at_most, grace }, wait))
+        Ok((Self { plan, client, file, tick, lease, url_limit, at_most, grace }, wait))
     }
 }
 
@@ -154,7 +157,8 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
         setup.client.is_contended.set(false);
-        let claim = record::claim(setup.plan, &setup.client.locks, setup.client.main_loop.host.pid());
+        let claim =
+            record::claim(setup.plan, setup.tick.as_deref(), &setup.client.locks, setup.client.main_loop.host.pid());
         let patience = claim.as_ref().and_then(JobClaim::end_timeout);
         Self {
             setup,
@@ -189,7 +193,7 @@ impl<'a> Round<'a> {
         }
 
         let succeeded = ending(outcome) == Ending::Child(0);
-        self.record_end(Some(succeeded), "the end of the command").await;
+        self.record_end(Some(ending(outcome)), "the end of the command").await;
         self.has_recorded_success = succeeded && matches!(self.record, Record::Job(_));
         if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
             self.keep_lock(self.acquired.after(least), &mut outcome).await?;
@@ -222,13 +226,10 @@ impl<'a> Round<'a> {
     async fn try_start(&mut self) -> Result<Started<'a>, Stop> {
         let Setup { plan, client, .. } = self.setup;
         let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
-        let acquired = acquire(client, &plan.request, self.wait).await;
-        if let (Err(Stop::NotAcquired { .. }), Some(claim)) = (&acquired, &self.claim) {
-            let confirmed = client.main_loop.within(self.wait.overrun(2), claim.confirm_refusal());
-            let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
-            interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)??;
-        }
-        self.hold = acquired?;
+        self.hold = match acquire(client, &plan.request, self.wait, self.claim.as_mut()).await {
+            Ok(hold) => hold,
+            Err(stop) => return Err(self.explain_refusal(stop).await?),
+        };
         self.acquired = now();
 
         // The library measures the URL's hold limit from the grant of the first lock, and with `--all` that grant can
@@ -242,6 +243,27 @@ impl<'a> Round<'a> {
         let waited = now().since(self.wait.start);
         let job = self.start_job(held_variable, waited, limit_end)?;
         Ok(Started { job, waited, at_most })
+    }
+
+    /// Asks the claim what it means that others hold the lock.
+    async fn explain_refusal(&mut self, stop: Stop) -> Result<Stop, Stop> {
+        let Setup { plan, client, tick, .. } = self.setup;
+        let (Stop::NotAcquired { waited, holders, .. }, Some(claim)) = (&stop, &mut self.claim) else {
+            return Ok(stop);
+        };
+        // Only the record can tell a skip from a missed tick.
+        let least = if tick.is_some() { client.allow_for_distance(now().after(MIN_START_TIMEOUT)) } else { Time::ZERO };
+        let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal());
+        let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
+        match (interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?, tick) {
+            (Ok(None), _) => Ok(stop),
+            (Ok(Some(run)), _) => Ok(skip(self.setup, self.wait, &run)),
+            (Err(error), Some(tick)) if error.kind() == ErrorKind::TimedOut => {
+                client.reporter.report(&Event::Missed { tick, waited: *waited, inspection: holders.as_deref() });
+                Ok(Stop::Exit(plan.args.wait_options.conflict_exit_code.map_or(Code::NotAcquired.into(), Ending::Own)))
+            }
+            (Err(error), _) => Err(error.into()),
+        }
     }
 
     /// Waits for the first renewal if the lease is so short that the job would be signalled at once. A hand-off may
@@ -289,10 +311,7 @@ impl<'a> Round<'a> {
                 return Err(stop);
             }
         };
-        self.record = written.map_err(|last_run| {
-            client.reporter.report(&Event::Skipped(&last_run));
-            Stop::Exit(self.wait.conflict)
-        })?;
+        self.record = written.map_err(|run| skip(self.setup, self.wait, &run))?;
         if let Record::Job(run) = &self.record {
             run.warning().inspect(|warning| client.reporter.warn(warning));
         }
@@ -309,9 +328,11 @@ impl<'a> Round<'a> {
         let mut variables = vec![
             ("PILOTMAN_NAME", Some(self.hold.list(|guard| guard.name().into()))),
             ("PILOTMAN_TOKEN", token.map(|token| token.to_string())),
+            ("PILOTMAN_TICK", self.setup.tick.clone()),
             ("PILOTMAN_OWNER", Some(owner)),
             ("PILOTMAN_BACKEND_KIND", Some(backend.into())),
             (nested::VARIABLE, Some(held_variable)),
+            (CHOSEN_VARIABLE, (client.backend.origin != Origin::Default).then(|| "1".into())),
             (WITHHELD_VARIABLE, (inheritance == Inheritance::Withheld).then(|| "1".into())),
         ];
         variables.extend((inheritance != Inheritance::Kept).then_some((VARIABLE, None)));
@@ -332,8 +353,8 @@ impl<'a> Round<'a> {
         Ok(job)
     }
 
-    async fn record_end(&mut self, succeeded: Option<bool>, what: &str) {
-        let why = match self.cleanup.patient_step(self.record.end(succeeded, self.claim.as_ref())).await {
+    async fn record_end(&mut self, ending: Option<Ending>, what: &str) {
+        let why = match self.cleanup.patient_step(self.record.end(ending, self.claim.as_ref())).await {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
             None => "the backend did not answer in time".into(),
@@ -392,7 +413,7 @@ impl<'a> Round<'a> {
                     self.cleanup.hurry();
                 }
                 match self.has_started {
-                    true => self.record_end(Some(false), "the end of the command").await,
+                    true => self.record_end(Some(Code::Internal.into()), "the end of the command").await,
                     false => self.record_end(None, "that the command was not started").await,
                 }
                 if matches!(stop, Stop::Failed(Failure { code: Code::Unavailable, .. })) {
@@ -413,13 +434,21 @@ impl<'a> Round<'a> {
             }
         }
         if self.has_recorded_success && result.as_ref().is_ok_and(|outcome| outcome.lost) {
-            self.record_end(Some(false), "that the run lost its lock").await;
+            self.record_end(Some(Code::Lost.into()), "that the run lost its lock").await;
         }
         if is_last {
             self.cleanup.close(matches!(result, Err(Stop::NotAcquired { .. }))).await;
         }
         result.map_or_else(|stop| stop.conclude(reporter), |outcome| Ok(ending(outcome)))
     }
+}
+
+/// Reports that the job is skipped because of `run`. The success of its own tick counts as the job's.
+fn skip(setup: &Setup<'_>, wait: WaitPlan, run: &LastRun) -> Stop {
+    let is_own_tick = run.tick.is_some() && run.tick == setup.tick;
+    let ending = if is_own_tick && run.succeeded == Some(true) { Ending::Own(0) } else { wait.conflict };
+    setup.client.reporter.report(&Event::Skipped { run, is_failure: is_own_tick && ending.status() != 0 });
+    Stop::Exit(ending)
 }
 
 /// A lost lock outweighs the job's own status.

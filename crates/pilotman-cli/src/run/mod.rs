@@ -34,6 +34,7 @@ use crate::platform::{self, Host};
 
 pub(crate) mod acquire;
 pub(crate) mod client;
+pub(crate) mod detach;
 mod hold;
 pub(crate) mod lock_request;
 mod loss;

@@ -11,6 +11,7 @@ use crate::args::{Run, WaitOptions};
 use crate::duration::format_duration;
 use crate::exit::{Code, Ending, Failure};
 use crate::on_lost::OnLost;
+use crate::period::Period;
 
 /// How long after the `-w` limit `pilotman` may still work. It promises to have exited after 250 ms.
 const WAIT_OVERRUN: Duration = Duration::from_millis(200);
@@ -79,8 +80,18 @@ impl Plan {
                 LockRequest::one(name, args.kind.primitive())
             }
         };
-        let request = LockRequest { lease: args.lease, needs_token: args.token || args.at_least.is_some(), ..request };
+        let request = LockRequest { lease: args.lease, needs_token: args.token || args.has_record(), ..request };
         Ok(Self { args, request, leader_value, restarts })
+    }
+
+    pub(super) fn wait(&self, start: Time) -> WaitPlan {
+        let Run { wait_options, skip_if_held, once_per, ref tick, .. } = self.args;
+        let default = match skip_if_held {
+            // The claim limits this wait. It counts from the refusal, so the job still outlasts a quarantine.
+            true => (once_per.is_some() || tick.is_some()).then_some(Duration::MAX),
+            false => once_per.map(Period::length),
+        };
+        WaitPlan::new(WaitOptions { wait: wait_options.wait.or(default), ..wait_options }, skip_if_held, start)
     }
 
     /// Refuses contradictory option values, which clap can't detect.

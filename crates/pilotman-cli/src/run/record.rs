@@ -4,6 +4,7 @@ use pilotman::{JobClaim, JobRun, JobStart, LastRun, Locks, Result, Term};
 
 use super::hold::Hold;
 use super::plan::Plan;
+use crate::exit::Ending;
 
 /// What the backend has on record while the command runs.
 #[derive(Debug, Default)]
@@ -18,17 +19,21 @@ pub(super) enum Record {
 /// none, and so ends at its first error.
 ///
 /// `pid` is that of the wrapper: once the guardian has exited, readers can't find the wrapper from the guardian's.
-pub(super) fn claim(plan: &Plan, locks: &Locks, pid: u32) -> Option<JobClaim> {
+pub(super) fn claim(plan: &Plan, tick: Option<&str>, locks: &Locks, pid: u32) -> Option<JobClaim> {
     let args = &plan.args;
-    (args.skip_if_held || args.at_least.is_some() || plan.leader_value.is_some() && !plan.restarts).then(|| {
-        let job = locks.mutex(plan.request.shown()).job().owner_pid(pid);
+    (args.skip_if_held || args.has_record() || plan.leader_value.is_some() && !plan.restarts).then(|| {
+        let mutex = locks.mutex(plan.request.shown());
+        let job = if let Some(lease) = args.lease { mutex.lease(lease) } else { mutex }.job().owner_pid(pid);
+        let job = if let Some(tick) = tick { job.tick(tick) } else { job };
+        let job = if args.skip_if_held { job.skip_if_held() } else { job };
         let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
         JobClaim::new(if args.retry_failed { job.retry_failed() } else { job })
+            .with_own_limit(args.wait_options.wait.is_some())
     })
 }
 
 impl Record {
-    /// Records the start. The inner `Err` is the previous run, which is so recent that the job is skipped.
+    /// Records the start. The inner `Err` is the earlier run for which the job is skipped.
     pub(super) async fn begin(
         plan: &Plan,
         locks: &Locks,
@@ -37,7 +42,7 @@ impl Record {
     ) -> Result<Result<Self, LastRun>> {
         if let Some((claim, guard)) = claim.zip(hold.guards().first()) {
             match claim.start(guard).await? {
-                JobStart::Started(run) if plan.args.at_least.is_some() => return Ok(Ok(Self::Job(run))),
+                JobStart::Started(run) if plan.args.has_record() => return Ok(Ok(Self::Job(run))),
                 JobStart::Started(_) => {}
                 JobStart::Recent(last) => return Ok(Err(last)),
             }
@@ -49,10 +54,12 @@ impl Record {
     }
 
     /// Records the end. `None` means that the command never started, so that the next scheduled run isn't skipped.
-    pub(super) async fn end(&self, succeeded: Option<bool>, claim: Option<&JobClaim>) -> Result<()> {
-        match (self, succeeded, claim) {
+    pub(super) async fn end(&self, ending: Option<Ending>, claim: Option<&JobClaim>) -> Result<()> {
+        match (self, ending, claim) {
             (Self::Term(term), ..) => term.withdraw().await,
-            (Self::Job(run), Some(succeeded), _) => run.clone().finish(succeeded).await?,
+            (Self::Job(run), Some(ending), _) => {
+                run.clone().with_exit_status(ending.status()).finish(ending == Ending::Child(0)).await?
+            }
             (_, None, Some(claim)) => claim.withdraw().await?,
             _ => {}
         }

@@ -13,6 +13,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) struct Backoff {
     /// The number of terms in a row that were shorter than [`PAUSE`].
     short_terms: u32,
+    has_led: bool,
     /// The number of refusals since the last success. `None` until the candidate has reached its backend.
     refusals: Option<u32>,
 }
@@ -25,6 +26,7 @@ impl Backoff {
 
     /// Returns the pause after a term. It doubles up to 32 s while the command keeps ending at once.
     pub(super) fn after_term(&mut self, length: Duration) -> Duration {
+        self.has_led = true;
         let doublings = if length < PAUSE { self.short_terms } else { 0 };
         self.short_terms = (doublings + 1).min(5);
         PAUSE * (1 << doublings)
@@ -32,6 +34,10 @@ impl Backoff {
 
     /// Returns the pause after a failure, or `None` if it ends the candidate.
     pub(super) fn after_failure(&mut self, failure: &Failure) -> Option<Duration> {
+        // A deploy may be replacing a program that has run before.
+        if self.has_led && matches!(failure.code, Code::NotFound | Code::NotExecutable) {
+            return Some(self.after_term(Duration::ZERO));
+        }
         // The command has passing failures of its own, such as a limit on processes or a loss before the job starts.
         let own_pause = matches!(failure.code, Code::Unavailable | Code::Lost).then_some(PAUSE);
         let is_refusal = |error: &Error| {

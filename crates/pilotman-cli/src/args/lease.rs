@@ -1,0 +1,51 @@
+//! The arguments of `acquire` and `release`.
+
+use std::time::Duration;
+
+use clap::Args;
+use pilotman::{LeaseId, parse_duration};
+
+use super::{Kind, Verbosity, WaitOptions, pair};
+
+#[derive(Debug, Args)]
+pub(crate) struct Acquire {
+    /// The name of the mutex
+    #[arg(allow_negative_numbers = true)]
+    pub(crate) name: String,
+
+    /// Hold the lock this long, such as 30m, unless it is released. At most 7d
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
+
+    /// Show KEY=VALUE, such as reason=freeze, next to the lock's holder. Can be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::labels::parse)]
+    pub(crate) labels: Vec<(String, String)>,
+
+    #[command(flatten)]
+    pub(crate) wait_options: WaitOptions,
+
+    #[command(flatten)]
+    pub(crate) verbosity: Verbosity,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Release {
+    /// The name of the lock
+    #[arg(allow_negative_numbers = true, value_parser = pair::name())]
+    pub(crate) name: String,
+
+    #[command(flatten)]
+    pub(crate) kind: Kind,
+
+    /// End the hold for which `acquire` printed this id. Exits with 76 if it had already ended
+    #[arg(long, value_name = "ID", conflicts_with_all = ["force", "shared", "exclusive", "permits"])]
+    pub(crate) lease_id: Option<LeaseId>,
+
+    /// Break the lock; its holder may keep running
+    #[arg(long)]
+    pub(crate) force: bool,
+
+    /// Don't ask for confirmation
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+}
