@@ -30,6 +30,8 @@ pub(crate) enum Workload {
     Permits,
     Election,
     Jobs,
+    /// A job that names its ticks, and has no interval.
+    NamedTicks,
 }
 
 /// A fault that the simulator injects, or a clean exit.
@@ -90,6 +92,7 @@ impl Plan {
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
             15 => Self::single_waits(world),
+            17 => Self { workloads: vec![Workload::NamedTicks], ..Self::many_ticks(world) },
             _ => Self::mixed(world),
         }
     }

@@ -111,8 +111,9 @@ impl Program {
         for &workload in &self.plan.workloads {
             match workload {
                 Workload::Election => tasks.push(Box::pin(self.clone().campaign())),
-                Workload::Jobs => {
-                    (0..self.plan.jobs.len()).for_each(|job| tasks.push(Box::pin(self.clone().schedule(job))));
+                Workload::Jobs | Workload::NamedTicks => {
+                    (0..self.plan.jobs.len())
+                        .for_each(|job| tasks.push(Box::pin(self.clone().schedule(job, workload))));
                 }
                 Workload::SingleWaits => {
                     ["a", "b", "c", "d"]
@@ -343,9 +344,9 @@ impl Program {
         }
     }
 
-    async fn schedule(self, index: usize) {
+    async fn schedule(self, index: usize, workload: Workload) {
         let (name, (first_tick, skips_if_held)) = (format!("job-{index}"), self.plan.jobs[index]);
-        let job = self.locks.mutex(&name).job().at_least(AT_LEAST);
+        let job = self.locks.mutex(&name).job();
         let job = if skips_if_held { job.skip_if_held() } else { job };
         let times = (0..self.plan.ticks).map(|tick| first_tick + TICK_PERIOD * tick).chain([self.last_round]);
         for (tick, due) in (0..).zip(times) {
@@ -353,7 +354,23 @@ impl Program {
                 continue;
             }
             self.sleep_until(due + self.world.any_up_to(TICK_SPREAD)).await;
-            let mut unstarted = Some(self.call(&name, Mode::Job { tick, at_least: AT_LEAST }, None));
+            let (job, at_least) = match workload {
+                Workload::NamedTicks => (job.clone().tick(tick.to_string()), Duration::ZERO),
+                _ => (job.clone().at_least(AT_LEAST), AT_LEAST),
+            };
+            match (workload == Workload::NamedTicks && due < self.last_round).then(|| self.world.below(6)) {
+                // To the others, this is a winner that dies before its start.
+                Some(0) => {
+                    self.acquire_and_hold(&self.locks.mutex(&name), Mode::Exclusive, Some(Duration::ZERO)).await;
+                    continue;
+                }
+                // A machine that is so late that the next tick may have run.
+                Some(1) if tick + 2 < u64::from(self.plan.ticks) => {
+                    self.sleep(TICK_PERIOD + self.world.any_up_to(ms(2000))).await
+                }
+                _ => {}
+            }
+            let mut unstarted = Some(self.call(&name, Mode::Job { tick, at_least }, None));
             let (program, started) = (&self, &mut unstarted);
             let work = move |held: Held| async move {
                 let mut call = started.take().expect("the work runs once");

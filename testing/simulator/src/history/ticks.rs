@@ -1,4 +1,6 @@
 //! The checkers for jobs: each tick runs once. Each returns one message for each violation.
+//!
+//! A job with an interval of zero names its ticks. Neither a late start nor a held lock excuses such a job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,10 +47,17 @@ fn doubled_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
             let mut faults = calls.faults_during(run.process, run.begun, run.answered);
             faults.any(|fault| fault.kind == Fault::Revoked && fault.from >= run.begun)
         };
-        (to - from < at_least && !is_record_lost && !runs.iter().any(was_revoked))
-            .then(|| format!("{second} ran within the interval of {first}"))
+        let is_repeated = if at_least.is_zero() { first.mode == second.mode } else { to - from < at_least };
+        (is_repeated && !is_record_lost && !runs.iter().any(was_revoked))
+            .then(|| format!("{second} repeated the run of {first}"))
     };
-    holds(job).windows(2).filter_map(check).collect()
+    let mut runs = holds(job);
+    runs.sort_by_key(|run| named_tick(run));
+    runs.windows(2).filter_map(check).collect()
+}
+
+fn named_tick(call: &Call<'_>) -> Option<u64> {
+    if let Mode::Job { tick, at_least: Duration::ZERO } = call.mode { Some(tick) } else { None }
 }
 
 /// Returns the attempts of each tick that ran nowhere, and has no excuse.
@@ -65,7 +74,10 @@ fn missed_ticks<'a, 'b>(calls: &Calls<'_>, job: &'a [Call<'b>]) -> Vec<Vec<&'a C
         }
         // A process may fail at once if it was granted nothing, because nobody has skipped for it.
         let mut unserved = attempts.iter().filter(|call| call.is_contended() || has_won(calls, call) == Some(true));
-        unserved.any(|call| !job.iter().any(|other| other.mode != call.mode && is_in_the_way(calls, other, call)))
+        unserved.any(|call| {
+            named_tick(call).is_some() && call.is_contended()
+                || !job.iter().any(|other| other.mode != call.mode && is_in_the_way(calls, other, call))
+        })
     });
     ticks.into_values().collect()
 }

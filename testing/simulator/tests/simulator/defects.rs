@@ -39,3 +39,9 @@ fn one_seed_in_a_hundred_catches_each_defect() {
     let rare: Vec<_> = Defect::ALL.into_iter().filter(is_rare).collect();
     assert!(rare.is_empty(), "too few seeds catch {rare:?}");
 }
+
+#[test]
+fn repeats_of_named_ticks_are_caught() {
+    let run = |seed| Run { defect: Some(Defect::JobIgnoresRecord), ..Run::new(seed) }.simulate().violations;
+    assert!((17..200).step_by(20).flat_map(run).any(|violation| violation.checker == Checker::Ticks));
+}

@@ -22,6 +22,12 @@ fn odd_default_seeds_pass() {
 }
 
 #[test]
+#[ignore = "long: runs a thousand seeds"]
+fn seeds_with_named_ticks_pass() {
+    assert_clean((17..20_000).step_by(20).map(Run::new));
+}
+
+#[test]
 fn known_failures_fail_as_listed() {
     for known in KNOWN_FAILURES {
         for report in known.seeds.iter().map(|seed| Run::new(*seed).simulate()) {
