@@ -42,7 +42,7 @@ impl Output {
     }
 
     pub(crate) fn reports_rival(&self) -> bool {
-        ["waiting", "not-acquired", "skipped"].into_iter().any(|event| self.has(event))
+        ["waiting", "not-acquired", "skipped", "missed"].into_iter().any(|event| self.has(event))
     }
 
     pub(crate) fn ends_in_error(&self) -> bool {

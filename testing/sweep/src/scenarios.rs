@@ -31,6 +31,8 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "election", needs_records: true, phases: &[Acquire, Work, End], run: election },
     Scenario { name: "wait", needs_records: false, phases: &[Acquire, Handoff, End], run: wait },
     Scenario { name: "job", needs_records: true, phases: &[Acquire, End], run: job },
+    Scenario { name: "tick", needs_records: true, phases: &[Acquire, End], run: tick },
+    Scenario { name: "takeover", needs_records: true, phases: &[Acquire, Handoff], run: takeover },
     Scenario { name: "attempt", needs_records: false, phases: &[Login, Acquire, End], run: attempt },
 ];
 
@@ -53,9 +55,13 @@ fn attempt(case: &mut Case<'_>) -> io::Result<()> {
 }
 
 fn wait(case: &mut Case<'_>) -> io::Result<()> {
+    wait_with(case, "run -w 30s")
+}
+
+fn wait_with(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
     let rival = case.start("rival", "run -n")?;
     case.wait_for_event(rival, "job-started")?;
-    let subject = case.start_subject("run -w 30s")?;
+    let subject = case.start_subject(arguments)?;
     case.wait_for_event(subject, "waiting")?;
     case.pause(QUEUE_TIME)?;
     case.wait_up_to(TARGET_TIMEOUT, |case| !case.trace.lock().awaits_target())?;
@@ -71,9 +77,22 @@ fn wait(case: &mut Case<'_>) -> io::Result<()> {
 }
 
 fn job(case: &mut Case<'_>) -> io::Result<()> {
-    const TICK: &str = "run --skip-if-held --at-least 1h";
+    // A shorter interval stands for the hour that would pass.
+    two_machines(case, "run --skip-if-held --at-least 1h", "run --skip-if-held --at-least 100ms")
+}
+
+fn tick(case: &mut Case<'_>) -> io::Result<()> {
+    two_machines(case, "run --skip-if-held --tick a", "run --skip-if-held --tick b")
+}
+
+/// The holder records no start, like a winner that dies. So the subject must not skip, whichever of its reads fails.
+fn takeover(case: &mut Case<'_>) -> io::Result<()> {
+    wait_with(case, "run --skip-if-held --tick a -w 30s")
+}
+
+fn two_machines(case: &mut Case<'_>, tick: &str, next: &str) -> io::Result<()> {
     // The second machine comes at the worst time: right after the break, when it may skip for a doubtful hold.
-    let subject = case.start_subject(TICK)?;
+    let subject = case.start_subject(tick)?;
     case.wait("the job starts", |case| case.trace.lock().has_fired || case.has_started_or_exited(subject))?;
     let ends_first = case.has_started_or_exited(subject);
     if ends_first {
@@ -82,7 +101,7 @@ fn job(case: &mut Case<'_>) -> io::Result<()> {
     }
     let alone = case[subject].output.clone();
     case.verdict.require_no_rival(&alone);
-    let rival = case.start("rival", TICK)?;
+    let rival = case.start("rival", tick)?;
     case[rival].finish_job()?;
     if !ends_first {
         end_job_once_started(case, subject)?;
@@ -95,8 +114,7 @@ fn job(case: &mut Case<'_>) -> io::Result<()> {
         let is_recorded = case.status()?["last_run"]["succeeded"] == true;
         case.verdict.require(is_recorded, "the job's success is not recorded");
     }
-    // A shorter interval stands for the hour that would pass.
-    require_free(case, "run --skip-if-held --at-least 100ms")
+    require_free(case, next)
 }
 
 fn election(case: &mut Case<'_>) -> io::Result<()> {
@@ -150,7 +168,7 @@ fn require_free(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
     case.drain()?;
     let next = case.start("next client", &format!("{arguments} -n"))?;
     let mut next = case.finish(next)?;
-    if next.has("not-acquired") {
+    if next.has("not-acquired") || next.has("missed") {
         if !note_leftover(case) {
             return Ok(());
         }
