@@ -202,3 +202,18 @@ fn crashing_service_is_reported_and_restarted_ever_more_slowly() {
     assert_eq!((&first["code"], &first["source"]), (&3.into(), &"child".into()));
     assert!((1_000.0..1_250.0).contains(&first["pause_ms"].as_f64().unwrap()), "{first}");
 }
+
+#[test]
+#[ignore = "long: waits for two pauses"]
+fn restart_outlasts_a_program_that_is_missing_after_its_first_start() {
+    let (scratch, line) = (Scratch::new(), ["elect", "--restart", "x", "./service"]);
+    scratch.write_script("service", "#!/no/such/interpreter\n");
+    assert_eq!(code(&scratch.run(&line)), 127);
+    scratch.write_script("service", "#!/bin/sh\nrm service; echo old\n");
+    let mut command = scratch.pilotman(&line);
+    command.stderr(std::fs::File::create(scratch.path("log")).unwrap());
+    let mut candidate = Running::start(command, "old");
+    until("the program is missed", || scratch.read("log").contains("was not found"));
+    scratch.write_script("service", "#!/bin/sh\necho new\n");
+    assert_eq!(candidate.next_line().as_deref(), Some("new"));
+}

@@ -183,8 +183,8 @@ fn help_man_pages_and_docs_list_same_exit_statuses() {
     };
     let documented = words(include_str!("../../README.md"), "Exit status:\n", "```");
     for subcommand in [&[][..], &["run"], &["elect"]] {
-        // `run -h` has no room for the table.
-        for help in ["-h", "--help"].into_iter().filter(|help| (subcommand, *help) != (&["run"], "-h")) {
+        // `-h` and `run -h` have no room for the table.
+        for help in ["-h", "--help"].into_iter().filter(|help| *help != "-h" || subcommand == ["elect"]) {
             assert_eq!(words(&print(&[subcommand, &[help]].concat()), "Exit status:\n", "\n\n"), documented);
         }
         let page = print(&[&["man"], subcommand].concat()).replace(".TP", "").replace("\\-", "-").replace("\\(aq", "'");
@@ -194,7 +194,8 @@ fn help_man_pages_and_docs_list_same_exit_statuses() {
         assert!(documented.contains(&status.into()), "{status} is missing");
     }
     let jobs = words(include_str!("../../../../docs/jobs.md"), "| exit status |", "\n\n");
-    for status in jobs.iter().filter(|word| word.parse::<u8>().is_ok_and(|status| status > 0)) {
+    // 1 is the alert of `jobs`, and no status of `run`.
+    for status in jobs.iter().filter(|word| word.parse::<u8>().is_ok_and(|status| status > 1)) {
         assert!(documented.contains(status), "docs/jobs.md lists the unknown status {status}");
     }
     print(&["--version"]);

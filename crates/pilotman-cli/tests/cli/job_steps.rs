@@ -49,7 +49,7 @@ fn run_interrupted(command: Command, step: usize, interrupt: impl Fn(Pid) + Send
 
 /// Runs the command, and calls `before_step` while its guardian is stopped before each step. Only the main thread is
 /// traced, unless `options` has `PTRACE_O_TRACECLONE`. Returns the number of steps, and whether the command succeeded.
-fn run_traced(mut command: Command, options: i32, before_step: impl Fn(usize, Pid) + Send) -> (usize, bool) {
+pub(crate) fn run_traced(mut command: Command, options: i32, before_step: impl Fn(usize, Pid) + Send) -> (usize, bool) {
     #[expect(unsafe_code, reason = "tracing must begin before exec")]
     // SAFETY: the closure makes one system call.
     unsafe {

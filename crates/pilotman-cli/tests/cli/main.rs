@@ -1,5 +1,7 @@
 //! Tests the command as users run it.
 
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod acquire;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "azure"))]
 mod azure;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql", feature = "postgres", feature = "redis"))]
@@ -85,6 +87,8 @@ mod sweep;
 mod table;
 #[cfg(unix)]
 mod terminal;
+#[cfg(unix)]
+mod ticks;
 #[cfg(all(
     target_os = "linux",
     not(pilotman_portable),

@@ -112,7 +112,7 @@ mod redis {
 
 #[cfg(all(feature = "mssql", feature = "mysql", feature = "postgres", feature = "redis"))]
 #[test]
-fn refused_password_with_white_space_says_so() {
+fn refused_password_with_a_slip_says_so() {
     let scratch = Scratch::new();
     let servers = ["redis", "postgres", "mariadb"].map(|name| pilotman_testkit::servers::shared(name).unwrap());
     let mssql = pilotman_testkit_mssql::StandIn::start().unwrap();
@@ -120,11 +120,14 @@ fn refused_password_with_white_space_says_so() {
     for url in servers.iter().map(|server| server.url()).chain([mssql.as_str()]) {
         let (scheme, rest) = url.split_once("://").unwrap();
         let url = format!("{scheme}://nobody@{}", rest.rsplit('@').next().unwrap());
-        for (password, has_space) in [("hunter2 \n", true), ("hunter2\n", false)] {
+        let slips = ["white space", "quotes around it", "a second line"];
+        for (password, slip) in
+            [("hunter2 \n", Some(0)), ("'hunter2'\n", Some(1)), ("hunter2\n# old\n", Some(2)), ("hunter2\n", None)]
+        {
             let option = format!("password-file={}", scratch.write("password", password).display());
             let (status, message) = run_on(&with_option(&url, &option), &["-n", "x"]);
             assert!(status == 78 && !message.contains("hunter2"), "{url}: {message}");
-            assert_eq!(message.contains("begins or ends with white space"), has_space, "{url}: {message}");
+            assert_eq!(slips.iter().position(|slip| message.contains(slip)), slip, "{url}: {message}");
         }
     }
 }

@@ -348,3 +348,17 @@ fn outer_lock_and_its_wrapper_are_recognized_on_stores() {
         assert!(out(&status).contains(&format!("pid {} ", holder.wrapper_pid())), "{status:?}");
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn nested_call_warns_if_it_falls_back_to_the_default_backend() {
+    let script = r#"other="file://$PWD/locks"
+        warnings() { "$@" $PILOTMAN run inner true 2>&1 | grep -c 'falls back to the default' || true; }
+        warnings $PILOTMAN run outer
+        export PILOTMAN_BACKEND="$other"
+        warnings $PILOTMAN run outer
+        warnings $PILOTMAN --backend "$other" run outer
+        warnings $PILOTMAN --backend "$other" run outer env PILOTMAN_BACKEND="#;
+    let Some(text) = crate::home::run_in_namespace(script) else { return };
+    assert_eq!(text, "0\n0\n1\n0\n");
+}

@@ -167,6 +167,16 @@ fn doctor_leaves_its_worst_finding_on_the_screen() {
 }
 
 #[test]
+fn short_help_fits_one_screen_and_backends_its_width() {
+    let mut help = pilotman_command(&["-h"]);
+    help.env("NO_COLOR", "1");
+    let (lines, screen) = on_small_terminal(help);
+    assert_fits(&lines);
+    assert!(screen.starts_with("Run a job") && screen.contains("  acquire "), "{screen}");
+    assert_fits(&on_small_terminal(pilotman_command(&["backends"])).0);
+}
+
+#[test]
 fn short_help_of_run_fits_one_screen() {
     let (lines, screen) = on_small_terminal(pilotman_command(&["run", "-h"]));
     assert_fits(&lines);

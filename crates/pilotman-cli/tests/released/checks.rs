@@ -6,7 +6,7 @@ use std::thread;
 use serde_json::Value;
 
 use crate::command::{Version, both_versions};
-use crate::{records, tokens};
+use crate::{jobs, records, tokens};
 
 /// The capabilities of a backend, as the released version reports them.
 struct Capabilities(Value);
@@ -75,6 +75,10 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
             }
         }
     }
+    if capabilities.has("records") {
+        jobs::check_records(url, &name("ticks"), inspection == InspectionSupport::All);
+    }
+    jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "s3"].contains(&kind));
     no_update_is_lost([&released, &current], url, &name("counter"));
     tokens::assert_rising(&tokens::collect_alternating([&released, &current], url, &[&name("token")], || ()));
     if capabilities.has("rw_lock") {

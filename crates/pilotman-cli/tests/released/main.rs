@@ -11,5 +11,6 @@ mod at_risk;
 mod backends;
 mod checks;
 mod command;
+mod jobs;
 mod records;
 mod tokens;

@@ -1,6 +1,7 @@
 //! Tests that the record of a scheduled job says what really happened.
 
 mod retries;
+pub(crate) mod ticks;
 
 use std::time::Duration;
 

@@ -3,6 +3,7 @@
 mod budget;
 #[path = "../common/mod.rs"]
 mod common;
+mod detach;
 mod election;
 mod engine;
 mod fairness;

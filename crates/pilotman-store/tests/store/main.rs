@@ -289,3 +289,33 @@ async fn a_failed_job_does_not_re_create_a_lost_record() {
         assert_eq!(job.last_run().await.unwrap().map(|last| last.succeeded), (!is_lost).then_some(Some(false)));
     }
 }
+
+#[tokio::test]
+async fn a_lease_of_a_week_ends_within_a_minute_of_its_time() {
+    let (store, week, second) = (Memory::default(), 168 * HOUR, Duration::from_secs(1));
+    let (mut ids, watcher) = (Vec::new(), store.locks());
+    for name in ["released", "newcomer", "watcher"] {
+        let guard = store.locks().mutex(name).acquire().await.unwrap();
+        store.server().loses_next_reply = true;
+        ids.push(guard.detach(week).await.unwrap());
+    }
+    for (time, is_free) in [(HOUR, false), (week - second, false), (week + 40 * second, true)] {
+        store.server().time = time;
+        assert_eq!(store.locks().mutex("newcomer").try_acquire().await.unwrap().is_some(), is_free, "{time:?}");
+        assert_eq!(watcher.mutex("watcher").try_acquire().await.unwrap().is_some(), is_free, "{time:?}");
+    }
+    assert_ne!(store.locks().mutex("released").release_lease(&ids[0]).await.unwrap(), Release::Released);
+}
+
+#[tokio::test]
+async fn a_cancelled_detach_releases_the_lock() {
+    let store = Memory::default();
+    let locks = store.locks_at(Duration::from_millis(20));
+    let detach = locks.mutex("x").acquire().await.unwrap().detach(HOUR);
+    if let Some(id) = futures_util::FutureExt::now_or_never(detach) {
+        // This thread was stalled for a whole round trip.
+        locks.mutex("x").release_lease(&id.unwrap()).await.unwrap();
+    }
+    locks.close().await;
+    assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_some());
+}

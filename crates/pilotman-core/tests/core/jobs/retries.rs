@@ -269,3 +269,21 @@ async fn candidate_leads_whichever_request_fails() {
         }
     }
 }
+
+/// `Flaky` has only the released methods, like a stranger's backend.
+#[tokio::test(start_paused = true)]
+async fn tick_runs_and_keeps_earlier_ticks_whichever_request_fails() {
+    let runs = async |locks: &Locks, tick: &str| {
+        !locks.mutex("a").job().skip_if_held().tick(tick).run(async |_| ()).await.unwrap().is_skipped()
+    };
+    for request in [ATTEMPT, READ, START, END] {
+        for fault in FAULTS.into_iter().chain((request != END).then_some(Fault::SessionEnded(SECOND))) {
+            let [flaky, healthy] = break_one(request, fault);
+            for (locks, tick, expected) in
+                [(&healthy, "a", true), (&flaky, "b", true), (&healthy, "a", false), (&healthy, "b", false)]
+            {
+                assert_eq!(runs(locks, tick).await, expected, "{tick} after {fault:?} in request {request}");
+            }
+        }
+    }
+}
