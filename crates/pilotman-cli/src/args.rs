@@ -213,7 +213,8 @@ pub(crate) struct Run {
 
     /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Must be shorter than the
     /// schedule's period. A skip exits with 75, or with 0 if --skip-if-held is set
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, group = "schedule", help_heading = "Scheduled jobs")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(group = "schedule", help_heading = "Scheduled jobs")]
     pub(crate) at_least: Option<Duration>,
 
     /// Let COMMAND run again for its tick, or within --at-least, if the last run did not succeed

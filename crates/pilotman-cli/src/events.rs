@@ -39,7 +39,7 @@ pub(crate) enum Event<'a> {
     Unreleased { held: Duration, reason: &'a str },
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
-    /// The job was skipped because of this run. `is_failure` means that its tick has failed, and the exit status says so.
+    /// The job was skipped for this run. `is_failure` means that its tick has failed, and the exit status says so.
     Skipped { run: &'a LastRun, is_failure: bool },
     /// Others kept the lock until the wait ended, and none of them ran this tick.
     Missed { tick: &'a str, waited: Duration, inspection: Option<&'a Inspection> },

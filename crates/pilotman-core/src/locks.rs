@@ -404,7 +404,7 @@ impl Locks {
     /// Removes the records and files of locks that were last used at least `older_than` ago, and returns them. Held and
     /// awaited locks, fences, and token counters that could go back are never removed.
     ///
-    /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's
+    /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's period and
     /// [`at_least`](crate::Job::at_least) interval.
     ///
     /// # Errors
@@ -432,8 +432,8 @@ impl Locks {
         Ok(found)
     }
 
-    /// Checks that the backend is configured safely, and returns the findings, most severe first. Changes nothing. If
-    /// the client lacks permission for a check, that check yields a finding of severity `Note`.
+    /// Checks that the backend is configured safely, and returns the findings, most severe first. May create a lock
+    /// table. If the client lacks permission for a check, that check yields a finding of severity `Note`.
     ///
     /// # Errors
     ///

@@ -134,13 +134,14 @@ impl Service {
     /// once a minute, so a deployment or an outage only delays the report.
     async fn report_nightly(&self, night_starts: u64) -> Result<(), Error> {
         let job = self.locks.mutex("report").job().skip_if_held().retry_failed();
-        let job = job.at_least(Duration::from_secs(12 * HOUR)).at_most(Duration::from_secs(HOUR));
+        let job = job.at_most(Duration::from_secs(HOUR));
         let mut minutes = time::interval(Duration::from_secs(60));
         while self.shutdown.run_until_cancelled(minutes.tick()).await.is_some() {
             let hour = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / HOUR;
             if (hour - night_starts) % 24 < 4 {
                 let report = sqlx::query("INSERT INTO reports (invoices) SELECT count(*) FROM invoices");
-                match job.run(|_held| report.execute(&self.pool)).await {
+                let night = (hour - night_starts) / 24;
+                match job.clone().tick(night.to_string()).run(|_held| report.execute(&self.pool)).await {
                     Ok(outcome) => println!("report: {outcome}"),
                     Err(error) => eprintln!("report: {error}"),
                 }

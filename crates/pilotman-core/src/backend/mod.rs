@@ -435,7 +435,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Atomically gives the hold of a mutex the new `id`, and a lease of `duration` from now. Returns `false` if no hold
+    /// Atomically gives a mutex's hold the new `id`, and a lease of `duration` from now. Returns `false` if no hold
     /// has either id. [`Self::release`] must accept the new id without any state. The engine calls this only with the
     /// [capability](Capabilities::detach), and may repeat it.
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {

@@ -107,7 +107,7 @@ impl Job {
     /// Returns the last run and the last success, on any machine. Unlike [`last_run`](Self::last_run), it tells a
     /// running job from a crashed one, and looks past a withdrawn start.
     ///
-    /// Database sessions don't show their tokens, so a crashed run counts as running while anybody holds its lock.
+    /// Database sessions and ZooKeeper show no tokens. There, a crashed run looks running while anybody holds its lock.
     ///
     /// # Errors
     ///
