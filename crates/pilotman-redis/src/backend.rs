@@ -314,6 +314,16 @@ impl Backend for RedisBackend {
         )
     }
 
+    fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
+        Box::pin(async move {
+            // Several callers can have this id, and only the first ends the hold.
+            let (attempt, marker) = (&hold.attempt, AttemptId(self.node.random().into()));
+            let release = pin!(lock_of(attempt).release_with_marker(&self.node, attempt.id, None, marker));
+            let was_held = self.in_batch(release).await?;
+            Ok(if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) })
+        })
+    }
+
     fn is_left_free(&self, spec: &Spec) -> bool {
         spec.prepared::<RedisLock>().turns.is_left_free(self.node.now())
     }

@@ -299,6 +299,17 @@ impl RedisLock {
 
     /// Releases the hold of an attempt and leaves the queue. Returns whether the hold existed.
     pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, queued: Option<&QueueEntry>) -> Result<bool> {
+        self.release_with_marker(node, id, queued, id).await
+    }
+
+    /// In a cluster, a second request with the same `marker` counts as the driver's repeat of the first.
+    pub(crate) async fn release_with_marker(
+        &self,
+        node: &Arc<Node>,
+        id: AttemptId,
+        queued: Option<&QueueEntry>,
+        marker: AttemptId,
+    ) -> Result<bool> {
         let member = self.member(id);
         let entry = queued.map_or("", |queued| queued.entry.as_str());
         let script = self.script(&scripts::MUTEX_RELEASE, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
@@ -308,7 +319,7 @@ impl RedisLock {
             arguments.extend([entry]);
         }
         arguments.extend(turns);
-        let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(id));
+        let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(marker));
         let keys: ScriptWords<'_, 6> = self.script_keys().into_iter().chain(release_marker.as_deref()).collect();
         let answer = node.release(id, self.call(script, &keys, &arguments)).await?;
         match answer.value {
