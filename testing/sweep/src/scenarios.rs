@@ -82,7 +82,7 @@ fn job(case: &mut Case<'_>) -> io::Result<()> {
 }
 
 fn tick(case: &mut Case<'_>) -> io::Result<()> {
-    two_machines(case, "run --skip-if-held --tick a", "run --skip-if-held --tick b")
+    two_machines(case, "run --skip-if-held --tick a", "run --tick b")
 }
 
 /// The holder records no start, like a winner that dies. So the subject must not skip, whichever of its reads fails.
