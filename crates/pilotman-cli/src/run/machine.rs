@@ -247,7 +247,7 @@ impl<'a> Round<'a> {
 
     /// Asks the claim what it means that others hold the lock.
     async fn explain_refusal(&mut self, stop: Stop) -> Result<Stop, Stop> {
-        let Setup { plan, client, tick, .. } = self.setup;
+        let Setup { client, tick, .. } = self.setup;
         let (Stop::NotAcquired { waited, holders, .. }, Some(claim)) = (&stop, &mut self.claim) else {
             return Ok(stop);
         };
@@ -260,7 +260,7 @@ impl<'a> Round<'a> {
             (Ok(Some(run)), _) => Ok(skip(self.setup, self.wait, &run)),
             (Err(error), Some(tick)) if error.kind() == ErrorKind::TimedOut => {
                 client.reporter.report(&Event::Missed { tick, waited: *waited, inspection: holders.as_deref() });
-                Ok(Stop::Exit(plan.args.wait_options.conflict_exit_code.map_or(Code::NotAcquired.into(), Ending::Own)))
+                Ok(Stop::Exit(Code::NotAcquired.into()))
             }
             (Err(error), _) => Err(error.into()),
         }

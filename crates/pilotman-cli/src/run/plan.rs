@@ -86,12 +86,13 @@ impl Plan {
 
     pub(super) fn wait(&self, start: Time) -> WaitPlan {
         let Run { wait_options, skip_if_held, once_per, ref tick, .. } = self.args;
-        let default = match skip_if_held {
-            // The claim limits this wait. It counts from the refusal, so the job still outlasts a quarantine.
-            true => (once_per.is_some() || tick.is_some()).then_some(Duration::MAX),
-            false => once_per.map(Period::length),
-        };
-        WaitPlan::new(WaitOptions { wait: wait_options.wait.or(default), ..wait_options }, skip_if_held, start)
+        // A winner records its start after its grant. Without a wait, a loser would report a miss in between.
+        let awaits_start = skip_if_held && (once_per.is_some() || tick.is_some());
+        // The claim limits that wait, from the refusal on. During an outage, only the period keeps ticks from piling up.
+        let period = once_per.filter(|_| !skip_if_held || wait_options.retry_unreachable).map(Period::length);
+        let wait = wait_options.wait.or(period).or(awaits_start.then_some(Duration::MAX));
+        let no_wait = wait_options.no_wait && !awaits_start;
+        WaitPlan::new(WaitOptions { wait, no_wait, ..wait_options }, skip_if_held, start)
     }
 
     /// Refuses contradictory option values, which clap can't detect.

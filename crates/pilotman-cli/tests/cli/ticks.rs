@@ -93,7 +93,7 @@ fn failed_or_crashed_tick_runs_again_only_on_request() {
 fn tick_is_missed_if_the_lock_stays_held() {
     let scratch = Scratch::new();
     let _hung = begin(&scratch, "--tick yesterday");
-    for options in ["--tick a -w 50ms", "--tick a -n", "--tick a --skip-if-held -w 50ms", "--once-per 200ms"] {
+    for options in ["--tick a -w 50ms", "--tick a -n -E 0", "--tick a --skip-if-held -w 50ms", "--once-per 200ms"] {
         let output = job(&scratch, &format!("{options} -q --status-fd=1"), "true").output().unwrap();
         assert!(code(&output) == 75 && err(&output).contains("missed the tick"), "{output:?}");
         assert!(kinds(&events(&out(&output))).ends_with(&["missed", "exit"]), "{output:?}");
@@ -111,10 +111,10 @@ fn skip_if_held_misses_its_tick_after_five_seconds_without_a_lease() {
 
 #[test]
 fn holder_without_a_recorded_start_is_no_reason_to_skip() {
-    for mode in MODES {
+    for mode in ["", "--skip-if-held", "--skip-if-held -n"] {
         let scratch = Scratch::new();
         let holder = begin(&scratch, "--token");
-        let waiter = waiter(&scratch, &format!("{mode} --tick a -w 30s"), "exit 3");
+        let waiter = waiter(&scratch, &format!("{mode} --tick a"), "exit 3");
         end(holder);
         assert_eq!(waiter.finish().0.code(), Some(3));
     }
@@ -192,11 +192,12 @@ fn jobs_alerts_unless_each_job_has_a_recent_success() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn jobs_reports_an_outage_as_such() {
+fn outage_is_69_for_jobs_and_after_one_period() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let proxy = pilotman_testkit::proxy::Proxy::in_front_of(server.ports()[0]).unwrap();
     proxy.refuse();
     let url = format!("redis://127.0.0.1:{}", proxy.port());
+    expect(&Scratch::new(), &format!("--backend {url} --retry-unreachable --skip-if-held --once-per 200ms"), 69, "");
     for names in [&[][..], &["x"]] {
         assert_eq!(code(&Scratch::new().run(&[&["--backend", &url, "jobs", "--max-age=1h"], names].concat())), 69);
     }
