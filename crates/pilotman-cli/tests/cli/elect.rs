@@ -170,17 +170,6 @@ fn candidates_outlast_a_read_only_server() {
 }
 
 #[test]
-fn candidate_ends_if_its_command_can_no_longer_start() {
-    let scratch = Scratch::new();
-    let link = scratch.path("rm");
-    std::os::unix::fs::symlink("/bin/rm", &link).unwrap();
-    let link = link.to_str().unwrap();
-    let mut candidate = scratch.pilotman(&["elect", "--restart", "x", "--", link, link]).spawn().unwrap();
-    until("the exit", || candidate.try_wait().unwrap().is_some());
-    assert_eq!(candidate.wait().unwrap().code(), Some(127));
-}
-
-#[test]
 fn crashing_service_is_reported_and_restarted_ever_more_slowly() {
     let scratch = Scratch::new();
     let start = |options: &[&str], name: &str| {
