@@ -4,7 +4,6 @@
 // The modules:
 // - `options`: connection and lock settings
 // - `backend`: the backend's interface to the engine
-// - `names`: maps lock names to `GET_LOCK` names
 // - `request`: a request for one lock
 // - `connect`, `proxy`: opens sessions, and refuses unsafe ones
 // - `login`, `tls`, `tunnel`: the login and its encryption
@@ -27,7 +26,6 @@ pub mod fence;
 mod inspect;
 mod locking;
 mod login;
-mod names;
 mod options;
 mod proxy;
 mod records;
@@ -40,6 +38,8 @@ mod tokens;
 #[cfg(unix)]
 mod tunnel;
 mod url;
+
+use pilotman_session::names::mysql as names;
 
 pub use backend::MySqlBackend;
 pub use mysql_async;

@@ -9,7 +9,8 @@ use mysql_async::{Conn, Row};
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::Host;
-use pilotman_session::table::{Connect, Connection, ConnectionPool, Dialect, Failure, MYSQL, Rows, table_backend};
+use pilotman_session::sql::{Client, Database, Failure, Rows};
+use pilotman_session::table::{Connect, MYSQL, driver_backend};
 
 use crate::connect::{Connector, Server};
 use crate::failure::{self, catch_panic};
@@ -40,8 +41,7 @@ impl MySql {
                 .with_advice("set one, as in mysql://app@db.example/shop?scope=lease"));
         }
         let (name, sessions) = (self.lock_table.clone(), self.sessions.clone());
-        let pool = ConnectionPool::new(TableConnector(Connector::new(self)), &sessions)?;
-        Ok(Arc::new(table_backend(pool, name.as_deref().unwrap_or(MYSQL.default_table))))
+        driver_backend(TableConnector(Connector::new(self)), &sessions, name.as_deref())
     }
 
     /// Fails if the options are meant for the table. Session locks wouldn't exclude its other users.
@@ -79,12 +79,17 @@ impl Connect for TableConnector {
     async fn open(&self, host: &Host, address: Option<SocketAddr>) -> Result<TableConnection> {
         self.0.log_in(&Server { host: host.clone(), address }).await.map(TableConnection)
     }
+
+    async fn close(connection: TableConnection) {
+        log_out(connection.0).await;
+    }
 }
 
-impl Connection for TableConnection {
-    const DIALECT: &'static Dialect = &MYSQL;
+impl Client for TableConnection {
+    const DATABASE: Database = Database::MySql;
+    const MULTI_STATEMENT: bool = true;
 
-    async fn run(&mut self, sql: &str) -> Result<Rows, Failure> {
+    async fn query(&mut self, sql: &str) -> Result<Rows, Failure> {
         let work = async {
             let (mut result, mut rows) = (self.0.query_iter(sql).await?, Vec::new());
             while !result.is_empty() {
@@ -96,14 +101,10 @@ impl Connection for TableConnection {
         };
         let rows = catch_panic(work).await.map_err(|error| match error {
             mysql_async::Error::Server(error) => {
-                Failure::Refused { code: error.code.to_string(), message: error.message }
+                Failure::Refused { sqlstate: error.state, number: Some(error.code), message: error.message }
             }
             error => Failure::Broken(failure::connection_error(error)),
         })?;
         Ok(rows.iter().map(|row| (0..row.len()).map(|at| text(row, at).unwrap_or_default()).collect()).collect())
-    }
-
-    async fn close(self) {
-        log_out(self.0).await;
     }
 }

@@ -9,7 +9,8 @@ use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordKey, RecordKind,
     RecordStore,
 };
-use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
+use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
+use pilotman_session::names::postgres::for_lock;
 use pilotman_session::{Sessions, delegate_to_sessions};
 
 use crate::connect::Connector;
@@ -47,24 +48,11 @@ impl PostgresBackend {
 
     /// Returns the key of a target.
     fn key(&self, target: &Target) -> Result<PostgresKey> {
-        let rule = self.connector.postgres.names;
+        let Postgres { names, dotnet_rw, .. } = self.connector.postgres;
         if target.name.is_physical() {
             return physical_key(target);
         }
-        let primitive = match target.primitive {
-            Primitive::Read | Primitive::Write if self.connector.postgres.dotnet_rw => Primitive::Mutex,
-            other => other,
-        };
-        match (rule, primitive) {
-            (NameRule::Exact, Primitive::Mutex) => target.name.as_str().parse().map_err(|error: Error| {
-                Error::invalid_name("with names=exact, a name must be a key").with_source(error)
-            }),
-            (NameRule::Exact, _) => Err(Error::unsupported("names=exact supports only mutexes")),
-            (rule, _) => {
-                let target = Target { name: target.name.clone(), primitive };
-                Ok(PostgresKey::for_target(&target, rule == NameRule::Strict))
-            }
-        }
+        for_lock(&target.name, target.primitive, names, dotnet_rw).map(PostgresKey::new)
     }
 
     /// Returns the lock of a job, if the session that holds it can serve the job's record. Behind a pooler, a record

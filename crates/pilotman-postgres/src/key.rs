@@ -1,11 +1,10 @@
-//! The keys of advisory locks, and the mapping from names to keys.
+//! The keys of advisory locks, and their forms in SQL.
 
 use std::fmt;
 use std::str::FromStr;
 
-use pilotman_core::{Error, Primitive, Result, Target};
-use sha1::Sha1;
-use sha2::{Digest, Sha256};
+use pilotman_core::{Error, Result, Target};
+use pilotman_session::names::postgres::{Key, PERMIT_BITS};
 
 /// A `pg_locks` condition that matches this database's advisory locks.
 pub(crate) const THIS_DATABASE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \
@@ -23,84 +22,31 @@ pub enum PostgresKey {
     Pair(i32, i32),
 }
 
-/// The length of the longest ASCII name that the .NET library packs into a key.
-const MAX_PACKED_CHARS: usize = 9;
-/// The number of low key bits that index a semaphore's permits. The key ranges of semaphores don't overlap if their
-/// permit indexes fit in these bits.
-const PERMIT_BITS: u32 = 12;
 /// The number of keys that each semaphore has for its permits: its whole range, except for the first key (the gate).
 pub(crate) const PERMIT_KEYS: u32 = (1 << PERMIT_BITS) - 1;
 
 impl PostgresKey {
     /// Returns the key that the .NET library gives a name. See [Names and keys](crate#names-and-keys).
     pub fn of_name(name: &str) -> Self {
-        Self::from_ascii(name).or_else(|| Self::parse_hex(name)).unwrap_or_else(|| {
-            let hash = Sha1::digest(name.as_bytes());
-            let mut first = [0; 8];
-            first.copy_from_slice(&hash[..8]);
-            Self::Big(i64::from_le_bytes(first))
-        })
+        Self::new(Key::of_name(name))
     }
 
-    /// Packs a short ASCII name: 7 bits for each character, then a 0 bit, then 1 bits to fill the 64 bits.
-    fn from_ascii(name: &str) -> Option<Self> {
-        if name.len() > MAX_PACKED_CHARS || !name.is_ascii() {
-            return None;
-        }
-        let packed = name.bytes().fold(0u64, |packed, byte| packed << 7 | u64::from(byte));
-        let padding_bits = 64 - 7 * name.len() as u32;
-        let packed = packed.checked_shl(padding_bits).unwrap_or(0) | (u64::MAX >> (64 - padding_bits) >> 1);
-        Some(Self::pair(packed))
-    }
-
-    fn parse_hex(name: &str) -> Option<Self> {
-        let is_hex = |text: &str, digits| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match name.split_once(',') {
-            None if is_hex(name, 16) => u64::from_str_radix(name, 16).ok().map(|key| Self::Big(key.cast_signed())),
-            Some((first, second)) if is_hex(first, 8) && is_hex(second, 8) => {
-                let number = |text| u32::from_str_radix(text, 16).ok().map(u32::cast_signed);
-                Some(Self::Pair(number(first)?, number(second)?))
-            }
-            _ => None,
+    pub(crate) fn new(key: Key) -> Self {
+        match key {
+            Key::Big(key) => Self::Big(key),
+            Key::Pair(first, second) => Self::Pair(first, second),
         }
     }
 
-    fn pair(packed: u64) -> Self {
-        Self::Pair(((packed >> 32) as u32).cast_signed(), (packed as u32).cast_signed())
-    }
-
-    /// Hashes a name into a key that the .NET library doesn't use.
-    fn hashed(kind: &str, name: &str) -> u64 {
-        let mut hash = Sha256::new();
-        hash.update(b"pilotman\0");
-        hash.update(kind.as_bytes());
-        hash.update(b"\0");
-        hash.update(name.as_bytes());
-        let hash = hash.finalize();
-        let mut first = [0; 8];
-        first.copy_from_slice(&hash[..8]);
-        u64::from_be_bytes(first)
-    }
-
-    /// Returns the key of a target. For a semaphore, this is the *gate*, the key at which waiters queue. The keys of
-    /// the permits follow it.
+    /// Returns the key of a target. For a semaphore, this is the gate.
     pub(crate) fn for_target(target: &Target, strict: bool) -> Self {
-        let name = target.name.as_str();
-        let hashed = |kind| Self::Big(Self::hashed(kind, name).cast_signed());
-        match target.primitive {
-            Primitive::Mutex if strict => hashed("mutex"),
-            Primitive::Mutex => Self::of_name(name),
-            Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => hashed("rw"),
-            Primitive::Permit(_) => {
-                Self::Big((Self::hashed("semaphore", name) >> PERMIT_BITS << PERMIT_BITS).cast_signed())
-            }
-        }
+        Self::new(Key::for_target(target, strict))
     }
 
     /// Returns the key for a sequence of fencing tokens. A session locks the key while it raises the sequence's value
     /// to the server's current time.
     pub(crate) fn for_sequence(name: &str) -> Self {
-        Self::Big(Self::hashed("sequence", name).cast_signed())
+        Self::Big(Key::hashed("sequence", name).cast_signed())
     }
 
     /// Returns the key of permit `number`, where `self` is the semaphore's gate.
@@ -196,16 +142,14 @@ impl FromStr for PostgresKey {
 
     /// Parses the output of [`Display`](fmt::Display).
     fn from_str(text: &str) -> Result<Self> {
-        Self::parse_hex(text).ok_or_else(|| {
-            Error::misconfigured("invalid key of an advisory lock")
-                .with_advice("write 16 hexadecimal digits, or two groups of 8 with a comma between them")
-        })
+        Key::parse(text).map(Self::new)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pilotman_core::Primitive;
     use proptest::prelude::*;
 
     /// The test vector from DistributedLock's `TestNameHashing`.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::table::{self, Connect, ConnectionPool, Dialect, Failure, POSTGRES, Rows, table_backend};
+use pilotman_session::sql::{Client, Database, Failure, Rows};
+use pilotman_session::table::{Connect, POSTGRES, driver_backend};
 use pilotman_session::{Host, catch_panic};
 
 use crate::connect::{Connection, Connector};
@@ -31,8 +32,7 @@ impl Postgres {
                 .with_advice("remove rw=dotnet and names=exact, or use another scope"));
         }
         let (name, sessions) = (self.lock_table.clone(), self.sessions.clone());
-        let pool = ConnectionPool::new(TableConnector(Connector::new(self)), &sessions)?;
-        Ok(Arc::new(table_backend(pool, name.as_deref().unwrap_or(POSTGRES.default_table))))
+        driver_backend(TableConnector(Connector::new(self)), &sessions, name.as_deref())
     }
 
     /// Fails if the options are meant for the table. Session locks wouldn't exclude its other users.
@@ -69,29 +69,34 @@ impl Connect for TableConnector {
     async fn open(&self, host: &Host, address: Option<SocketAddr>) -> Result<Connection> {
         Ok(self.0.dial(host, address).await?.0)
     }
+
+    async fn close(connection: Connection) {
+        let Connection { client, task, mut closed, .. } = connection;
+        // The driver logs out when its client is dropped.
+        drop(client);
+        let _ = closed.wait_for(|closed| *closed).await;
+        drop(task);
+    }
 }
 
-impl table::Connection for Connection {
-    const DIALECT: &'static Dialect = &POSTGRES;
+impl Client for Connection {
+    const DATABASE: Database = Database::Postgres;
+    const MULTI_STATEMENT: bool = true;
 
-    async fn run(&mut self, sql: &str) -> Result<Rows, Failure> {
+    async fn query(&mut self, sql: &str) -> Result<Rows, Failure> {
         let client = &self.client;
         let work = async {
             let messages = client.simple_query(sql).await.map_err(|error| match error.as_db_error() {
-                Some(db) => Failure::Refused { code: db.code().code().to_owned(), message: db.message().to_owned() },
+                Some(db) => Failure::Refused {
+                    sqlstate: db.code().code().to_owned(),
+                    number: None,
+                    message: db.message().to_owned(),
+                },
                 None => Failure::Broken(failure::connection_error(error)),
             })?;
             let rows = statements::rows(&messages);
             Ok(rows.map(|row| (0..row.len()).map(|at| row.get(at).unwrap_or_default().to_owned()).collect()).collect())
         };
         catch_panic(work, |cause| Failure::Broken(Error::unavailable(cause))).await
-    }
-
-    async fn close(self) {
-        let Self { client, task, mut closed, .. } = self;
-        // The driver logs out when its client is dropped.
-        drop(client);
-        let _ = closed.wait_for(|closed| *closed).await;
-        drop(task);
     }
 }

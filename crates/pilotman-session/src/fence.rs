@@ -2,7 +2,7 @@
 
 use pilotman_core::{Error, Fence, Result};
 
-// Shared by the backends and `pilotman-sqlx`, which use different drivers.
+// Shared by the backends and the module `sql`, which use different drivers.
 #[doc(hidden)]
 pub mod mysql;
 #[doc(hidden)]

@@ -31,6 +31,8 @@
 //! | `environment` | the engine's clock and randomness |
 //! | `setters`, `object_name` | shared option setters; table and sequence names |
 //! | `table` | leases in a table, which need no session |
+//! | `sql` | the table, advisory locks and fences through the user's own client |
+//! | `names` | maps names to the advisory locks of PostgreSQL and MySQL |
 //! | `fence` | validation for fenced writes |
 //!
 //! The items for hosts, certificates and secrets are re-exported from [`pilotman_connect`].
@@ -43,6 +45,9 @@ mod driver;
 mod environment;
 pub mod fence;
 mod force_release;
+#[cfg(feature = "table")]
+#[doc(hidden)]
+pub mod names;
 mod object_name;
 mod options;
 mod pool;
@@ -51,6 +56,8 @@ mod registry;
 mod session_handle;
 mod sessions;
 mod setters;
+#[cfg(feature = "table")]
+pub mod sql;
 mod statement_cache;
 #[cfg(feature = "table")]
 #[doc(hidden)]

@@ -2,10 +2,8 @@
 #![forbid(unsafe_code)]
 
 #[cfg(any(feature = "mysql", feature = "postgres"))]
-mod failure;
+mod client;
 #[cfg(feature = "mysql")]
 pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
-#[cfg(any(feature = "mysql", feature = "postgres"))]
-mod table;

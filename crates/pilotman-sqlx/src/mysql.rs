@@ -1,61 +1,73 @@
-//! Locks on your pool, and fenced writes in your transactions, on MySQL and MariaDB.
+//! Locks and fenced writes on MySQL and MariaDB.
 
-mod table;
+use pilotman_core::backend::{Backend, BoxFuture};
+use pilotman_core::{Fence, Result};
+use pilotman_session::{sql, table};
+use sqlx::error::DatabaseError;
+use sqlx::mysql::{MySqlDatabaseError, MySqlRow};
+use sqlx::pool::PoolConnection;
+use sqlx::{AssertSqlSafe, Executor, MySql, MySqlConnection, MySqlPool, Row, Transaction};
 
-use pilotman_core::{Error, Fence, Result};
-use pilotman_session::fence::mysql as shared;
-use sqlx::mysql::MySqlDatabaseError;
-use sqlx::{Executor, MySql, MySqlConnection, MySqlPool, Transaction};
+use crate::client::{Borrowed, Driver, Pooled, UserPool, acquire};
 
-use crate::failure;
+pub use pilotman_session::sql::{AdvisoryLock, Wait};
 
-pub use table::{CREATE_LOCK_TABLE, table_backend, table_backend_named};
+/// The statement that creates the table of [`table_backend`], for your migrations.
+pub const CREATE_LOCK_TABLE: &str = table::MYSQL.create_table;
 
-/// Creates the table `pilotman_fence` in the pool's database, unless it exists.
+/// The guard of [`advisory_lock_on`]. Run queries on `&mut *guard`, which is a [`MySqlConnection`].
+pub type AdvisoryGuard = sql::AdvisoryGuard<Pooled<MySql>>;
+
+/// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. These locks don't
+/// exclude advisory locks of the same name.
+///
+/// Call it on the pool's runtime, where its statements then run. A hold occupies no connection.
+pub fn table_backend(pool: MySqlPool) -> impl Backend {
+    sql::table_backend(UserPool(pool))
+}
+
+/// Returns a [`table_backend`] on another table: `name` or `database.name`.
 ///
 /// # Errors
 ///
-/// `Misconfigured` if the user lacks permission to create tables, or the pool has no database. `Unavailable` if the
-/// connection has failed.
+/// `Misconfigured` if the name is invalid.
+pub fn table_backend_named(pool: MySqlPool, table: &str) -> Result<impl Backend + use<>> {
+    sql::table_backend_named(UserPool(pool), table)
+}
+
+/// Acquires an advisory lock, which **doesn't exclude a table lock of the same name**, on this connection. Returns
+/// `None` if others hold it. [`sql::advisory_lock_on`] has the limits and errors.
+pub async fn advisory_lock_on(
+    connection: PoolConnection<MySql>,
+    lock: AdvisoryLock<'_>,
+    wait: Wait,
+) -> Result<Option<AdvisoryGuard>> {
+    sql::advisory_lock_on(Pooled(connection), lock, wait).await
+}
+
+/// Creates the table `pilotman_fence` for [`admit`], unless it exists. [`sql::create_table`] has the errors.
 pub async fn create_table(pool: &MySqlPool) -> Result<()> {
-    pool.execute(shared::CREATE_TABLE).await.map(drop).map_err(|error| failure::convert(error).with_backend("mysql"))
+    sql::create_table(&mut acquire(pool).await?).await
 }
 
-/// Lets this transaction write, unless a newer holder of the lock has written in this database. Call it first in the
-/// transaction, before the reads that the write depends on. The fence can come from any backend.
-///
-/// The call waits for open transactions that are fenced by the same lock, up to `innodb_lock_wait_timeout`.
-///
-/// # Errors
-///
-/// Roll back after any error. [`Stale`](pilotman_core::ErrorKind::Stale) if a newer holder has written.
-/// `Misconfigured` if the table is missing: see [`create_table`]. `Deadlock` if the transaction must run again.
-/// `Unavailable` if another transaction took too long, or the connection has failed. `InvalidName` if the lock's name
-/// is longer than 512 bytes.
-///
-/// # Cancel safety
-///
-/// Not cancel safe: the statement continues, and its result is unknown. Drop the transaction too.
-///
-/// # Cost
-///
-/// Two round trips, and two more for the first call on a connection. No durable write beyond that of the commit.
+/// Lets this transaction write, or fails with `Stale` if a newer holder of the lock has written. Call it first in the
+/// transaction, and roll back after any error. [`sql::admit`] has the limits and errors.
 pub async fn admit(transaction: &mut Transaction<'_, MySql>, fence: &Fence) -> Result<()> {
-    admit_on(transaction, fence).await.map_err(|error| error.with_lock(fence.lock()))
+    sql::admit(&mut Borrowed::<MySql>(transaction), fence).await
 }
 
-async fn admit_on(connection: &mut MySqlConnection, fence: &Fence) -> Result<()> {
-    shared::check(fence)?;
-    let admit = sqlx::query(shared::ADMIT).bind(fence.lock()).bind(fence.source());
-    admit.bind(fence.epoch()).bind(fence.token()).execute(&mut *connection).await.map_err(convert_error)?;
-    let newest = sqlx::query_as(shared::NEWEST).bind(fence.lock()).bind(fence.source());
-    shared::ensure_current(fence, newest.fetch_optional(connection).await.map_err(convert_error)?)
-}
+impl Driver for MySql {
+    const DATABASE: sql::Database = sql::Database::MySql;
 
-fn convert_error(error: sqlx::Error) -> Error {
-    let refusal = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
-    match refusal.and_then(|refusal| shared::error_for(refusal.number())) {
-        Some(known) => failure::with_own_advice(known, "mysql"),
-        None => failure::convert(error),
+    fn fetch<'a>(connection: &'a mut MySqlConnection, sql: &'a str) -> BoxFuture<'a, sqlx::Result<Vec<MySqlRow>>> {
+        connection.fetch_all(AssertSqlSafe(sql))
+    }
+
+    fn text(row: &MySqlRow, column: usize) -> sqlx::Result<Option<String>> {
+        row.try_get_unchecked(column)
+    }
+
+    fn number(error: &dyn DatabaseError) -> Option<u16> {
+        error.as_error().downcast_ref().map(MySqlDatabaseError::number)
     }
 }

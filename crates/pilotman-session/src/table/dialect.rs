@@ -1,9 +1,10 @@
-//! The table's layout, its statements, and the meaning of the servers' errors.
+//! The table's layout, what differs between the servers, and the meaning of their errors.
 
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, Result};
 
-use crate::{ObjectNames, STANDBY_ADVICE, hex};
+use crate::sql::{Database, Request};
+use crate::{ObjectNames, STANDBY_ADVICE};
 
 /// What differs between PostgreSQL and MySQL.
 #[derive(Debug)]
@@ -16,7 +17,7 @@ pub struct Dialect {
     pub default_table: &'static str,
     /// Creates the table under its default name.
     pub create_table: &'static str,
-    is_postgres: bool,
+    pub(super) is_postgres: bool,
     /// Settings for a connection that the backend opens itself.
     setup: &'static str,
     /// Settings that each request starts with.
@@ -26,10 +27,10 @@ pub struct Dialect {
     /// The codes with which `prefix` and `transaction_check` fail inside a transaction.
     in_transaction: &'static [&'static str],
     /// The start of the statement, in microseconds since 1970.
-    now: &'static str,
+    pub(super) now: &'static str,
     /// An expression for [`check_state`].
-    state: &'static str,
-    missing_table: &'static str,
+    pub(crate) state: &'static str,
+    missing_table: &'static [&'static str],
     /// The codes for a row or table that another client has created first.
     duplicate: &'static [&'static str],
     read_only: &'static [&'static str],
@@ -57,15 +58,15 @@ pub const POSTGRES: Dialect = Dialect {
     // At a higher isolation level, a lost race is an error. The server doesn't notice that a blocked statement's client
     // has gone, so without `lock_timeout`, retries would use up its connections.
     prefix: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL synchronous_commit=on;\
-             SET LOCAL lock_timeout=2000;",
+             SET LOCAL lock_timeout=2000",
     // The times are equal only in a transaction's first request. Plain SQL can't raise an error, but a query that
     // changes the isolation level always fails with 25001.
     transaction_check: "SELECT pg_catalog.set_config('transaction_isolation','serializable',true) \
-                        WHERE pg_catalog.statement_timestamp()<>pg_catalog.transaction_timestamp();",
+                        WHERE pg_catalog.statement_timestamp()<>pg_catalog.transaction_timestamp()",
     in_transaction: &["25001", "25P02"],
     now: "(pg_catalog.date_part('epoch',pg_catalog.statement_timestamp())*1000000)::int8",
     state: "pg_catalog.current_setting('transaction_read_only')",
-    missing_table: "42P01",
+    missing_table: &["42P01"],
     duplicate: &["23505", "42P07", "42710"],
     read_only: &["25006"],
     denied: &["42501"],
@@ -73,7 +74,7 @@ pub const POSTGRES: Dialect = Dialect {
     durability_advice: "set fsync=on, and don't make the table UNLOGGED",
 };
 
-/// MySQL and MariaDB.
+/// MySQL and MariaDB. The codes are error numbers, and SQLSTATEs for clients that hide the number.
 pub const MYSQL: Dialect = Dialect {
     kind: "mysql-table",
     names: ObjectNames {
@@ -86,21 +87,23 @@ pub const MYSQL: Dialect = Dialect {
     create_table: "CREATE TABLE IF NOT EXISTS pilotman_lock (id VARBINARY(255) PRIMARY KEY, \
                    version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
     is_postgres: false,
-    setup: "SET SESSION autocommit=1,lock_wait_timeout=2,innodb_lock_wait_timeout=2;",
+    setup: "SET SESSION autocommit=1,lock_wait_timeout=2,innodb_lock_wait_timeout=2",
     prefix: "",
     // Only MariaDB has `@@in_transaction`, but both refuse `SET TRANSACTION` inside one. The rollback has nothing to
     // undo. It keeps that setting from reaching the next transaction.
-    transaction_check: "SET TRANSACTION READ WRITE;ROLLBACK AND NO CHAIN NO RELEASE;",
-    in_transaction: &["1568"],
+    transaction_check: "SET TRANSACTION READ WRITE;ROLLBACK AND NO CHAIN NO RELEASE",
+    in_transaction: &["1568", "25001"],
     now: "TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6))",
     // Newer versions of MariaDB show `read_only` as a word.
     state: "CASE WHEN CONCAT(@@global.read_only) NOT IN ('0','OFF') OR @@global.innodb_read_only THEN 'on' \
             WHEN @@autocommit THEN 'off' ELSE 'manual' END",
-    missing_table: "1146",
-    duplicate: &["1062", "1050"],
-    read_only: &["1290", "1792", "1836", "3989"],
-    denied: &["1044", "1142", "1143"],
-    permanent: &["1046", "1049", "1054", "1064", "1286", "1364", "1366", "1406", "1665", "1820"],
+    missing_table: &["1146", "42S02"],
+    duplicate: &["1062", "1050", "23000", "42S01"],
+    read_only: &["1290", "1792", "1836", "3989", "25006"],
+    denied: &["1044", "1142", "1143", "42000"],
+    permanent: &[
+        "1046", "1049", "1054", "1064", "1286", "1364", "1366", "1406", "1665", "1820", "22001", "3D000", "42S22",
+    ],
     durability_advice: "use InnoDB, and set innodb_flush_log_at_trx_commit=1 and, with a binary log, sync_binlog=1",
 };
 
@@ -117,11 +120,20 @@ pub(super) enum Refusal {
     Transient,
 }
 
+impl Database {
+    pub(crate) const fn dialect(self) -> &'static Dialect {
+        match self {
+            Self::Postgres => &POSTGRES,
+            Self::MySql => &MYSQL,
+        }
+    }
+}
+
 impl Dialect {
     pub(super) fn classify(&self, code: &str) -> Refusal {
         match code {
             _ if self.in_transaction.contains(&code) => Refusal::InTransaction,
-            _ if code == self.missing_table => Refusal::MissingTable,
+            _ if self.missing_table.contains(&code) => Refusal::MissingTable,
             _ if self.duplicate.contains(&code) => Refusal::Duplicate,
             _ if self.read_only.contains(&code) => Refusal::ReadOnly,
             _ if self.denied.contains(&code) => Refusal::Denied,
@@ -130,19 +142,24 @@ impl Dialect {
         }
     }
 
-    /// Returns the request that runs `sql`. `is_shared` means that the program also uses the connection.
-    pub(super) fn request(&self, sql: &str, is_shared: bool) -> String {
-        format!("{}{}{sql}", self.prefix, if is_shared { self.transaction_check } else { "" })
+    /// Adds the settings to a request. `is_shared` means that the program also uses the connection.
+    pub(crate) fn request(&self, request: Request, is_shared: bool) -> Request {
+        request.after(if is_shared { self.transaction_check } else { "" }).after(self.prefix)
+    }
+
+    /// Gives a column the text type that [`Request::query`] requires.
+    pub(crate) fn text(&self, column: &str) -> String {
+        if self.is_postgres { format!("({column})::text") } else { format!("CAST({column} AS CHAR)") }
     }
 
     /// Reads the time and the state. Every reply with rows starts with these two columns.
     pub(super) fn status(&self) -> String {
-        format!("SELECT {},{}", self.now, self.state)
+        format!("SELECT {},{}", self.text(self.now), self.state)
     }
 
     /// Sets up a new connection, and reads its [status](Self::status).
-    pub(super) fn first_request(&self) -> String {
-        format!("{}{}", self.setup, self.request(&self.status(), false))
+    pub(super) fn first_request(&self) -> Request {
+        self.request(Request::query(self.status()), false).after(self.setup)
     }
 }
 
@@ -154,78 +171,6 @@ pub(super) fn check_state(row: &[String], server: &str) -> Result<()> {
         Some("manual") => Err(Error::misconfigured("the connection doesn't commit its statements")
             .with_advice("turn on autocommit for the pool's connections")),
         _ => Err(Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)),
-    }
-}
-
-/// The statements for one table. Each `id` must have passed [`check`](super::key::check).
-#[derive(Debug)]
-pub(super) struct Statements {
-    pub(super) dialect: &'static Dialect,
-    /// The quoted name.
-    pub(super) table: String,
-}
-
-impl Statements {
-    pub(super) fn create(&self) -> String {
-        self.dialect.create_table.replacen(self.dialect.default_table, &self.table, 1)
-    }
-
-    /// Reads one row, or all. The join yields the time and the state even if no row matches.
-    pub(super) fn select(&self, id: Option<&str>) -> String {
-        let body = if self.dialect.is_postgres { "pg_catalog.encode(body,'hex')" } else { "HEX(body)" };
-        let condition = id.map_or_else(|| "TRUE".to_owned(), |id| format!("id='{id}'"));
-        // The limit overrides MySQL's `sql_select_limit`.
-        format!(
-            "{},id,version,written,{body} FROM (SELECT 1) one LEFT JOIN {} ON {condition} LIMIT {}",
-            self.dialect.status(),
-            self.table,
-            i64::MAX
-        )
-    }
-
-    pub(super) fn put(&self, id: &str, expected: Option<u128>, version: u128, body: &str) -> String {
-        let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
-        // A hexadecimal literal doesn't depend on the connection's encoding and escaping.
-        let body = hex(body.as_bytes());
-        let body = if *is_postgres { format!(r"E'\\x{body}'") } else { format!("X'{body}'") };
-        self.write(&match expected {
-            Some(expected) => format!(
-                "UPDATE {table} SET version='{version:032x}',written={now},body={body} \
-                 WHERE id='{id}' AND version='{expected:032x}'"
-            ),
-            None => format!(
-                "INSERT INTO {table} (id,version,written,body) VALUES ('{id}','{version:032x}',{now},{body}){}",
-                if *is_postgres { " ON CONFLICT (id) DO NOTHING" } else { "" }
-            ),
-        })
-    }
-
-    pub(super) fn delete(&self, id: &str, expected: u128) -> String {
-        self.write(&format!("DELETE FROM {} WHERE id='{id}' AND version='{expected:032x}'", self.table))
-    }
-
-    /// Makes a write return a row if it has changed one.
-    fn write(&self, statement: &str) -> String {
-        let Dialect { now, state, .. } = self.dialect;
-        match self.dialect.is_postgres {
-            // A server that has accepted the write isn't read-only.
-            true => format!("{statement} RETURNING written,'off'"),
-            // `read_only` doesn't stop an administrator's write, so the state is needed here too.
-            false => format!("{statement};SELECT {now},{state} FROM DUAL WHERE ROW_COUNT()>0"),
-        }
-    }
-
-    /// Reads the status, and 1 if a commit survives a crash of the server's machine.
-    pub(super) fn durability(&self) -> String {
-        let is_durable = match self.dialect.is_postgres {
-            true => format!(
-                "(pg_catalog.current_setting('fsync')='on' AND NOT EXISTS (SELECT FROM pg_catalog.pg_class \
-                 WHERE oid=pg_catalog.to_regclass('{}') AND relpersistence<>'p'))::int4",
-                self.table.replace('\'', "''")
-            ),
-            false => "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned(),
-        };
-        format!("{},{is_durable}", self.dialect.status())
     }
 }
 

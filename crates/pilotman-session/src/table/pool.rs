@@ -5,23 +5,24 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{Environment, printable};
+use pilotman_core::backend::{Backend, Environment, printable};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
 
-use super::dialect::check_state;
-use super::{Connection, Connections, Failure};
+use super::dialect::{Dialect, check_state};
+use super::requests::{Connections, MAX_CONNECTIONS};
+use super::store::backend;
+use crate::sql::{Client, Failure, Request, Rows};
 use crate::{Host, SessionOptions, connect_any};
 
-const MAX_CONNECTIONS: usize = 4;
 /// How long the pool doesn't grow after a failed connect, as on a server at its connection limit.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens the connections of one driver.
 pub trait Connect: Send + Sync + 'static {
     /// The driver's connection.
-    type Connection: Connection;
+    type Connection: Client;
 
     /// Receives the environment, before any connection is opened.
     fn start(&self, environment: &Environment);
@@ -34,10 +35,27 @@ pub trait Connect: Send + Sync + 'static {
 
     /// Connects and logs in.
     fn open(&self, host: &Host, address: Option<SocketAddr>) -> impl Future<Output = Result<Self::Connection>> + Send;
+
+    /// Logs out.
+    fn close(connection: Self::Connection) -> impl Future<Output = ()> + Send;
+}
+
+/// Returns the backend for a table, whose name must have passed the dialect's check.
+///
+/// # Errors
+///
+/// `Misconfigured` if the session limit or the connect timeout is zero.
+pub fn driver_backend<C: Connect>(
+    connector: C,
+    options: &SessionOptions,
+    table: Option<&str>,
+) -> Result<Arc<dyn Backend>> {
+    let table = table.unwrap_or(ConnectionPool::<C>::DIALECT.default_table);
+    Ok(Arc::new(backend(ConnectionPool::new(connector, options)?, table)))
 }
 
 /// Connections to the primary among some hosts. They are opened on demand, one at a time.
-pub struct ConnectionPool<C: Connect> {
+struct ConnectionPool<C: Connect> {
     inner: Arc<Inner<C>>,
     limit: usize,
     idle_timeout: Duration,
@@ -61,12 +79,7 @@ struct State<T> {
 }
 
 impl<C: Connect> ConnectionPool<C> {
-    /// Creates an empty pool.
-    ///
-    /// # Errors
-    ///
-    /// `Misconfigured` if the session limit or the connect timeout is zero.
-    pub fn new(connector: C, options: &SessionOptions) -> Result<Self> {
+    fn new(connector: C, options: &SessionOptions) -> Result<Self> {
         if options.max_sessions == 0 || connector.hosts().1.is_zero() {
             return Err(Error::misconfigured("max-sessions and connect-timeout must be greater than zero"));
         }
@@ -128,10 +141,11 @@ impl<C: Connect> Inner<C> {
 
     async fn open_primary(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<C::Connection> {
         let mut connection = self.connector.open(&host, address).await?;
-        let checked = match connection.run(&C::Connection::DIALECT.first_request()).await {
+        let checked = match ConnectionPool::<C>::DIALECT.first_request().commit(&mut connection).await {
             Ok(rows) => check_state(rows.first().map_or(&[][..], Vec::as_slice), &host.to_string()),
-            Err(Failure::Refused { code, message }) => {
-                Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(&message, 200))))
+            Err(ref failure @ Failure::Refused { ref message, .. }) => {
+                let code = failure.code();
+                Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(message, 200))))
             }
             Err(Failure::Broken(error)) => Err(error),
         };
@@ -142,6 +156,7 @@ impl<C: Connect> Inner<C> {
 impl<C: Connect> Connections for ConnectionPool<C> {
     type Connection = C::Connection;
 
+    const DIALECT: &'static Dialect = C::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = false;
 
     fn limit(&self) -> usize {
@@ -173,6 +188,10 @@ impl<C: Connect> Connections for ConnectionPool<C> {
         }
     }
 
+    async fn run(connection: &mut C::Connection, request: Request) -> Result<Rows, Failure> {
+        request.commit(connection).await
+    }
+
     fn put_back(&self, environment: &Environment, connection: C::Connection, is_usable: bool) {
         let mut state = self.inner.state();
         state.in_use -= 1;
@@ -187,7 +206,7 @@ impl<C: Connect> Connections for ConnectionPool<C> {
     async fn close(&self) {
         let idle = std::mem::take(&mut self.inner.state().idle);
         for (connection, _) in idle {
-            connection.close().await;
+            C::close(connection).await;
         }
     }
 }

@@ -1,127 +1,26 @@
 //! Implements the `Store` trait on a table.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::backend::{Backend, Environment, Finding, within};
-use pilotman_core::clock::Sleep;
-use pilotman_core::{Error, ErrorKind, Name, Result};
+use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
 
-use super::dialect::{Refusal, Statements, check_state, refusal_error};
-use super::{Connection, Connections, Failure, Rows, key};
-use crate::{EnvironmentCell, from_hex};
+use super::dialect::Refusal;
+use super::key;
+use super::requests::{Connections, Table};
+use super::statements::Statements;
+use crate::from_hex;
+use crate::sql::{Request, Rows};
 
-/// How long a statement may go on after its caller has gone. A cancelled acquire then costs no connection, but a
-/// connection that has fallen silent is replaced.
-const ABANDONED_TIMEOUT: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the backend for a table, whose name must have passed the dialect's check.
-pub fn table_backend<C: Connections>(connections: C, table: &str) -> impl Backend + use<C> {
-    let dialect = C::Connection::DIALECT;
-    StoreBackend::new(Table {
-        statements: Statements { dialect, table: dialect.names.quote(table) },
-        permits: Arc::new(Semaphore::new(connections.limit())),
-        connections: Arc::new(connections),
-        // A connection that sqlx opens from the I/O thread would move the program's own queries to that thread.
-        runtime: Handle::try_current().ok().filter(|_| C::NEEDS_RUNTIME),
-        environment: EnvironmentCell::default(),
-    })
+pub(super) fn backend<C: Connections>(connections: C, table: &str) -> impl Backend + use<C> {
+    StoreBackend::new(Table::new(connections, table))
 }
-
-#[derive(Debug)]
-struct Table<C> {
-    statements: Statements,
-    connections: Arc<C>,
-    /// One for each request in flight, also after its caller has gone.
-    permits: Arc<Semaphore>,
-    runtime: Option<Handle>,
-    environment: EnvironmentCell,
-}
-
-/// A request's error, and its meaning. `None` if there was no connection.
-type RequestError = (Option<Refusal>, Error);
 
 impl<C: Connections> Table<C> {
-    /// Sends a request from a task of its own, so that dropping this future never interrupts a driver. Without `sql`,
-    /// only gets a connection.
-    async fn request(&self, sql: Option<String>) -> Result<Result<Rows, Failure>> {
-        let ended = || {
-            Error::new(ErrorKind::Closed, "the runtime of the database's connections has ended")
-                .with_advice("close the locks before that runtime ends")
-        };
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| ended())?;
-        let (connections, environment) = (self.connections.clone(), self.environment.get()?.clone());
-        let (mut reply, receiver) = oneshot::channel();
-        self.runtime.clone().unwrap_or_else(Handle::current).spawn(async move {
-            let answer = match connections.take(&environment).await {
-                Ok(mut connection) => {
-                    let answer = match sql.filter(|_| !reply.is_closed()) {
-                        Some(sql) => tokio::select! {
-                            biased;
-                            answer = connection.run(&sql) => answer,
-                            () = async {
-                                reply.closed().await;
-                                Sleep::new(environment.clock.clone(), ABANDONED_TIMEOUT).await;
-                            } => Err(Failure::Broken(Error::unavailable("the server doesn't answer"))),
-                        },
-                        None => Ok(Vec::new()),
-                    };
-                    connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
-                    Ok(answer)
-                }
-                Err(error) => Err(error.no_effect(true)),
-            };
-            drop(permit);
-            // If the caller has gone, the protocol finds out what became of its write.
-            let _ = reply.send(answer);
-        });
-        receiver.await.unwrap_or_else(|_| Err(ended().may_have_taken_effect()))
-    }
-
-    fn leaves_connection_usable(answer: &Result<Rows, Failure>) -> bool {
-        match answer {
-            Ok(rows) => rows.first().is_none_or(|row| check_state(row, "").is_ok()),
-            Err(Failure::Refused { code, .. }) => !matches!(
-                C::Connection::DIALECT.classify(code),
-                Refusal::InTransaction | Refusal::ReadOnly | Refusal::Transient
-            ),
-            Err(Failure::Broken(_)) => false,
-        }
-    }
-
-    /// Runs a statement outside the program's transactions. At worst, that replaces every connection of the pool.
-    async fn run(&self, sql: String) -> Result<Rows, RequestError> {
-        let max_shared = self.connections.max_shared();
-        let request = self.statements.dialect.request(&sql, max_shared > 0);
-        for _ in 0..max_shared {
-            match self.run_once(request.clone()).await {
-                Err((Some(Refusal::InTransaction), _)) => {
-                    tracing::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
-                }
-                answer => return answer,
-            }
-        }
-        self.run_once(request).await
-    }
-
-    async fn run_once(&self, sql: String) -> Result<Rows, RequestError> {
-        match self.request(Some(sql)).await.map_err(|error| (None, error))? {
-            Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
-                Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
-                _ => Ok(rows),
-            },
-            Err(Failure::Refused { code, message }) => {
-                let refusal = self.statements.dialect.classify(&code);
-                Err((Some(refusal), refusal_error(refusal, &code, &message, &self.statements.create())))
-            }
-            Err(Failure::Broken(error)) => Err((Some(Refusal::Transient), error.may_have_taken_effect())),
-        }
-    }
-
     /// Returns the server's time and the rows. A missing table counts as empty, so that only writers create it.
     async fn select(&self, id: Option<&str>) -> Result<(SystemTime, Rows)> {
         let mut rows = self.run(self.statements.select(id)).await;
@@ -130,7 +29,7 @@ impl<C: Connections> Table<C> {
             rows = self.run(self.statements.select(id)).await;
         }
         let mut rows = match rows {
-            Err((Some(Refusal::MissingTable), _)) => self.run(self.statements.dialect.status()).await,
+            Err((Some(Refusal::MissingTable), _)) => self.run(Request::query(self.statements.dialect.status())).await,
             rows => rows,
         }
         .map_err(|(_, error)| error.no_effect(true))?;
@@ -141,10 +40,10 @@ impl<C: Connections> Table<C> {
     }
 
     /// Runs a conditional write. Returns its row, or `None` if the condition has failed.
-    async fn write(&self, sql: String, may_create_table: bool) -> Result<Option<Vec<String>>> {
+    async fn write(&self, sql: Request, may_create_table: bool) -> Result<Option<Vec<String>>> {
         let mut written = self.run(sql.clone()).await;
         if may_create_table && matches!(written, Err((Some(Refusal::MissingTable), _))) {
-            written = match self.run(self.statements.create()).await {
+            written = match self.run(Request::execute(self.statements.create())).await {
                 Ok(_) | Err((Some(Refusal::Duplicate), _)) => self.run(sql).await,
                 Err((_, error)) => return Err(error.no_effect(true)),
             };
@@ -175,7 +74,7 @@ impl<C: Connections> Store for Table<C> {
     /// A random number. A counter would repeat after a delete or a restore.
     type Version = u128;
 
-    const KIND: &'static str = C::Connection::DIALECT.kind;
+    const KIND: &'static str = C::DIALECT.kind;
     const CLOCK_RESOLUTION: Duration = Duration::from_millis(1);
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(10), Duration::from_millis(500)));
     const DELETES: bool = true;

@@ -94,7 +94,7 @@ async fn missing_table_is_explained_and_concurrent_clients_create_it() {
     let pool = PgPool::connect(&format!("{}?options[search_path]={schema}", url_of("postgres"))).await.unwrap();
     pool.execute(AssertSqlSafe(format!("create schema {schema}"))).await.unwrap();
     let error = postgres::admit(&mut pool.begin().await.unwrap(), &fence).await.unwrap_err();
-    assert_error(&error, ErrorKind::Misconfigured, "pilotman_sqlx::postgres::create_table");
+    assert_error(&error, ErrorKind::Misconfigured, "the function create_table");
     for _ in 0..10 {
         tokio::try_join!(postgres::create_table(&pool), postgres::create_table(&pool)).unwrap();
         pool.execute("drop table pilotman_fence").await.unwrap();

@@ -93,7 +93,7 @@ async fn exhausted_pool_is_named_before_the_operation_timeout_ends() {
     locks.check().await.unwrap();
     let _connections = (pool.acquire().await.unwrap(), pool.acquire().await.unwrap());
     let error = locks.mutex(unique("exhausted")).try_acquire().await.unwrap_err();
-    assert_error(&error, ErrorKind::Unavailable, "the sqlx pool has no connection");
+    assert_error(&error, ErrorKind::Unavailable, "the pool has no connection");
 }
 
 /// Holds 1 000 locks until each was renewed, and runs `query` all the while.

@@ -16,7 +16,7 @@ const READABLE_LENGTH: usize = 11;
 
 /// A lock's name on the server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct LockName {
+pub struct LockName {
     on_mariadb: Arc<str>,
     /// The name on MySQL, if it differs. MySQL refuses characters outside the Basic Multilingual Plane; MariaDB accepts
     /// them.
@@ -25,7 +25,7 @@ pub(crate) struct LockName {
 
 impl LockName {
     /// Maps `name` with this rule.
-    pub(crate) fn new(name: &str, rule: NameRule) -> Result<Self> {
+    pub fn new(name: &str, rule: NameRule) -> Result<Self> {
         let on_mariadb = match rule {
             NameRule::Strict => strict(name),
             NameRule::Exact => exact(name)?,
@@ -41,12 +41,12 @@ impl LockName {
     }
 
     /// Returns the name used on MariaDB. MySQL uses the same name unless it contains unsupported characters.
-    pub(crate) fn as_str(&self) -> &str {
+    pub fn as_str(&self) -> &str {
         &self.on_mariadb
     }
 
     /// Returns the name on this kind of server.
-    pub(crate) fn on_server(&self, is_mariadb: bool) -> &str {
+    pub fn on_server(&self, is_mariadb: bool) -> &str {
         match &self.on_mysql {
             Some(name) if !is_mariadb => name,
             _ => &self.on_mariadb,

@@ -1,0 +1,133 @@
+//! Advisory locks on PostgreSQL.
+//!
+//! Most clients can't cancel a statement, and the server doesn't notice that a waiter's client has gone. So a wait is a
+//! series of short *slices*. Each restores the settings itself, and ends without an error if it times out.
+
+use std::time::{Duration, Instant};
+
+use pilotman_core::Result;
+
+use super::{last_row, read_attempt};
+use crate::sql::failure::unexpected_reply;
+use crate::sql::request::REQUIRE_TRANSACTION;
+use crate::sql::{Client, Failure, Request};
+use crate::table::POSTGRES;
+
+/// A slice lasts this much longer than `deadlock_timeout`, after which the server looks for a deadlock.
+const SLICE_MARGIN: Duration = Duration::from_secs(1);
+
+/// A timeout at the moment of the grant can take effect after the block that catches it.
+const LATE_TIMEOUT: Option<&str> = Some("55P03");
+
+pub(super) struct Lock {
+    /// One number, or two with a comma between them.
+    pub(super) key: String,
+    pub(super) is_shared: bool,
+}
+
+impl Lock {
+    pub(super) async fn acquire_in(&self, client: &mut impl Client, limit: Duration) -> Result<bool> {
+        let (start, try_lock) = (Instant::now(), self.call("try_advisory_xact_lock"));
+        let is_own = self.is_held(if self.is_shared { " and mode<>'ShareLock'" } else { "" });
+        let request = attempt(&is_own, &try_lock).after(REQUIRE_TRANSACTION);
+        let [outcome, deadlock_millis, restore] = last_row(client, request).await.map_err(Failure::into_error)?;
+        if let Some(locked) = read_attempt(&outcome, limit) {
+            return locked;
+        }
+        while let Some(wait) = self.slice(limit.saturating_sub(start.elapsed()), &deadlock_millis)? {
+            // One text, so that a dropped future leaves neither the savepoint nor the settings behind.
+            let wait = format!("savepoint pilotman_lock;{wait};select {restore};release savepoint pilotman_lock");
+            // The attempt after the wait succeeds if the wait did.
+            let failure = match last_row(client, select(&try_lock).after(&wait)).await {
+                Ok([locked]) if locked == "1" => return Ok(true),
+                Ok(_) => continue,
+                Err(failure) => failure,
+            };
+            match client.execute("rollback to savepoint pilotman_lock;release savepoint pilotman_lock").await {
+                Ok(()) if failure.sqlstate() == LATE_TIMEOUT => {}
+                Ok(()) => return Err(failure.into_error().no_effect(true)),
+                Err(_) => return Err(failure.into_error()),
+            }
+        }
+        Ok(false)
+    }
+
+    /// After an error, the session may have the lock.
+    pub(super) async fn acquire_on(&self, client: &mut impl Client, limit: Duration) -> Result<bool> {
+        let (start, try_lock, is_held) = (Instant::now(), self.call("try_advisory_lock"), self.is_held(""));
+        // A stray transaction would keep the lock of a slice beyond the release.
+        let request = POSTGRES.request(attempt(&is_held, &try_lock), true);
+        let [outcome, deadlock_millis, _] = last_row(client, request).await.map_err(Failure::into_error)?;
+        if let Some(locked) = read_attempt(&outcome, limit) {
+            return locked;
+        }
+        while let Some(wait) = self.slice(limit.saturating_sub(start.elapsed()), &deadlock_millis)? {
+            // The text is one transaction. The session takes over its lock before it ends.
+            let mut row = last_row(client, select(&is_held).after(&format!("{wait};select {try_lock}::text"))).await;
+            if row.as_ref().is_err_and(|failure| failure.sqlstate() == LATE_TIMEOUT) {
+                row = last_row::<1>(client, select(&is_held)).await;
+            }
+            if row.map_err(Failure::into_error)? == ["1"] {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    pub(super) fn unlock(&self) -> Request {
+        select(&self.call("advisory_unlock"))
+    }
+
+    fn function(&self, name: &str) -> String {
+        format!("pg_catalog.pg_{name}{}", if self.is_shared { "_shared" } else { "" })
+    }
+
+    fn call(&self, name: &str) -> String {
+        format!("{}({})", self.function(name), self.key)
+    }
+
+    /// Returns the condition that this session holds the key. `and` narrows it.
+    fn is_held(&self, and: &str) -> String {
+        format!(
+            "exists(select from pg_catalog.pg_locks where locktype='advisory' and granted{and} \
+             and pid=pg_catalog.pg_backend_pid() and '{}'=case objsubid when 1 \
+             then ((classid::int8<<32)|objid::int8)::text else classid::int4::text||','||objid::int4::text end)",
+            self.key
+        )
+    }
+
+    /// Returns the statements that wait for the lock in the current transaction, or `None` if no time is left.
+    fn slice(&self, remaining: Duration, deadlock_millis: &str) -> Result<Option<String>> {
+        let slice = Duration::from_millis(deadlock_millis.parse().map_err(|_| unexpected_reply())?) + SLICE_MARGIN;
+        let millis = remaining.min(slice).as_millis().min(i32::MAX as u128);
+        let (key, lock) = (&self.key, self.function("advisory_xact_lock"));
+        // A key in the block's text would add an entry to `pg_stat_statements` for each lock.
+        let sql = format!(
+            "select pg_catalog.set_config('pilotman.key','{key}',true),\
+             pg_catalog.set_config('lock_timeout','{millis}',true),pg_catalog.set_config('statement_timeout','0',true);\
+             do $$declare k int8[]:=pg_catalog.string_to_array(pg_catalog.current_setting('pilotman.key'),',');\
+             begin if k[2] is null then perform {lock}(k[1]);else perform {lock}(k[1]::int4,k[2]::int4);end if;\
+             exception when lock_not_available then null;end$$"
+        );
+        // The server takes a `lock_timeout` of zero as no limit.
+        Ok((millis > 0).then_some(sql))
+    }
+}
+
+/// Reads a condition as 1 or 0.
+fn select(condition: &str) -> Request {
+    Request::query(format!("select ({condition})::int4::text"))
+}
+
+/// Yields the outcome, `deadlock_timeout` in milliseconds, and expressions that restore the caller's timeouts.
+fn attempt(is_own: &str, try_lock: &str) -> Request {
+    // The server would grant the lock again to a connection that holds it.
+    Request::query(format!(
+        "select case when pg_catalog.pg_is_in_recovery() then 'standby' when {is_own} then 'own' \
+         else {try_lock}::int4::text end,\
+         (extract(epoch from pg_catalog.current_setting('deadlock_timeout')::interval)*1000)::int8::text,\
+         pg_catalog.format('pg_catalog.set_config(''lock_timeout'',%L,true),\
+         pg_catalog.set_config(''statement_timeout'',%L,true)',\
+         pg_catalog.current_setting('lock_timeout'),pg_catalog.current_setting('statement_timeout'))"
+    ))
+}

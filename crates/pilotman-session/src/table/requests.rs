@@ -1,0 +1,164 @@
+//! Runs the table's requests, each on a connection that is outside a transaction.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::backend::Environment;
+use pilotman_core::clock::Sleep;
+use pilotman_core::{Error, ErrorKind, Result};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::dialect::{Dialect, Refusal, check_state, refusal_error};
+use super::statements::Statements;
+use crate::EnvironmentCell;
+use crate::sql::{Failure, Request, Rows};
+
+pub(super) const MAX_CONNECTIONS: usize = 4;
+/// How long a statement may go on after its caller has gone. A cancelled acquire then costs no connection, but a
+/// connection that has fallen silent is replaced.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The backend's own connections, or a program's pool.
+pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
+    type Connection: Send;
+
+    const DIALECT: &'static Dialect;
+
+    /// Whether the connections belong to the program's runtime.
+    const NEEDS_RUNTIME: bool;
+
+    /// Returns how many connections may be in use at once.
+    fn limit(&self) -> usize;
+
+    /// Returns how many connections the program can have left inside a transaction. Zero turns the check off.
+    fn max_shared(&self) -> usize;
+
+    /// Names the database without a secret, if that is possible.
+    fn identity(&self) -> Option<String> {
+        None
+    }
+
+    /// Receives the environment, before any connection is taken.
+    fn start(&self, environment: &Environment) {
+        let _ = environment;
+    }
+
+    /// Returns a connection, or fails within a time limit of its own.
+    fn take(&self, environment: &Environment) -> impl Future<Output = Result<Self::Connection>> + Send;
+
+    fn run(connection: &mut Self::Connection, request: Request) -> impl Future<Output = Result<Rows, Failure>> + Send;
+
+    /// Takes a connection back. An unusable one must be closed: it may lead to a replica, or be in a transaction.
+    fn put_back(&self, environment: &Environment, connection: Self::Connection, is_usable: bool);
+
+    /// Closes the connections, unless they belong to the program.
+    fn close(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Table<C> {
+    pub(super) statements: Statements,
+    pub(super) connections: Arc<C>,
+    /// One for each request in flight, also after its caller has gone.
+    permits: Arc<Semaphore>,
+    runtime: Option<Handle>,
+    pub(super) environment: EnvironmentCell,
+}
+
+/// A request's error, and its meaning. `None` if there was no connection.
+pub(super) type RequestError = (Option<Refusal>, Error);
+
+impl<C: Connections> Table<C> {
+    pub(super) fn new(connections: C, table: &str) -> Self {
+        let dialect = C::DIALECT;
+        Self {
+            statements: Statements { dialect, table: dialect.names.quote(table) },
+            permits: Arc::new(Semaphore::new(connections.limit())),
+            connections: Arc::new(connections),
+            // A connection that sqlx opens from the I/O thread would move the program's own queries to that thread.
+            runtime: Handle::try_current().ok().filter(|_| C::NEEDS_RUNTIME),
+            environment: EnvironmentCell::default(),
+        }
+    }
+
+    /// Sends a request from a task of its own, so that dropping this future never interrupts a driver. Without `sql`,
+    /// only gets a connection.
+    pub(super) async fn request(&self, sql: Option<Request>) -> Result<Result<Rows, Failure>> {
+        let ended = || {
+            Error::new(ErrorKind::Closed, "the runtime of the database's connections has ended")
+                .with_advice("close the locks before that runtime ends")
+        };
+        let permit = self.permits.clone().acquire_owned().await.map_err(|_| ended())?;
+        let (connections, environment) = (self.connections.clone(), self.environment.get()?.clone());
+        let (mut reply, receiver) = oneshot::channel();
+        self.runtime.clone().unwrap_or_else(Handle::current).spawn(async move {
+            let answer = match connections.take(&environment).await {
+                Ok(mut connection) => {
+                    let answer = match sql.filter(|_| !reply.is_closed()) {
+                        Some(sql) => tokio::select! {
+                            biased;
+                            answer = C::run(&mut connection, sql) => answer,
+                            () = async {
+                                reply.closed().await;
+                                Sleep::new(environment.clock.clone(), ABANDONED_TIMEOUT).await;
+                            } => Err(Failure::Broken(Error::unavailable("the server doesn't answer"))),
+                        },
+                        None => Ok(Vec::new()),
+                    };
+                    connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
+                    Ok(answer)
+                }
+                Err(error) => Err(error.no_effect(true)),
+            };
+            drop(permit);
+            // If the caller has gone, the protocol finds out what became of its write.
+            let _ = reply.send(answer);
+        });
+        receiver.await.unwrap_or_else(|_| Err(ended().may_have_taken_effect()))
+    }
+
+    fn leaves_connection_usable(answer: &Result<Rows, Failure>) -> bool {
+        match answer {
+            Ok(rows) => rows.first().is_none_or(|row| check_state(row, "").is_ok()),
+            Err(failure @ Failure::Refused { .. }) => !matches!(
+                C::DIALECT.classify(&failure.code()),
+                Refusal::InTransaction | Refusal::ReadOnly | Refusal::Transient
+            ),
+            Err(Failure::Broken(_)) => false,
+        }
+    }
+
+    /// Runs a statement outside the program's transactions. At worst, that replaces every connection of the pool.
+    pub(super) async fn run(&self, sql: Request) -> Result<Rows, RequestError> {
+        let max_shared = self.connections.max_shared();
+        let request = self.statements.dialect.request(sql, max_shared > 0);
+        for _ in 0..max_shared {
+            match self.run_once(request.clone()).await {
+                Err((Some(Refusal::InTransaction), _)) => {
+                    tracing::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
+                }
+                answer => return answer,
+            }
+        }
+        self.run_once(request).await
+    }
+
+    async fn run_once(&self, sql: Request) -> Result<Rows, RequestError> {
+        match self.request(Some(sql)).await.map_err(|error| (None, error))? {
+            Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
+                Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
+                _ => Ok(rows),
+            },
+            Err(ref failure @ Failure::Refused { ref message, .. }) => {
+                let code = failure.code();
+                let refusal = self.statements.dialect.classify(&code);
+                Err((Some(refusal), refusal_error(refusal, &code, message, &self.statements.create())))
+            }
+            Err(Failure::Broken(error)) => Err((Some(Refusal::Transient), error.may_have_taken_effect())),
+        }
+    }
+}
