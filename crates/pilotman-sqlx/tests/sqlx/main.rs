@@ -1,6 +1,8 @@
 //! Tests locks and fences in sqlx transactions, against those of the backends.
 
+mod advisory;
 mod fence;
+mod guard;
 mod lock;
 mod open_transaction;
 #[path = "../../../../testing/compat/clients/sqlx.rs"]

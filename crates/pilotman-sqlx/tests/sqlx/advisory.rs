@@ -1,0 +1,115 @@
+//! Tests the advisory locks against those of the backends.
+
+use std::time::Duration;
+
+use pilotman::{ErrorKind, NameRule, Primitive, Result};
+use pilotman_sqlx::postgres::{AdvisoryLock, Wait, advisory_lock_in};
+use pilotman_sqlx::{mysql, postgres};
+use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use pilotman_testkit::servers::shared_or_skip;
+use sqlx::pool::{PoolConnection, PoolOptions};
+use sqlx::{Executor, MySql, MySqlPool, PgPool, Postgres};
+
+use crate::guard::{adapter, guard_tests};
+use crate::table::{is_contended, take};
+use crate::{assert_error, open, unique, url_of};
+
+const BRIEFLY: Wait = Wait::For(Duration::from_millis(30));
+
+fn pool<D: sqlx::Database>(url: &str) -> sqlx::Pool<D> {
+    PoolOptions::new().max_connections(1).connect_lazy(url).unwrap()
+}
+
+adapter!(PgPool, PoolConnection<Postgres>, postgres::AdvisoryGuard, pool, acquire, postgres::advisory_lock_on, execute);
+adapter!(MySqlPool, PoolConnection<MySql>, mysql::AdvisoryGuard, pool, acquire, mysql::advisory_lock_on, execute);
+guard_tests!(on_postgres, PgPool, "postgres");
+guard_tests!(on_mariadb, MySqlPool, "mariadb");
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_locks_conflict_exactly_as_those_of_the_url() {
+    use Primitive::{Mutex, Read, Write};
+    let (url, name) = (url_of("postgres"), unique("Tür '\\"));
+    let pool: PgPool = pool(&url);
+    for (options, rule, name) in [
+        ("names=dotnet", NameRule::DotNet, &*name),
+        ("names=strict", NameRule::Strict, &name),
+        ("rw=dotnet", NameRule::DotNet, "adv:1"),
+        ("names=exact&rw=dotnet", NameRule::Exact, "8000000000000001"),
+    ] {
+        let (locks, dotnet_rw) = (open(&format!("{url}?{options}")), options.contains("rw="));
+        let ours = [AdvisoryLock::mutex, AdvisoryLock::read, AdvisoryLock::write].map(|new| new(name, rule));
+        for held in [Mutex, Read, Write] {
+            let holder = locks.lock(name, held).acquire().await.unwrap();
+            for (wanted, lock) in [Mutex, Read, Write].into_iter().zip(ours.map(|lock| lock.dotnet_rw(dotnet_rw))) {
+                let is_free = (held, wanted) == (Read, Read) || (!dotnet_rw && (held == Mutex) != (wanted == Mutex));
+                let mut transaction = pool.begin().await.unwrap();
+                let is_locked = advisory_lock_in(&mut transaction, lock, BRIEFLY).await.unwrap();
+                transaction.commit().await.unwrap();
+                let guard = postgres::advisory_lock_on(pool.acquire().await.unwrap(), lock, BRIEFLY).await.unwrap();
+                assert_eq!([is_locked, guard.is_some()], [is_free; 2], "{options}: {wanted} beside {held}");
+                if let Some(guard) = guard {
+                    guard.finish().await.unwrap();
+                }
+            }
+            holder.finish().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reader_may_read_again_but_not_write() {
+    let (pool, name) = (pool::<Postgres>(&url_of("postgres")), unique("again"));
+    let mut transaction = pool.begin().await.unwrap();
+    for _ in 0..2 {
+        assert!(
+            advisory_lock_in(&mut transaction, AdvisoryLock::read(&name, NameRule::DotNet), BRIEFLY).await.unwrap()
+        );
+    }
+    let refused = advisory_lock_in(&mut transaction, AdvisoryLock::write(&name, NameRule::DotNet), BRIEFLY).await;
+    assert_error(&refused.unwrap_err(), ErrorKind::Deadlock, "wait for itself");
+}
+
+async fn assert_mutex_is_that_of_the_url(server: &str) {
+    let Some(server) = shared_or_skip(server) else { return };
+    let pool: MySqlPool = pool(server.url());
+    for (option, rule, name) in [
+        ("dotnet", NameRule::DotNet, unique("🚂 Tür '\\?")),
+        ("strict", NameRule::Strict, unique("Tür")),
+        ("exact", NameRule::Exact, unique("Tür")),
+    ] {
+        let (locks, lock) = (open(&format!("{}?names={option}", server.url())), AdvisoryLock::mutex(&name, rule));
+        let holder = take(&locks, &name).await;
+        assert!(mysql::advisory_lock_on(pool.acquire().await.unwrap(), lock, BRIEFLY).await.unwrap().is_none());
+        holder.finish().await.unwrap();
+        let guard = mysql::advisory_lock_on(pool.acquire().await.unwrap(), lock, BRIEFLY).await.unwrap().unwrap();
+        assert!(is_contended(&locks, &name).await, "{option}");
+        guard.finish().await.unwrap();
+        assert!(!is_contended(&locks, &name).await, "{option}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mariadb_mutex_is_that_of_the_url() {
+    assert_mutex_is_that_of_the_url("mariadb").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mysql_mutex_is_that_of_the_url() {
+    assert_mutex_is_that_of_the_url("mysql").await;
+    assert_mutex_is_that_of_the_url("mysql-oldest").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_input_and_a_replica_are_refused() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    server.sql("SET GLOBAL read_only=1").unwrap();
+    let pool: MySqlPool = pool(&server.url());
+    for (lock, kind, words) in [
+        (AdvisoryLock::mutex("", NameRule::DotNet), ErrorKind::InvalidName, "empty"),
+        (AdvisoryLock::read("x", NameRule::DotNet), ErrorKind::Unsupported, "use a mutex"),
+        (AdvisoryLock::mutex("x", NameRule::DotNet), ErrorKind::Unavailable, "primary"),
+    ] {
+        let refused = mysql::advisory_lock_on(pool.acquire().await.unwrap(), lock, Wait::No).await;
+        assert_error(&refused.unwrap_err(), kind, words);
+    }
+}
