@@ -25,9 +25,9 @@
 //!
 //! # Other database libraries
 //!
-//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx). With Diesel and other libraries, run
-//! [`ADMIT`] first in the transaction, then [`NEWEST`]. Ignore the number of affected rows: MySQL doesn't count rows
-//! that stay the same.
+//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx), and for Diesel
+//! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). With other libraries, run [`ADMIT`] first in the transaction,
+//! then [`NEWEST`]. Ignore the number of affected rows: MySQL doesn't count rows that stay the same.
 //!
 //! # Rows that contain the token
 //!

@@ -21,8 +21,8 @@
 //!
 //! # Other database libraries
 //!
-//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx). With Diesel and other libraries, run
-//! [`ADMIT`] first in the transaction.
+//! For sqlx, use the crate [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx), and for Diesel
+//! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). With other libraries, run [`ADMIT`] first in the transaction.
 //!
 //! # Rows that hold the token themselves
 //!

@@ -11,12 +11,17 @@ use crate::{fuzz, shell, workspace};
 const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
 
 /// Extra combinations for `--full`, besides those of [`single_features`].
-const EXTRA_COMBINATIONS: [&[&str]; 5] = [
+const EXTRA_COMBINATIONS: [&[&str]; 10] = [
     &["--workspace", "--all-targets"],
     &["--package", "pilotman-core", "--no-default-features"],
     &["--package", "pilotman", "--no-default-features"],
     &["--package", "pilotman-sqlx", "--features=mysql"],
     &["--package", "pilotman-sqlx", "--features=postgres"],
+    &["--package", "pilotman-sqlx08", "--features=mysql"],
+    &["--package", "pilotman-sqlx08", "--features=postgres"],
+    &["--package", "pilotman-diesel", "--features=postgres,r2d2"],
+    &["--package", "pilotman-diesel", "--features=mysql,bb8"],
+    &["--package", "pilotman-diesel", "--features=mariadb,deadpool"],
 ];
 
 /// Runs clippy with all features enabled. If `full` is set, also runs it on the other feature combinations and on the

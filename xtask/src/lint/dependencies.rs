@@ -23,7 +23,7 @@ pub(super) enum Role<'a> {
     Store,
     /// A backend crate, with the backend's name.
     Backend(&'a str),
-    /// A crate that works inside another library's connections: `pilotman-sqlx`.
+    /// A crate that works inside another library's connections, such as `pilotman-sqlx`.
     Adapter,
     /// The `pilotman` library.
     Facade,
@@ -47,7 +47,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "connect" => Role::Connect,
             "session" => Role::Session,
             "store" => Role::Store,
-            "sqlx" => Role::Adapter,
+            "diesel" | "sqlx" | "sqlx08" => Role::Adapter,
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
             "sweep" | "testkit" => Role::Testkit,

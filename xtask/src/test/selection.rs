@@ -16,6 +16,9 @@ use crate::{simulate, workspace};
 pub(super) const REST: [&str; 9] =
     ["azure", "kubernetes", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
 
+/// The crates that `cargo xtask clients` tests. The quick tier doesn't build them.
+const ADAPTERS: [&str; 2] = ["pilotman-diesel", "pilotman-sqlx08"];
+
 /// The default run's crates whose tests don't compile here, because the test kit starts servers only on Unix.
 pub(super) const UNSUPPORTED: &[&str] = if cfg!(unix) { &[] } else { &["pilotman-postgres", "pilotman-redis"] };
 
@@ -68,6 +71,7 @@ pub(crate) fn packages(options: &Options) -> Result<Vec<String>> {
     // `--rest` selects the default run's packages too, because they contribute features.
     let mut packages = workspace::metadata()?.packages;
     packages.retain(|package| package.is_published() || package.name == simulate::PACKAGE);
+    packages.retain(|package| !ADAPTERS.contains(&&*package.name));
     let mut arguments = vec![SHARED_FEATURES.to_owned()];
     if options.is_default() {
         packages.retain(|package| !is_rest(&package.name) && !UNSUPPORTED.contains(&&*package.name));
@@ -147,6 +151,7 @@ mod tests {
             let expected = match &*package.name {
                 "pilotman-features" => continue,
                 "pilotman" | "pilotman-cli" => 2,
+                name if ADAPTERS.contains(&name) => 0,
                 name => u8::from(package.is_published() || name == simulate::PACKAGE),
             };
             let argument = format!("--package={}", package.name);
@@ -155,6 +160,14 @@ mod tests {
                 let is_in_rest = rest.contains(&argument) && rest_includes(&test, &BTreeSet::new());
                 assert_eq!(u8::from(default.contains(&argument)) + u8::from(is_in_rest), expected, "{test}");
             }
+        }
+    }
+
+    #[test]
+    fn quick_tier_builds_neither_diesel_nor_the_older_sqlx() {
+        for options in [Options::default(), rest()] {
+            let tree = shell::output(shell::cargo().arg("tree").args(packages(&options).unwrap())).unwrap();
+            assert!(tree.contains("tokio v") && !tree.contains("diesel v") && !tree.contains("sqlx v0.8"), "{tree}");
         }
     }
 
