@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod bench;
+mod clients;
 mod compat;
 mod docs;
 mod faults;
@@ -48,6 +49,8 @@ enum Task {
     Fuzz(fuzz::Options),
     /// Check that code and scripts written for the releases still work.
     Compat(compat::Options),
+    /// Test the adapters and examples for other database clients.
+    Clients(clients::Options),
     /// Check pilotman in a project that has its own TLS on ring.
     OwnStack(own_stack::Options),
     /// Build the API documentation with warnings denied, and update the generated tables.
@@ -70,6 +73,7 @@ fn main() -> ExitCode {
         Task::Simulate(options) => simulate::run(&options),
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Compat(options) => compat::run(&options),
+        Task::Clients(options) => clients::run(&options),
         Task::OwnStack(options) => own_stack::run(&options),
         Task::Docs(options) => docs::run(&options),
         Task::Guide(options) => guide::run(&options),

@@ -1,0 +1,49 @@
+//! Locks and a fenced write on deadpool-postgres.
+//!
+//! Set `DATABASE_URL` to a `postgres://` URL, and use `cargo run`.
+//! The program pauses under each lock, so that you can try `pilotman run --no-wait invoice:42 -- true` on that database.
+
+mod adapter;
+
+use adapter::Adapter;
+use anyhow::{Context, Result};
+use deadpool_postgres::tokio_postgres::NoTls;
+use deadpool_postgres::{Manager, Pool};
+use pilotman::{Locks, NameRule};
+use pilotman_session::sql::{AdvisoryLock, Wait, admit, advisory_lock_in, create_table, table_backend};
+
+const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
+const PAY: &str = "INSERT INTO example_payments VALUES (42)";
+/// Another lock than the table's mutex of this name. A real program uses only one of the two.
+const INVOICE: AdvisoryLock<'_> = AdvisoryLock::mutex("invoice:42", NameRule::DotNet);
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
+    let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
+    let mut client = pool.get().await?;
+    client.execute(SCHEMA, &[]).await?;
+    create_table(&mut Adapter(pool.get().await?)).await?;
+
+    let locks = Locks::builder().use_backend(table_backend(Adapter(pool.clone()))).build()?;
+    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+    let transaction = client.transaction().await?;
+    admit(&mut Adapter(&transaction), &guard.fence()).await?;
+    transaction.execute(PAY, &[]).await?;
+    transaction.commit().await?;
+    pause("table")?;
+    guard.finish().await?;
+    locks.close().await;
+
+    let transaction = client.transaction().await?;
+    if advisory_lock_in(&mut Adapter(&transaction), INVOICE, Wait::No).await? {
+        transaction.execute(PAY, &[]).await?;
+        pause("advisory")?;
+    }
+    Ok(transaction.commit().await?)
+}
+
+fn pause(lock: &str) -> std::io::Result<()> {
+    println!("holding the {lock} lock; press Enter");
+    std::io::stdin().read_line(&mut String::new()).map(drop)
+}

@@ -1,0 +1,80 @@
+//! Runs each example project beside the command.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use pilotman_testkit::servers::mysql::{Flavour, MySql};
+use pilotman_testkit::servers::postgres::Postgres;
+
+const PROJECTS: [&str; 5] = ["sqlx08", "sea-orm", "diesel", "diesel-async", "deadpool"];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+fn cargo(arguments: &[&str]) -> Command {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.current_dir(root()).args(arguments);
+    cargo
+}
+
+fn cargo_run(project: &str, url: &str) -> Command {
+    // From the workspace's root, the projects share their dependencies' features with the tests.
+    let mut cargo = cargo(&["run", "--quiet", "--bin", &format!("{project}-example")]);
+    cargo.env("DATABASE_URL", url);
+    cargo
+}
+
+fn status_of_job(url: &str) -> i32 {
+    let mut command = Command::new(std::env::var_os("PILOTMAN_TEST_COMMAND").expect("run cargo xtask clients"));
+    command.args(["run", "-qn", "invoice:42", "--", "true"]).env("PILOTMAN_BACKEND", url);
+    command.status().unwrap().code().unwrap()
+}
+
+fn assert_project_works(project: &str, url: &str, sql: impl Fn(&str) -> String) {
+    let mut child = cargo_run(project, url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    for (lock, statuses) in [("table", [75, 0]), ("advisory", [0, 75])] {
+        assert_eq!(lines.next().expect(project).unwrap(), format!("holding the {lock} lock; press Enter"));
+        assert_eq!([&format!("{url}?scope=lease"), url].map(status_of_job), statuses, "{project}: {lock}");
+        child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+    }
+    assert!(child.wait().unwrap().success(), "{project}");
+
+    sql("UPDATE pilotman_fence SET epoch=1 WHERE lock_name='invoice:42'");
+    let stale = cargo_run(project, url).output().unwrap();
+    assert!(String::from_utf8_lossy(&stale.stderr).contains("the write was rejected"), "{project}: {stale:?}");
+    assert_eq!(sql("SELECT COUNT(*) FROM example_payments").trim(), "2", "{project}");
+    sql("DROP TABLE example_payments, pilotman_fence, pilotman_lock");
+}
+
+#[test]
+fn projects_exclude_the_command_and_fence_their_writes_on_postgres() {
+    let server = Postgres::start(&[]).unwrap();
+    for project in PROJECTS {
+        assert_project_works(project, &server.url(), |sql| server.sql(sql).unwrap());
+    }
+}
+
+#[test]
+fn projects_exclude_the_command_and_fence_their_writes_on_mariadb() {
+    let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
+    for project in ["sqlx08", "diesel-async"] {
+        assert_project_works(project, &server.url(), |sql| server.sql(&format!("USE locks; {sql}")).unwrap());
+    }
+}
+
+#[test]
+fn projects_build_no_second_driver() {
+    for project in PROJECTS {
+        let output = cargo(&["tree", "--prefix=none", "--package", &format!("{project}-example")]).output().unwrap();
+        let tree = String::from_utf8(output.stdout).unwrap();
+        assert!(tree.contains("pilotman-session"), "{project}: {tree}");
+        for line in tree.lines() {
+            let is_ours =
+                ["pilotman-postgres ", "pilotman-mysql ", "rustls "].iter().any(|name| line.starts_with(name));
+            assert!(!is_ours && (!line.starts_with("sqlx-core ") || line.contains(" v0.8.")), "{project}: {line}");
+        }
+    }
+}
