@@ -2,7 +2,7 @@
 //!
 //! A block with `fn main` is a complete program. Any other block is wrapped in an async function, with an in-memory
 //! `locks` and the imports from `tests/guide/main.rs` in scope. A block marked `no_run` is only compiled. A block
-//! marked `postgres` or `redis` also gets the `url` of such a server.
+//! marked `postgres` or `redis` also gets the `url` of such a server. A block marked `ignore` is skipped.
 
 #[path = "tests/guide/blocks.rs"]
 mod blocks;
@@ -21,7 +21,9 @@ fn main() -> io::Result<()> {
     let mut tests = String::new();
     for page in pages {
         let name = page.file_stem().unwrap_or_default().to_string_lossy().replace('-', "_").to_lowercase();
-        for block in blocks::blocks(&fs::read_to_string(&page)?).iter().filter(|block| block.is("rust")) {
+        for block in
+            blocks::blocks(&fs::read_to_string(&page)?).iter().filter(|block| block.is("rust") && !block.is("ignore"))
+        {
             let _ = writeln!(
                 tests,
                 "// {}:{}\nmod {name}_line_{} {{\n{}}}\n",
