@@ -11,10 +11,11 @@ use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 
 const NEEDS: &[&str] = &["mutex", "fencing", "records", "inspect", "prune"];
 
-// The blocking form of these calls only waits for the async one.
+// The blocking form of these calls only waits for the async one. So these cases count as async, which every
+// fixture runs.
 pub(super) const CASES: &[Case] = &[
-    only(Forms::Blocking, test_case("prune", "removes_only_old_records", NEEDS, removes_only_old_records)),
-    only(Forms::Blocking, test_case("prune", "spares_held_locks", NEEDS, spares_held_locks)),
+    only(Forms::Async, test_case("prune", "removes_only_old_records", NEEDS, removes_only_old_records)),
+    only(Forms::Async, test_case("prune", "spares_held_locks", NEEDS, spares_held_locks)),
 ];
 
 const HOUR: Duration = Duration::from_secs(3600);
