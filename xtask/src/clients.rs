@@ -41,6 +41,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut tests = cargo(&projects);
     tests.args(["test", "--quiet", "--no-fail-fast", "--test=*", "--", "--include-ignored"]);
     shell::run(tests.env("PILOTMAN_TEST_COMMAND", target.join("debug/pilotman")))?;
+    let adapters = ["--package=clients-tests", "--package=pilotman-diesel", "--package=pilotman-sqlx08"];
+    shell::run(cargo(&projects).args(["test", "--quiet", "--doc", "--package=*-example"]).args(adapters))?;
 
     // One at a time, so that none relies on the features of another.
     for entry in fs::read_dir(&projects)? {

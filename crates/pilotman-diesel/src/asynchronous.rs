@@ -70,11 +70,14 @@ pub async fn create_table(connection: &mut impl AsyncConnection<Backend: Databas
 
 /// Lets this transaction write, or fails with `Stale` if a newer holder of the lock has written. Call it first in the
 /// transaction, and roll back after any error. [`sql::admit`] has the limits and errors.
+///
+/// A cancelled transaction keeps the fence's row locked, as [`advisory_lock_in`] describes.
 pub async fn admit(transaction: &mut impl AsyncConnection<Backend: Database>, fence: &Fence) -> Result<()> {
     sql::admit(&mut Adapter(transaction), fence).await
 }
 
 /// Gives a pool or a connection of diesel-async the traits of [`sql`]. It appears only in bounds.
+#[doc(hidden)]
 #[derive(Debug)]
 pub struct Adapter<T>(T);
 

@@ -1,4 +1,19 @@
 //! Locks and fenced writes on diesel's blocking connections, and on their r2d2 pool. Needs the feature `r2d2`.
+//!
+//! ```
+//! # use pilotman_core::NameRule;
+//! use diesel::prelude::*;
+//! use pilotman_diesel::blocking::*;
+//!
+//! fn pay(connection: &mut impl Poolable) -> Result<(), Box<dyn std::error::Error>> {
+//!     connection.transaction(|transaction| {
+//!         if advisory_lock_in(transaction, AdvisoryLock::mutex("invoice:42", NameRule::DotNet), Wait::No)? {
+//!             transaction.batch_execute("UPDATE invoices SET paid = true WHERE id = 42")?;
+//!         }
+//!         Ok(())
+//!     })
+//! }
+//! ```
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -8,15 +23,17 @@ use diesel::connection::{LoadConnection, TransactionManager};
 use diesel::r2d2::{ConnectionManager, Pool, PooledConnection, R2D2Connection};
 use pilotman_core::backend::Backend;
 use pilotman_core::{Fence, Result};
-use pilotman_session::sql::{self, AdvisoryLock, Client, Failure, Rows, Wait};
+use pilotman_session::sql::{self, Client, Failure, Rows};
 use pollster::block_on;
 
 use crate::database::{Database, Load, failure, pool_error, rows};
 
-/// A connection that r2d2 can pool and that has locks, such as `PgConnection`.
-pub trait Connection: R2D2Connection + LoadConnection<Backend: Database> + 'static {}
+pub use pilotman_session::sql::{AdvisoryLock, Wait};
 
-impl<C: R2D2Connection + LoadConnection<Backend: Database> + 'static> Connection for C {}
+/// A connection that r2d2 can pool and that has locks, such as `PgConnection`.
+pub trait Poolable: R2D2Connection + LoadConnection<Backend: Database> + 'static {}
+
+impl<C: R2D2Connection + LoadConnection<Backend: Database> + 'static> Poolable for C {}
 
 type Pooled<C> = PooledConnection<ConnectionManager<C>>;
 
@@ -24,7 +41,9 @@ type Pooled<C> = PooledConnection<ConnectionManager<C>>;
 /// advisory locks of the same name.
 ///
 /// The statements run on threads of their own, so async programs can use it too. A hold occupies no connection.
-pub fn table_backend<C: Connection>(pool: Pool<ConnectionManager<C>>) -> impl Backend + use<C> {
+///
+/// Close the locks before the program ends: libpq can crash if a thread uses it, or r2d2 connects, during the exit.
+pub fn table_backend<C: Poolable>(pool: Pool<ConnectionManager<C>>) -> impl Backend + use<C> {
     sql::table_backend(Adapter(pool))
 }
 
@@ -33,7 +52,7 @@ pub fn table_backend<C: Connection>(pool: Pool<ConnectionManager<C>>) -> impl Ba
 /// # Errors
 ///
 /// `Misconfigured` if the name is invalid.
-pub fn table_backend_named<C: Connection>(
+pub fn table_backend_named<C: Poolable>(
     pool: Pool<ConnectionManager<C>>,
     table: &str,
 ) -> Result<impl Backend + use<C>> {
@@ -52,7 +71,7 @@ pub fn advisory_lock_in(
 
 /// Acquires an advisory lock, which **doesn't exclude a table lock of the same name**, on this connection. Returns
 /// `None` if others hold it. [`sql::advisory_lock_on`] has the limits and errors.
-pub fn advisory_lock_on<C: Connection>(
+pub fn advisory_lock_on<C: Poolable>(
     connection: Pooled<C>,
     lock: AdvisoryLock<'_>,
     wait: Wait,
@@ -73,16 +92,16 @@ pub fn admit(transaction: &mut impl LoadConnection<Backend: Database>, fence: &F
 
 /// The blocking form of [`sql::AdvisoryGuard`]. Run queries on `&mut *guard`. Dropping it closes the connection.
 #[must_use = "dropping the guard ends the lock"]
-pub struct AdvisoryGuard<C: Connection>(sql::AdvisoryGuard<Adapter<Pooled<C>>>);
+pub struct AdvisoryGuard<C: Poolable>(sql::AdvisoryGuard<Adapter<Pooled<C>>>);
 
-impl<C: Connection> AdvisoryGuard<C> {
+impl<C: Poolable> AdvisoryGuard<C> {
     /// Releases the lock, and returns the connection to its pool. [`sql::AdvisoryGuard::finish`] has the errors.
     pub fn finish(self) -> Result<()> {
         block_on(self.0.finish())
     }
 }
 
-impl<C: Connection> Deref for AdvisoryGuard<C> {
+impl<C: Poolable> Deref for AdvisoryGuard<C> {
     type Target = C;
 
     fn deref(&self) -> &C {
@@ -90,13 +109,13 @@ impl<C: Connection> Deref for AdvisoryGuard<C> {
     }
 }
 
-impl<C: Connection> DerefMut for AdvisoryGuard<C> {
+impl<C: Poolable> DerefMut for AdvisoryGuard<C> {
     fn deref_mut(&mut self) -> &mut C {
         &mut self.0
     }
 }
 
-impl<C: Connection> fmt::Debug for AdvisoryGuard<C> {
+impl<C: Poolable> fmt::Debug for AdvisoryGuard<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -131,7 +150,7 @@ impl<T: DerefMut<Target = C> + Send, C: LoadConnection<Backend: Database>> Clien
     }
 }
 
-impl<C: Connection> sql::Connection for Adapter<Pooled<C>> {
+impl<C: Poolable> sql::Connection for Adapter<Pooled<C>> {
     fn discard(mut self) {
         // r2d2 can't detach a connection, but closes a broken one at once.
         let connection = &mut *self.0;
@@ -148,7 +167,7 @@ impl<C: Connection> sql::Connection for Adapter<Pooled<C>> {
     }
 }
 
-impl<C: Connection> sql::Pool for Adapter<Pool<ConnectionManager<C>>> {
+impl<C: Poolable> sql::Pool for Adapter<Pool<ConnectionManager<C>>> {
     type Connection = Adapter<Pooled<C>>;
 
     const BLOCKS: bool = true;
@@ -158,6 +177,9 @@ impl<C: Connection> sql::Pool for Adapter<Pool<ConnectionManager<C>>> {
     }
 
     async fn get(&self, timeout: Duration) -> Result<Self::Connection> {
-        self.0.get_timeout(timeout).map(Adapter).map_err(pool_error)
+        // Unless r2d2 keeps idle connections, it wakes no waiter when it closes one, as after our last discard.
+        let first = if self.0.min_idle() == Some(0) { timeout.min(Duration::from_millis(250)) } else { timeout };
+        let again = |error| if first < timeout { self.0.get_timeout(timeout - first) } else { Err(error) };
+        self.0.get_timeout(first).or_else(again).map(Adapter).map_err(pool_error)
     }
 }

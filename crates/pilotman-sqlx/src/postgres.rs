@@ -1,4 +1,20 @@
 //! Locks and fenced writes on PostgreSQL.
+//!
+//! ```
+//! # use pilotman_core::Locks;
+//! use pilotman_sqlx::postgres::{admit, create_table};
+//!
+//! async fn pay(pool: &sqlx::PgPool, locks: &Locks) -> Result<(), Box<dyn std::error::Error>> {
+//!     create_table(pool).await?; // once, at startup
+//!
+//!     let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+//!     let mut transaction = pool.begin().await?;
+//!     admit(&mut transaction, &guard.fence()).await?; // before any read
+//!     sqlx::query("UPDATE invoices SET paid = true WHERE id = 42").execute(&mut *transaction).await?;
+//!     transaction.commit().await?;
+//!     Ok(guard.finish().await?)
+//! }
+//! ```
 
 mod lock;
 

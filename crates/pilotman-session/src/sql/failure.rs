@@ -57,9 +57,11 @@ impl Failure {
                     .with_advice("run the transaction again, and take locks in the same order everywhere")
             }
             ("25P01", ..) => no_transaction(),
-            ("25001", ..) => Error::unavailable("the connection was inside a transaction, and is now closed")
-                .with_advice("take another connection, and lock it before you begin a transaction")
-                .no_effect(true),
+            ("25001", ..) => {
+                Error::unavailable("the connection was inside a transaction; closing it has rolled that back")
+                    .with_advice("begin each transaction after you lock its connection, and end it before finish")
+                    .no_effect(true)
+            }
             ("25P02", ..) => Error::unavailable("the transaction is aborted")
                 .with_advice("roll it back and begin a new one")
                 .retryable(false)

@@ -1,5 +1,7 @@
 //! Sends a list of statements in as few round trips as the client allows.
 
+use std::hash::{BuildHasher, RandomState};
+
 use pilotman_core::Error;
 
 use super::{Client, Database, Failure, Rows};
@@ -67,9 +69,12 @@ impl Request {
             }
             // The client's own commands reset the count before the query runs.
             (Some(query), Database::MySql) if query.contains("ROW_COUNT()") => {
-                self.statements.push("SET @pilotman_rows=ROW_COUNT()".to_owned());
+                let (id, max) = (RandomState::new().hash_one(()) >> 1, u64::MAX);
+                self.statements.push(format!("SET @pilotman_rows=ROW_COUNT(),@pilotman_request={id}"));
+                // If a proxy moves the query to another session, an overflow keeps it from reading another's count.
+                let count = format!("({max}+IF(@pilotman_request={id},0,1)-{max}+@pilotman_rows)");
                 client.execute(&self.statements.join(";")).await?;
-                client.query(&query.replace("ROW_COUNT()", "@pilotman_rows")).await.map_err(unknown_outcome)
+                client.query(&query.replace("ROW_COUNT()", &count)).await.map_err(unknown_outcome)
             }
             _ => self.send(client).await,
         }

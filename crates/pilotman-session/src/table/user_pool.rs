@@ -90,15 +90,19 @@ async fn call<T: Send + 'static>(blocks: bool, work: impl Future<Output = T> + S
         return Ok(work.await);
     }
     let (reply, receiver) = oneshot::channel();
-    spawn(move || drop(reply.send(pollster::block_on(work))))?;
-    receiver.await.map_err(|_| Error::new(ErrorKind::Internal, "the database client panicked"))
+    let panicked = || Error::new(ErrorKind::Internal, "the database client panicked");
+    // The reply follows the end of the call's thread. libpq's OpenSSL cleans up there, and that must not coincide with
+    // the exit of a program that has just released its lock.
+    spawn(move || {
+        let thread = spawn(move || pollster::block_on(work));
+        drop(reply.send(thread.and_then(|thread| thread.join().map_err(|_| panicked()))));
+    })?;
+    receiver.await.map_err(|_| panicked())?
 }
 
-fn spawn(work: impl FnOnce() + Send + 'static) -> Result<()> {
+fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<std::thread::JoinHandle<T>> {
     let thread = std::thread::Builder::new().name("pilotman-sql".to_owned()).spawn(work);
-    thread
-        .map(drop)
-        .map_err(|error| Error::unavailable("can't start a thread for the database client").with_source(error))
+    thread.map_err(|error| Error::unavailable("can't start a thread for the database client").with_source(error))
 }
 
 impl<P> fmt::Debug for UserPool<P> {

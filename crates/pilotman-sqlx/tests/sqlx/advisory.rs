@@ -10,7 +10,7 @@ use pilotman_testkit::servers::shared_or_skip;
 use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{Executor, MySql, MySqlPool, PgPool, Postgres};
 
-use crate::guard::{adapter, guard_tests};
+use crate::guard::{Fixture, LONG, adapter, guard_tests};
 use crate::table::{is_contended, take};
 use crate::{assert_error, open, unique, url_of};
 
@@ -24,6 +24,19 @@ adapter!(PgPool, PoolConnection<Postgres>, postgres::AdvisoryGuard, pool, acquir
 adapter!(MySqlPool, PoolConnection<MySql>, mysql::AdvisoryGuard, pool, acquire, mysql::advisory_lock_on, execute);
 guard_tests!(on_postgres, PgPool, "postgres");
 guard_tests!(on_mariadb, MySqlPool, "mariadb");
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_leaves_no_lock() {
+    let Some(fixture) = Fixture::<PgPool>::new("postgres") else { return };
+    fixture
+        .assert_transaction_leaves_no_lock(|mut connection, lock, work| async move {
+            let mut transaction = sqlx::Connection::begin(&mut *connection).await.unwrap();
+            assert!(postgres::advisory_lock_in(&mut transaction, lock, LONG).await.unwrap());
+            work();
+            transaction.commit().await.unwrap();
+        })
+        .await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_locks_conflict_exactly_as_those_of_the_url() {

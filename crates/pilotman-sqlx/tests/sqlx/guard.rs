@@ -1,6 +1,7 @@
 //! Tests that `advisory_lock_on` leaves no lock in a pool. `examples/clients` runs these tests on the other adapters.
 
 use std::future::poll_fn;
+use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use pilotman_testkit::servers::shared_or_skip;
 
 use crate::{assert_error, unique};
 
-const LONG: Wait = Wait::For(Duration::from_secs(20));
+pub(crate) const LONG: Wait = Wait::For(Duration::from_secs(20));
 
 /// A pool of one connection.
 pub(crate) trait Adapter: Send + Sync + 'static {
@@ -31,6 +32,7 @@ pub(crate) trait Adapter: Send + Sync + 'static {
     fn finish(guard: Self::Guard) -> impl Future<Output = Result<()>> + Send;
     /// Returns whether the statements succeed.
     async fn run(guard: &mut Self::Guard, sql: &'static str) -> bool;
+    async fn run_unlocked(connection: &mut Self::Connection, sql: &'static str);
 }
 
 pub(crate) struct Fixture<A> {
@@ -64,6 +66,14 @@ impl<A: Adapter> Fixture<A> {
         A::lock(pool.connection().await, self.lock, LONG).await.unwrap().expect("the lock was left behind")
     }
 
+    async fn hold_briefly(&self) {
+        let holder = self.take(&self.rival).await;
+        tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(80)).await;
+            A::finish(holder).await.unwrap();
+        });
+    }
+
     async fn assert_free(&self) {
         // The rival is first, because some pools close a broken connection only at its next use.
         for pool in [&self.rival, &self.pool] {
@@ -79,11 +89,7 @@ impl<A: Adapter> Fixture<A> {
             for polls in 0.. {
                 let connection = self.pool.connection().await;
                 if is_contended {
-                    let holder = self.take(&self.rival).await;
-                    tokio::spawn(async move {
-                        tokio::time::sleep(Duration::from_millis(80)).await;
-                        A::finish(holder).await.unwrap();
-                    });
+                    self.hold_briefly().await;
                 }
                 let pair = async { A::finish(A::lock(connection, lock, LONG).await.unwrap().unwrap()).await.unwrap() };
                 let is_complete = cancel_after(polls, pair).await;
@@ -116,12 +122,14 @@ impl<A: Adapter> Fixture<A> {
     }
 
     pub(crate) async fn failed_unlock_leaves_no_lock(self) {
-        // After the first statement, the unlock fails although the connection works and has the lock.
+        // After `refuse`, the unlock fails although the connection works and has the lock.
         let [refuse, unlock] = match self.server {
             "postgres" => ["BEGIN; SELECT missing", "SELECT pg_advisory_unlock_all()"],
             _ => ["SET sql_select_limit=0", "DO RELEASE_ALL_LOCKS()"],
         };
-        for (sql, kind) in [(refuse, ErrorKind::Unavailable), (unlock, ErrorKind::Lost)] {
+        for (sql, kind) in
+            [(refuse, ErrorKind::Unavailable), ("BEGIN", ErrorKind::Unavailable), (unlock, ErrorKind::Lost)]
+        {
             let mut guard = self.take(&self.pool).await;
             assert_eq!(A::run(&mut guard, sql).await, !sql.contains("missing"));
             assert_error(&A::finish(guard).await.unwrap_err(), kind, "Guard");
@@ -133,12 +141,43 @@ impl<A: Adapter> Fixture<A> {
         self.assert_free().await;
     }
 
-    pub(crate) async fn stray_transaction_is_refused(self) {
-        let mut guard = self.take(&self.pool).await;
-        assert!(A::run(&mut guard, "BEGIN").await);
-        A::finish(guard).await.unwrap();
-        let refused = A::lock(self.pool.connection().await, self.lock, LONG).await.unwrap_err();
-        assert_error(&refused, ErrorKind::Unavailable, "inside a transaction");
+    pub(crate) async fn stray_transaction_and_stray_lock_are_refused(mut self) {
+        let key = RandomState::new().hash_one(()) >> 1;
+        self.lock = AdvisoryLock::mutex(format!("{key:016x}").leak(), NameRule::Exact);
+        let lock = match self.server {
+            "postgres" => format!("SELECT pg_advisory_lock({key})"),
+            _ => format!("DO GET_LOCK('{key:016x}',0)"),
+        };
+        for (sql, kind, words) in
+            [("BEGIN", ErrorKind::Unavailable, "inside a transaction"), (&*lock.leak(), ErrorKind::Deadlock, "already")]
+        {
+            let mut connection = self.pool.connection().await;
+            A::run_unlocked(&mut connection, sql).await;
+            assert_error(&A::lock(connection, self.lock, Wait::No).await.unwrap_err(), kind, words);
+            self.assert_free().await;
+        }
+    }
+
+    /// Cancels `work` at every point, and then lets it panic. It must lock in a transaction on the connection, and call
+    /// the function before it commits.
+    pub(crate) async fn assert_transaction_leaves_no_lock<F: Future<Output = ()> + Send + 'static>(
+        self,
+        work: impl Fn(A::Connection, AdvisoryLock<'static>, fn()) -> F,
+    ) {
+        self.proxy.delay(Duration::ZERO, Duration::from_millis(2));
+        for polls in 0.. {
+            let connection = self.pool.connection().await;
+            self.hold_briefly().await;
+            let is_complete = cancel_after(polls, work(connection, self.lock, || ())).await;
+            A::finish(self.take(&self.rival).await).await.unwrap();
+            // A cancelled `begin` can leave a transaction, which has no lock. Either outcome closes its connection.
+            drop(A::lock(self.pool.connection().await, self.lock, Wait::No).await);
+            if is_complete {
+                break;
+            }
+        }
+        let work = work(self.pool.connection().await, self.lock, || std::panic::resume_unwind(Box::new(())));
+        assert!(tokio::spawn(work).await.unwrap_err().into_panic().is::<()>());
         self.assert_free().await;
     }
 
@@ -184,7 +223,7 @@ macro_rules! guard_tests {
     ($module:ident, $pool:ty, $server:literal) => {
         guard_tests!($module, $pool, $server:
             cancellation_at_any_point_leaves_no_lock drop_and_panic_leave_no_lock failed_unlock_leaves_no_lock
-            stray_transaction_is_refused wait_outlasts_timeouts_and_keeps_the_connection);
+            stray_transaction_and_stray_lock_are_refused wait_outlasts_timeouts_and_keeps_the_connection);
     };
     ($module:ident, $pool:ty, $server:literal: $($test:ident)*) => {
         mod $module {
@@ -225,6 +264,10 @@ macro_rules! adapter {
 
             async fn run(guard: &mut $guard, sql: &'static str) -> bool {
                 (**guard).$run(sql).await.is_ok()
+            }
+
+            async fn run_unlocked(connection: &mut $connection, sql: &'static str) {
+                (**connection).$run(sql).await.unwrap();
             }
         }
     };

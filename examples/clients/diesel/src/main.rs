@@ -4,12 +4,12 @@
 //! The program pauses under each lock, so that you can try `pilotman run --no-wait invoice:42 -- true` on that database.
 
 use anyhow::{Context, Result};
+use diesel::prelude::*;
 use diesel::r2d2::{ConnectionManager, Pool};
-use diesel::{Connection, PgConnection, RunQueryDsl, sql_query};
+use diesel::sql_query;
 use pilotman::NameRule;
 use pilotman::blocking::Locks;
-use pilotman_diesel::blocking::{admit, advisory_lock_in, create_table, table_backend};
-use pilotman_diesel::{AdvisoryLock, Wait};
+use pilotman_diesel::blocking::*;
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
 const PAY: &str = "INSERT INTO example_payments VALUES (42)";

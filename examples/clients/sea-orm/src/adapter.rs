@@ -1,4 +1,6 @@
 //! Makes sea-orm's transaction a `Client`. Copy this file into your project. The pool needs nothing: it is sqlx's.
+//!
+//! sea-orm 2, which is not tested, calls `query_all` `query_all_raw`, and its pool needs `pilotman-sqlx`.
 
 use pilotman_session::sql::{Client, Database, Failure, Rows};
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbErr, QueryResult, RuntimeErr, Statement};

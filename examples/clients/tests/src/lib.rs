@@ -33,7 +33,7 @@ pub fn sqlx08<D: sqlx::Database>(url: &str, size: u32) -> sqlx::Pool<D> {
 }
 
 /// Without the ping, which diesel prepares under a name that a pooler in transaction mode loses.
-pub fn r2d2<C: blocking::Connection>(url: &str, size: u32) -> r2d2::Pool<ConnectionManager<C>> {
+pub fn r2d2<C: blocking::Poolable>(url: &str, size: u32) -> r2d2::Pool<ConnectionManager<C>> {
     let builder = r2d2::Pool::builder().max_size(size).min_idle(Some(0)).test_on_check_out(false);
     builder.build_unchecked(ConnectionManager::new(url))
 }
@@ -49,7 +49,9 @@ pub fn manager<C: diesel_async::AsyncConnection + 'static>(url: &str) -> Manager
 }
 
 /// Returns the table on one of the [`POOLS`].
-pub fn backend(pool: &str, url: &str, table: &str) -> Arc<dyn Backend> {
+///
+/// libpq crashes if r2d2 connects while the process exits. With `exits_soon`, that pool connects before its use.
+pub fn backend(pool: &str, url: &str, table: &str, exits_soon: bool) -> Arc<dyn Backend> {
     fn shared(backend: pilotman::Result<impl Backend>) -> Arc<dyn Backend> {
         Arc::new(backend.unwrap())
     }
@@ -57,7 +59,13 @@ pub fn backend(pool: &str, url: &str, table: &str) -> Arc<dyn Backend> {
     match (pool, url.starts_with("mysql")) {
         ("sqlx08", false) => shared(pilotman_sqlx08::postgres::table_backend_named(sqlx08(url, 4), table)),
         ("sqlx08", true) => shared(pilotman_sqlx08::mysql::table_backend_named(sqlx08(url, 4), table)),
-        ("r2d2", false) => shared(blocking::table_backend_named(r2d2::<PgConnection>(url, 4), table)),
+        ("r2d2", false) => {
+            let pool = r2d2::<PgConnection>(url, 4);
+            if exits_soon {
+                drop([(); 4].map(|()| pool.get().unwrap()));
+            }
+            shared(blocking::table_backend_named(pool, table))
+        }
         ("r2d2", true) => shared(blocking::table_backend_named(r2d2::<MysqlConnection>(url, 4), table)),
         ("r2d2-maria", true) => {
             let pool = r2d2::<MariadbConnection>(&url.replace("mysql:", "mariadb:"), 4);

@@ -19,8 +19,9 @@ fn fixture(pool: &'static str, server: &'static str) -> UnderTest {
     // To list the cases, the suite creates a backend that never connects.
     let scheme = if server.starts_with('m') { "mysql" } else { "postgres" };
     let fixture = UnderTest::new_shared(format!("{pool}-{server}"), move |namespace| match namespace.split_once('#') {
-        Some((url, table)) => backend(pool, url, table),
-        None => backend(pool, &format!("{scheme}://127.0.0.1:1/none"), "none"),
+        // A child process prepares no case.
+        Some((url, table)) => backend(pool, url, table, NEXT.load(Ordering::Relaxed) == 0),
+        None => backend(pool, &format!("{scheme}://127.0.0.1:1/none"), "none", false),
     });
     let fixture = fixture.names(1000).each_case(move || {
         let table = format!("locks_{}_{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));

@@ -137,7 +137,7 @@ pub async fn lock_key_in(transaction: &mut impl Client, key: String, wait: Wait)
 /// # Errors
 ///
 /// `InvalidName`. `Unsupported` for a read or write lock on MySQL. `Deadlock` if the server detected one, or if this
-/// connection would wait for itself. `Unavailable` if the connection has failed or is inside a transaction, or if the
+/// session has the lock already. `Unavailable` if the connection has failed or is inside a transaction, or if the
 /// server is a replica. The last two kinds close the connection.
 ///
 /// # Cancel safety
@@ -177,6 +177,9 @@ pub async fn advisory_lock_on<C: Connection>(
 ///
 /// Nothing watches the connection. If the server ends the session, the lock is free, and only the next query fails. So
 /// do the protected work on this connection.
+///
+/// The session's settings stay yours. `idle_session_timeout` or `wait_timeout` ends an idle guard's lock. If your
+/// machine dies, the lock stays until that timeout or the server's `tcp_keepalives_idle` ends: by default, for hours.
 #[must_use = "dropping the guard ends the lock"]
 pub struct AdvisoryGuard<C: Connection> {
     loan: Loan<C>,
@@ -192,9 +195,11 @@ impl<C: Connection> AdvisoryGuard<C> {
     /// # Errors
     ///
     /// `Lost` if the session no longer had the lock. `Unavailable` if the connection has failed, so that the lock may
-    /// have ended earlier, or if it is inside an aborted transaction.
+    /// have ended earlier, or if it is inside a transaction, which is then rolled back.
     pub async fn finish(self) -> Result<()> {
         let Self { mut loan, name, unlock } = self;
+        // The writes of an open transaction could commit after the next holder has begun.
+        let unlock = C::DATABASE.dialect().request(unlock, true);
         let error = match last_row(loan.get_mut(), unlock).await {
             Ok([was_held]) if was_held == "1" => {
                 loan.return_to_pool();
@@ -234,13 +239,13 @@ async fn last_row<const N: usize>(client: &mut impl Client, request: Request) ->
 }
 
 /// Reads the outcome of an attempt. Returns `None` if others hold the lock.
-fn read_attempt(outcome: &str, limit: Duration) -> Option<Result<bool>> {
+fn read_attempt(outcome: &str) -> Option<Result<bool>> {
     Some(match outcome {
         "0" => return None,
         "1" => Ok(true),
-        "own" if limit.as_millis() == 0 => Ok(false),
         "own" => {
             Err(Error::new(ErrorKind::Deadlock, "this connection has the lock already, and would wait for itself")
+                .with_advice("check that the program takes it only once, and that no pooler shares the session")
                 .retryable(false))
         }
         "standby" => {

@@ -37,7 +37,7 @@ impl Lock {
         let mut request = MYSQL.request(self.attempt(limit), true);
         loop {
             let [outcome] = last_row(client, request).await.map_err(Failure::into_error)?;
-            if let Some(locked) = read_attempt(&outcome, limit) {
+            if let Some(locked) = read_attempt(&outcome) {
                 return locked;
             }
             let remaining = limit.saturating_sub(start.elapsed());

@@ -31,7 +31,10 @@ impl Lock {
         let is_own = self.is_held(if self.is_shared { " and mode<>'ShareLock'" } else { "" });
         let request = attempt(&is_own, &try_lock).after(REQUIRE_TRANSACTION);
         let [outcome, deadlock_millis, restore] = last_row(client, request).await.map_err(Failure::into_error)?;
-        if let Some(locked) = read_attempt(&outcome, limit) {
+        if outcome == "own" && limit.as_millis() == 0 {
+            return Ok(false);
+        }
+        if let Some(locked) = read_attempt(&outcome) {
             return locked;
         }
         while let Some(wait) = self.slice(limit.saturating_sub(start.elapsed()), &deadlock_millis)? {
@@ -58,7 +61,7 @@ impl Lock {
         // A stray transaction would keep the lock of a slice beyond the release.
         let request = POSTGRES.request(attempt(&is_held, &try_lock), true);
         let [outcome, deadlock_millis, _] = last_row(client, request).await.map_err(Failure::into_error)?;
-        if let Some(locked) = read_attempt(&outcome, limit) {
+        if let Some(locked) = read_attempt(&outcome) {
             return locked;
         }
         while let Some(wait) = self.slice(limit.saturating_sub(start.elapsed()), &deadlock_millis)? {

@@ -6,16 +6,17 @@ use std::time::Duration;
 use clients_tests::r2d2;
 use diesel::connection::InstrumentationEvent;
 use diesel::r2d2::{ConnectionManager, Pool};
-use diesel::{Connection as _, MysqlConnection, PgConnection};
+use diesel::{Connection, MysqlConnection, PgConnection};
 use pilotman::blocking::Locks;
 use pilotman::{ErrorKind, HoldState};
-use pilotman_diesel::blocking::{Connection, table_backend_named};
+use pilotman_diesel::blocking::{Poolable, table_backend_named};
+use pilotman_session::sql::{self, Client, Database, Failure, Rows};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres};
 use pilotman_testkit::wait::{LIMIT, eventually};
 
 use crate::{assert_error, unique, url_of};
 
-fn locks<C: Connection>(pool: &Pool<ConnectionManager<C>>, table: &str) -> Locks {
+fn locks<C: Poolable>(pool: &Pool<ConnectionManager<C>>, table: &str) -> Locks {
     let builder = Locks::builder().use_backend(table_backend_named(pool.clone(), table).unwrap());
     builder.operation_timeout(LIMIT).build().unwrap().into()
 }
@@ -60,7 +61,7 @@ fn races_are_no_errors_when_serializable_and_behind_a_pooler() {
     });
 }
 
-fn assert_stray_transaction_is_rolled_back<C: Connection>(server: &str) {
+fn assert_stray_transaction_is_rolled_back<C: Poolable>(server: &str) {
     let (pool, table) = (r2d2::<C>(&url_of(server), 1), unique("stray"));
     let run = |sql: String| pool.get().unwrap().batch_execute(&sql).unwrap();
     run(format!("CREATE TABLE {table}_work (a INT PRIMARY KEY)"));
@@ -127,4 +128,54 @@ fn doctor_reads_its_replies_in_binary_form() {
         let findings = locks.diagnose().unwrap();
         assert!(findings.iter().any(|finding| finding.about == "durability"), "{findings:?}");
     }
+}
+
+/// Like a proxy that sends writes and reads to different sessions.
+#[derive(Clone)]
+struct TwoSessions([sqlx::MySqlPool; 2]);
+
+impl Client for TwoSessions {
+    const DATABASE: Database = Database::MySql;
+    const MULTI_STATEMENT: bool = false;
+
+    async fn query(&mut self, sql: &str) -> Result<Rows, Failure> {
+        use sqlx::{Executor, Row};
+        let rows = self.0[usize::from(sql.starts_with("SELECT"))].fetch_all(sql).await.map_err(Failure::broken)?;
+        let text = |row: &sqlx::mysql::MySqlRow, at| row.get_unchecked::<Option<String>, usize>(at).unwrap_or_default();
+        Ok(rows.iter().map(|row| (0..row.len()).map(|at| text(row, at)).collect()).collect())
+    }
+}
+
+impl sql::Connection for TwoSessions {
+    fn discard(self) {}
+}
+
+impl sql::Pool for TwoSessions {
+    type Connection = Self;
+
+    fn max_size(&self) -> usize {
+        1
+    }
+
+    async fn get(&self, _: Duration) -> pilotman::Result<Self> {
+        Ok(self.clone())
+    }
+}
+
+#[test]
+fn row_count_of_another_session_grants_no_lock() {
+    let (url, table, runtime) = (url_of("mariadb"), unique("split"), tokio::runtime::Runtime::new().unwrap());
+    let backend = runtime.block_on(async {
+        let mut sessions = TwoSessions([(); 2].map(|()| clients_tests::sqlx08(&url, 1)));
+        sessions.query("SELECT @pilotman_rows:=1").await.unwrap();
+        sql::table_backend_named(sessions, &table).unwrap()
+    });
+    let split = Locks::from(Locks::builder().use_backend(backend).operation_timeout(LIMIT).build().unwrap());
+    let rival = locks(&r2d2::<MysqlConnection>(&url, 2), &table);
+    // The next acquire of `split` then starts with its write.
+    for locks in [&rival, &split] {
+        locks.mutex("x").acquire().unwrap().finish().unwrap();
+    }
+    let _guard = rival.mutex("x").acquire().unwrap();
+    assert!(!matches!(split.mutex("x").try_acquire(), Ok(Some(_))), "two holders");
 }

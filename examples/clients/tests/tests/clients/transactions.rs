@@ -5,7 +5,7 @@ use std::time::Duration;
 use diesel::connection::SimpleConnection;
 use diesel::{MysqlConnection, PgConnection};
 use pilotman::{ErrorKind, Fence, NameRule};
-use pilotman_diesel::blocking::{Connection, admit, advisory_lock_in, create_table};
+use pilotman_diesel::blocking::{Poolable, admit, advisory_lock_in, create_table};
 use pilotman_diesel::{AdvisoryLock, Wait};
 use pilotman_testkit::wait::LIMIT;
 
@@ -13,11 +13,11 @@ use crate::{assert_error, url_of};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-fn connect<C: Connection>(server: &str) -> C {
+fn connect<C: Poolable>(server: &str) -> C {
     C::establish(&url_of(server)).unwrap()
 }
 
-fn assert_fences_are_ordered<C: Connection>(server: &str) {
+fn assert_fences_are_ordered<C: Poolable>(server: &str) {
     let mut connection = connect::<C>(server);
     let fence = |token| Fence::new("🚂 '\\ ? $2", "redis/mutex", token).unwrap();
     let write = |connection: &mut C, fence| {
