@@ -181,9 +181,14 @@ fn spawn_server(programs: &[std::path::PathBuf; 2], mode: Mode, directory: &Path
         let files = Certificates::of(directory);
         command.arg("--cert").arg(files.server).arg("--key").arg(files.server_key).args(["--oauth", "basic"]);
     }
-    let mut process = Process::spawn("azurite", command, &directory.join("azurite.log"))?;
+    let log = directory.join("azurite.log");
+    let mut process = Process::spawn("azurite", command, &log)?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    process.wait_ready(STARTUP_TIMEOUT, || TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())?;
+    // Node starts so slowly that another test's listener may have the port for a moment.
+    let has_bound = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("successfully listens"));
+    process.wait_ready(STARTUP_TIMEOUT, || {
+        has_bound() && TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
+    })?;
     Ok(process)
 }
 
