@@ -46,7 +46,7 @@ impl Table {
     }
 
     fn record_claims(&self, name: &Name) {
-        let claims = self.claims.iter().filter(|claim| claim.target.name == *name);
+        let claims = self.claims.iter().filter(|claim| claim.target.name == *name && claim.expires > self.world.now());
         let shown = claims.map(|claim| history::Claim { process: claim.process, is_hold: claim.is_hold() });
         self.world.record_claims(name.as_str(), shown.collect());
     }
@@ -115,6 +115,11 @@ impl Table {
     }
 
     pub(super) fn holders(&self, now: Duration) -> Vec<(String, usize)> {
+        // Only a request removes an expired claim, and the history must not show it until then.
+        self.claims
+            .iter()
+            .filter(|claim| claim.expires <= now)
+            .for_each(|claim| self.record_claims(&claim.target.name));
         let holds = self.claims.iter().filter(|claim| claim.is_hold() && claim.expires > now);
         holds.map(|claim| (claim.target.name.as_str().to_owned(), claim.process)).collect()
     }
