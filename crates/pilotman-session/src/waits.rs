@@ -77,7 +77,11 @@ impl<D: Driver> Sessions<D> {
             // Ignore the error and go on to wait, unless connecting just failed and no open session can run the wait.
             let has_connect_failed = self.0.connect_gate.failure_count() > failed_connects;
             let may_get_session = error.kind() == ErrorKind::Unavailable && self.0.has_session_without_holds();
-            if has_connect_failed && !may_get_session { Err(error) } else { Ok(None) }
+            if has_connect_failed && !may_get_session {
+                return Err(error);
+            }
+            self.0.environment.get()?.events.request_failed(attempt.id);
+            Ok(None)
         })
     }
 

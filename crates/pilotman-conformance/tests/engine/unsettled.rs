@@ -73,6 +73,20 @@ fn request_that_cannot_be_settled_lapses_after_a_lease() {
 }
 
 #[test]
+fn hand_off_to_a_waiter_who_has_left_is_no_rival() {
+    let world = world();
+    let guard = world.run(world.locks.mutex("a").acquire()).unwrap();
+    let waiter = start(&world, 10 * MILLI);
+    world.faults.delay_replies(Operation::Mint, 100 * MILLI);
+    world.advance(MILLI);
+    drop(guard);
+    world.advance(50 * MILLI);
+    assert_eq!((world.calls(Operation::Mint), world.run(waiter).unwrap()), (1, Ok(false)));
+    assert_eq!(result(&world, start(&world, Duration::ZERO)), Ok(true));
+    world.assert_no_locks_left();
+}
+
+#[test]
 fn overlapping_refusals_cost_one_request_each() {
     let (world, _guard) = world_with_rival("overlap");
     world.faults.delay_replies(Operation::TryAcquire, 10 * MILLI);

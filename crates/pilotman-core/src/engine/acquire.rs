@@ -304,7 +304,9 @@ impl LockQueue {
             let mut queue = self.queue();
             (queue.cancel(ticket), queue.len() == 0)
         };
-        if cancelled.is_some() && is_empty {
+        if cancelled.is_none() {
+            self.disown_hand_off(ticket);
+        } else if is_empty {
             self.changed.notify_one();
         }
         // A waiter that got its answer is no longer queued, but a poll or probe for it may still be in flight.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind};
+use super::contention::WaitState;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::queue::{Queue, TaskAction, Ticketed};
@@ -68,6 +69,8 @@ enum Round {
     Granted(Grant, Time),
     /// Nobody needs the acquire task any longer.
     Unwanted,
+    /// The wait may hold the lock without knowing it.
+    Suspected,
 }
 
 impl AcquireTask {
@@ -100,6 +103,11 @@ impl AcquireTask {
             match round {
                 Ok(Round::Granted(grant, sent)) => self.deliver(attempt.granted(), grant, sent),
                 Ok(Round::Unwanted) => {}
+                Ok(Round::Suspected) => {
+                    attempt.begin_request(true);
+                    drop(attempt);
+                    self.poll(Duration::ZERO, &mut retry_until).await;
+                }
                 Err(error) if self.outlasts(&error, &mut retry_until) => {
                     let is_rejected = resumed.is_some_and(|resumed| clock.now().since(resumed) < REJECTED_WITHIN);
                     attempt.abandon_in_background(&error);
@@ -122,7 +130,7 @@ impl AcquireTask {
         lock_queue.should_retry(error) || error.is_outage() && now < *retry_until
     }
 
-    /// Makes attempts for at least `period`, and until the backend answers, so that the wait can resume.
+    /// Makes attempts for at least `period`, and until they show a rival, so that the wait can resume.
     async fn poll(&self, period: Duration, retry_until: &mut Time) {
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
         let (began, mut pause) = (clock.now(), self.min_poll_interval());
@@ -137,7 +145,7 @@ impl AcquireTask {
                     if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true) {
                         lock_queue.probe_in_background();
                     }
-                    if clock.now() >= began.after(period) {
+                    if clock.now() >= began.after(period) && lock_queue.was_contended_since(began) {
                         return;
                     }
                 }
@@ -193,20 +201,26 @@ impl AcquireTask {
                 None => lock_queue.probe_in_background(),
             }
         };
-        let Some(grant) = granted.transpose()? else { return Ok(Round::Unwanted) };
+        let Some(grant) = granted.transpose()? else {
+            return Ok(if self.is_suspected() { Round::Suspected } else { Round::Unwanted });
+        };
         if !lock_queue.was_contended_since(sent) {
             call.measure();
         }
         Ok(Round::Granted(grant, sent))
     }
 
-    /// Runs `work` until no grant is needed any more.
+    fn is_suspected(&self) -> bool {
+        self.lock_queue.wait_state() == WaitState::Suspected
+    }
+
+    /// Runs `work` until no grant is needed any more, or the wait is suspected.
     async fn while_needed<F: Future>(&self, work: F) -> Option<F::Output> {
         let mut work = pin!(work);
         loop {
             match either(work.as_mut(), pin!(self.lock_queue.changed.notified())).await {
                 Either::First(done) => return Some(done),
-                Either::Second(()) if self.needs_grant() => {}
+                Either::Second(()) if self.needs_grant() && !self.is_suspected() => {}
                 Either::Second(()) => return None,
             }
         }

@@ -2,10 +2,10 @@
 //! lock, or the server refused a request that nothing in the [ledger](super::ledger) explains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use super::{Call, Engine, LockQueue};
+use super::{Call, Engine, Hold, LockQueue};
 use crate::backend::{AttemptId, Report};
 use crate::clock::Time;
 use crate::sync::lock;
@@ -22,23 +22,55 @@ pub(super) struct Contention {
     live_holds: AtomicU32,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
     pub(super) is_probing: AtomicBool,
-    /// The attempt that waits in the backend's queue, and its call.
-    enqueued: Mutex<Option<(AttemptId, Arc<Call>)>>,
+    /// The holds whose next token is on its way, by the ticket of the waiter that gets them.
+    pub(super) hand_offs: Mutex<Vec<(u64, Weak<Hold>)>>,
+    enqueued: Mutex<Option<Enqueued>>,
     /// The time and error of the last failed attempt.
     failure: Mutex<Option<(Time, Error)>>,
+}
+
+/// The attempt that waits in the backend's queue.
+struct Enqueued {
+    id: AttemptId,
+    call: Arc<Call>,
+    state: WaitState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitState {
+    Unreported,
+    Refused,
+    /// No rival explains the wait, so the server may have granted it in a reply that was lost.
+    Doubtful,
+    /// A doubtful wait may be why another attempt was refused. The acquire task must abandon it to find out.
+    Suspected,
 }
 
 impl LockQueue {
     /// Decides whether the refusal of an attempt proves a rival to a call that began at `since`, and tells the waiters
     /// what it proves to them. Returns `None` while that depends on the reply to another request.
     pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Option<bool> {
-        let until = match id {
+        let mut until = match id {
             Some(id) if !self.is_leaving() => self.engine.ledger.rival_until(id, self.name())?,
             _ => Time::ZERO,
         };
-        let until = if until != Time::NEVER && self.is_held_here() { Time::NEVER } else { until };
+        let is_doubtful = matches!(self.wait_state(), WaitState::Doubtful | WaitState::Suspected);
+        if (until != Time::NEVER || is_doubtful) && self.is_held_here() {
+            until = Time::NEVER;
+        } else if is_doubtful && std::mem::replace(&mut until, Time::ZERO) > since {
+            self.set_wait_state(WaitState::Suspected);
+            self.changed.notify_one();
+        }
         self.note_rival(until);
         Some(until > since)
+    }
+
+    pub(super) fn wait_state(&self) -> WaitState {
+        lock(&self.contention.enqueued).as_ref().map_or(WaitState::Unreported, |enqueued| enqueued.state)
+    }
+
+    fn set_wait_state(&self, state: WaitState) {
+        lock(&self.contention.enqueued).iter_mut().for_each(|enqueued| enqueued.state = state);
     }
 
     /// Records that the lock had a holder until just before `until`, or has one now.
@@ -47,9 +79,9 @@ impl LockQueue {
         self.contention.last_seen_taken.fetch_max(now.min(until.as_nanos()), Ordering::AcqRel);
     }
 
-    /// Returns whether the last waiter has left, and its attempt is about to become a stray.
+    /// Returns whether the waiters' attempt is about to become a stray.
     fn is_leaving(&self) -> bool {
-        self.queue().has_task_without_waiters()
+        self.wait_state() == WaitState::Suspected || self.queue().has_task_without_waiters()
     }
 
     /// Returns whether this client's own strays could keep out a call that began at `since`.
@@ -61,13 +93,30 @@ impl LockQueue {
         self.contention.live_holds.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Must be called once per hold, when it is lost or released. A grant that no caller took has kept nobody out.
-    pub(super) fn hold_ended(&self, had_holder: bool) {
+    /// Stops counting a hold, and returns whether a caller had it until now. One that nobody took has kept nobody out.
+    pub(super) fn hold_ended(&self, hold: &Hold, had_holder: bool) -> bool {
+        if !hold.is_rival.swap(false, Ordering::AcqRel) {
+            return false;
+        }
         if had_holder && self.engine.adapter.has_outages && self.is_at_hold_limit() {
             // Until now, this process's own holds kept its waiters out, so those waits count as contended.
             self.note_rival(Time::NEVER);
         }
         self.contention.live_holds.fetch_sub(1, Ordering::AcqRel);
+        had_holder
+    }
+
+    /// Makes a stray of the hold that is on its way to a waiter who has left. It is released when its token arrives.
+    pub(super) fn disown_hand_off(&self, ticket: u64) {
+        // Keep the mutex, so that the release comes after this.
+        let hand_offs = lock(&self.contention.hand_offs);
+        if let Some(hold) = hand_offs.iter().find(|(waiter, _)| *waiter == ticket).and_then(|(_, hold)| hold.upgrade())
+        {
+            hold.disable_hand_off();
+            if self.hold_ended(&hold, true) {
+                self.note_release(&hold, true);
+            }
+        }
     }
 
     /// Returns whether this lock queue already has as many live holds as the primitive allows.
@@ -122,8 +171,9 @@ impl LockQueue {
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
     /// A probe would only be one more rival.
     pub(super) fn is_racing_since(&self, since: Time) -> bool {
-        let enqueued = lock(&self.contention.enqueued).clone();
-        enqueued.is_some_and(|(id, call)| call.is_answered_since(since) && self.engine.ledger.is_asking(id))
+        lock(&self.contention.enqueued).as_ref().is_some_and(|Enqueued { id, call, state }| {
+            *state == WaitState::Unreported && call.is_answered_since(since) && self.engine.ledger.is_asking(*id)
+        })
     }
 
     /// Records that the wait at the backend has failed. The rival may leave unnoticed, so older refusals stop counting.
@@ -184,7 +234,8 @@ impl Engine {
         call: &Arc<Call>,
     ) -> ContentionSubscription<'a> {
         lock(&self.enqueued).insert(id, (Arc::downgrade(lock_queue), call.clone()));
-        *lock(&lock_queue.contention.enqueued) = Some((id, call.clone()));
+        *lock(&lock_queue.contention.enqueued) =
+            Some(Enqueued { id, call: call.clone(), state: WaitState::Unreported });
         // A backend need not report its requests. Then any stray since the start of the wait may have overlapped them.
         self.ledger.ask(id, lock_queue.name(), true, self.clock.now());
         self.ledger.answer(id, lock_queue.name(), false);
@@ -201,6 +252,7 @@ impl Engine {
             (Report::Asking, Some((lock_queue, _))) => self.ledger.ask(id, lock_queue.name(), true, self.clock.now()),
             (Report::Failed, Some((lock_queue, _))) => {
                 self.ledger.answer(id, lock_queue.name(), true);
+                lock_queue.set_wait_state(WaitState::Doubtful);
                 if lock_queue.forget_refusals() {
                     lock_queue.probe_in_background();
                 }
@@ -208,7 +260,11 @@ impl Engine {
             (Report::Refused, Some((lock_queue, call))) => {
                 call.measure();
                 self.ledger.answer(id, lock_queue.name(), false);
-                lock_queue.judge_refusal(Some(id), Time::ZERO);
+                lock_queue.set_wait_state(WaitState::Refused);
+                let since = lock_queue.queue().first_waiter().map_or(Time::ZERO, |waiter| waiter.since);
+                if lock_queue.judge_refusal(Some(id), since) == Some(false) && !lock_queue.was_contended_since(since) {
+                    lock_queue.set_wait_state(WaitState::Doubtful);
+                }
                 lock_queue.log_first_waiter();
             }
         }

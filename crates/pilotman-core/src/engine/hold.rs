@@ -33,6 +33,8 @@ pub(crate) struct Hold {
     pub(super) reached_hand_off_limit: AtomicBool,
     /// Whether the hold is currently included in the `holds` gauge.
     pub(super) is_in_gauge: AtomicBool,
+    /// Whether a caller has the hold or is about to get it, so that it counts as a rival of the other callers.
+    pub(super) is_rival: AtomicBool,
 }
 
 impl Hold {
@@ -48,6 +50,7 @@ impl Hold {
             is_hand_off_disabled: AtomicBool::new(false),
             reached_hand_off_limit: AtomicBool::new(false),
             is_in_gauge: AtomicBool::new(false),
+            is_rival: AtomicBool::new(true),
         }
     }
 

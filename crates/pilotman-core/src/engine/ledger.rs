@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::sync::Notify;
@@ -16,6 +17,9 @@ use crate::Name;
 use crate::backend::AttemptId;
 use crate::clock::Time;
 use crate::sync::lock;
+
+/// How long a stray is remembered after it has lapsed. It outlasts the retries of a job.
+const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(crate) struct Ledger {
@@ -178,14 +182,14 @@ impl Ledger {
         let mut entries = lock(&self.entries);
         let &mut Request { sequence, rival_until, is_rival_shown, .. } = entries.request(id)?;
         let is_open = entries.oldest_first(name, Kind::Asking).next().is_some_and(|(sent, _)| sent < sequence);
-        if is_rival_shown { Some(Time::NEVER) } else { (!is_open).then_some(rival_until) }
+        if is_rival_shown { Some(Time::NEVER) } else { (!is_open || rival_until == Time::ZERO).then_some(rival_until) }
     }
 
     pub(super) fn add_stray(&self, id: AttemptId, name: &Name, stray: Stray, now: Time) {
         self.update(|entries| {
             // Pruning only before the map grows keeps the cost constant.
             if entries.by_id.len() == entries.by_id.capacity() {
-                let is_over = |stray: &Stray| now >= stray.lapses.max(stray.reported_until);
+                let is_over = |stray: &Stray| now >= stray.lapses.after(REMEMBERED_FOR).max(stray.reported_until);
                 entries.by_id.retain(|_, (_, entry)| !matches!(entry, Entry::Stray(stray) if is_over(stray)));
                 entries.index.retain(|(.., id)| entries.by_id.contains_key(id));
                 entries.by_id.reserve(entries.by_id.len());
@@ -219,6 +223,11 @@ impl Ledger {
     /// Returns whether a stray could keep out a call that began at `since`.
     pub(super) fn has_stray(&self, name: &Name, since: Time, now: Time) -> bool {
         lock(&self.entries).rival_until(name, false, now) <= since
+    }
+
+    /// Returns whether a stray that counted at `since` or later is still not undone, even if it has lapsed.
+    pub(crate) fn has_unsettled(&self, name: &Name, since: Time) -> bool {
+        lock(&self.entries).rival_until(name, true, since) != Time::NEVER
     }
 
     /// Returns the sorted names of the locks that may still be held, because a release or an undo is not confirmed.

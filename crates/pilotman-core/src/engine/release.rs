@@ -35,7 +35,7 @@ impl LockQueue {
         }
     }
 
-    fn note_release(&self, hold: &Hold, had_holder: bool) {
+    pub(super) fn note_release(&self, hold: &Hold, had_holder: bool) {
         let now = self.engine.clock.now();
         let stray = Stray::undoing(self.engine.lapse(&hold.holding().attempt, now));
         let stray = if had_holder { Stray { since: now, ..stray } } else { stray };
@@ -99,10 +99,10 @@ impl LockQueue {
         }
         // Make `close` and the exit wait. Otherwise the woken holder could exit before the release has started.
         let _pending = (self.engine.releaser.begin(), self.engine.delay_exit());
-        self.hold_ended(true);
+        let had_holder = self.hold_ended(hold, true);
         wake_holder();
         if *reason == LossReason::HoldLimit {
-            return drop(self.release(hold, false, true));
+            return drop(self.release(hold, false, had_holder));
         }
         self.unregister(hold);
         // If the deadline has passed, leave the hold for the backend to expire, which gives a slow holder time to stop.

@@ -87,4 +87,12 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(1_798_357_261_434)]);
     // Single attempts timed out behind a cleanup that kept losing races, and had nothing to remove.
     assert_clean([Run::new(1_798_398_021_150)]);
+    // A hold that was on its way to a waiter who had left counted as a holder in this process.
+    assert_clean([106_558, 168_496, 179_516, 282_959].map(Run::new));
+    // After a failed request, a wait was granted in a lost reply, and a probe took that for contention.
+    assert_clean([114_179, 123_816, 158_010, 170_451, 323_531].map(Run::new));
+    // A job's own request kept the lock beyond its lapse, so its tick was skipped.
+    assert_clean([123_354, 174_414, 227_532, 284_711].map(Run::new));
+    // The polls of two waits always overlapped, so neither showed the holder.
+    assert_clean([Run::new(172_359)]);
 }

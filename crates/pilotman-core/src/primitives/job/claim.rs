@@ -14,7 +14,7 @@ use crate::clock::{Sleep, Time};
 use crate::engine::select::{Either, either, within};
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
-use crate::{Error, ErrorKind, Guard, Result};
+use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
 /// The first and the longest pause between a waiter's reads of the record. A winner normally starts at once.
 const READ_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(4));
@@ -39,6 +39,8 @@ pub struct JobClaim {
     retries: StartRetries,
     /// Why the last hold was lost.
     loss: Option<Error>,
+    /// Whether a request was unsettled before the current attempt.
+    had_unsettled: bool,
     /// The starts that may be on record, oldest first.
     starts: Vec<JobRun>,
 }
@@ -47,7 +49,16 @@ impl JobClaim {
     /// Begins a run. Sends nothing.
     pub fn new(job: Job) -> Self {
         let (retries, arrival) = (StartRetries::new(job.mutex.engine()), job.mutex.engine().clock.now());
-        Self { job, arrival, has_own_limit: false, skipped_for: None, retries, loss: None, starts: Vec::new() }
+        Self {
+            job,
+            arrival,
+            has_own_limit: false,
+            skipped_for: None,
+            retries,
+            loss: None,
+            had_unsettled: false,
+            starts: Vec::new(),
+        }
     }
 
     /// Says whether the caller limits the wait for a tick.
@@ -125,11 +136,14 @@ impl JobClaim {
         let is_retried = |run: &LastRun| *retry_failed && matches!(run.state, JobState::Failed | JobState::Crashed);
         let run = of_tick.into_iter().chain(recent).find(|run| !is_retried(run));
         // A later holder has carried a crash forward. It may be this claim's own start, whose work never began.
-        if let Some(loss) = self.loss.as_ref().filter(|_| !self.starts.is_empty())
+        if !self.starts.is_empty()
             && run.is_some_and(|run| run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run)))
         {
             self.retries.give_up();
-            return Err(loss.clone());
+            return Err(self
+                .loss
+                .clone()
+                .unwrap_or_else(|| Error::lost(LossReason::Gone).with_lock(self.job.mutex.name())));
         }
         Ok(run.cloned())
     }
@@ -216,7 +230,14 @@ impl JobClaim {
         }
         // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
         // of a later run counts.
-        let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else { return Ok(None) };
+        let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else {
+            // A request that arrived late keeps the lock beyond its lapse. Only the record shows that the job has run.
+            let is_in_doubt = self.job.has_record() && (self.had_unsettled || self.has_unsettled());
+            if is_in_doubt && self.read_without_lock().await?.is_none() {
+                return Err(Error::unsettled().with_lock(self.job.mutex.name()));
+            }
+            return Ok(None);
+        };
         let is_run = |record: &Record| !History::of(Some(record)).is_withdrawn && self.own_start(record).is_none();
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
             Some(record) if record.version.token > own.token && is_run(&record) => Ok(None),
@@ -224,11 +245,17 @@ impl JobClaim {
         }
     }
 
+    fn has_unsettled(&self) -> bool {
+        let mutex = &self.job.mutex;
+        mutex.lock_queue().is_ok_and(|queue| mutex.engine().ledger.has_unsettled(&queue.spec.target.name, self.arrival))
+    }
+
     /// Returns the pause before the next attempt, or the error if it is final.
     pub fn pause_after(&mut self, error: Error) -> Result<Duration> {
         if error.kind() == ErrorKind::Lost {
             self.loss = Some(error.clone());
         }
+        self.had_unsettled = self.has_unsettled();
         match self.retries.pause_after(&error) {
             Some(pause) => {
                 tracing::debug!(%error, "the job can't start yet; trying again");

@@ -32,7 +32,7 @@ enum Fault {
     RequestLost,
     ReplyLost,
     Reset,
-    /// A reset that also ends the hold. The server then refuses attempts for this long.
+    /// A reset that also ends the hold. The server then refuses attempts, and can't undo them, for this long.
     SessionEnded(Duration),
 }
 
@@ -107,6 +107,9 @@ impl Backend for Flaky {
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        if Instant::now() < *self.refuses_until.lock().unwrap() {
+            return Box::pin(pending());
+        }
         self.inner.abandon(attempts)
     }
 
@@ -222,6 +225,13 @@ async fn job_acquires_again_after_a_loss_and_ignores_its_own_start() {
         let [flaky, healthy] = break_one(request, Fault::SessionEnded(taken));
         assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_runs_if_its_own_request_keeps_the_lock_for_more_than_a_lease() {
+    let [flaky, healthy] = break_one(ATTEMPT, Fault::SessionEnded(10 * SECOND));
+    let flaky = flaky.with_options(LockOptions::default().lease(3 * SECOND));
+    assert_runs(job(&flaky), &healthy, "the late request").await;
 }
 
 #[tokio::test(start_paused = true)]
