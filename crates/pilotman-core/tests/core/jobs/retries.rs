@@ -230,8 +230,8 @@ async fn job_acquires_again_after_a_loss_and_ignores_its_own_start() {
 #[tokio::test(start_paused = true)]
 async fn job_runs_if_its_own_request_keeps_the_lock_for_more_than_a_lease() {
     let [flaky, healthy] = break_one(ATTEMPT, Fault::SessionEnded(10 * SECOND));
-    let flaky = flaky.with_options(LockOptions::default().lease(3 * SECOND));
-    assert_runs(job(&flaky), &healthy, "the late request").await;
+    let job = flaky.mutex("a").lease(3 * SECOND).job().skip_if_held().at_least(INTERVAL);
+    assert_runs(job, &healthy, "the late request").await;
 }
 
 #[tokio::test(start_paused = true)]
