@@ -20,7 +20,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crate::backend::{Finding, Holder, Inspection, Leftover};
+use crate::backend::{Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::Time;
 use crate::engine::select::{Either, either, within};
 use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
@@ -267,6 +267,11 @@ impl Locks {
     /// See [`crate::Locks::list`].
     pub fn list(&self) -> Result<Vec<Inspection>> {
         block_on(self.0.list())
+    }
+
+    /// See [`crate::Locks::list_page`].
+    pub fn list_page(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
+        block_on(self.0.list_page(cursor))
     }
 
     /// See [`crate::Locks::force_release`].

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::backend::{Backend, Finding, Holder, Inspection, Leftover};
+use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::{Clock, SystemClock};
 use crate::engine::{Engine, Wait};
 use crate::memory::MemoryBackend;
@@ -304,6 +304,12 @@ impl Locks {
         self.engine.backend.identity(url)
     }
 
+    /// Returns [`Backend::warnings`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub fn warnings(&self) -> Vec<Finding> {
+        self.engine.backend.warnings()
+    }
+
     fn add_context(&self, error: Error, name: &str) -> Error {
         error.with_lock(name).with_backend(self.engine.kind)
     }
@@ -358,6 +364,19 @@ impl Locks {
     pub async fn list(&self) -> Result<Vec<Inspection>> {
         let backend = self.engine.backend.clone();
         self.engine.call_backend(async move { backend.list().await }).await
+    }
+
+    /// Returns one page of [`Self::list`], so that a long listing needs little memory. Pass `None` for the first page,
+    /// and then each page's [`next`](Page::next). Only Kubernetes, S3 and a table have more than one.
+    ///
+    /// A lock that is created or removed between two calls may be missing.
+    ///
+    /// # Errors
+    ///
+    /// `Unsupported`, or another error of the backend.
+    pub async fn list_page(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
+        let backend = self.engine.backend.clone();
+        self.engine.call_backend(async move { backend.list_page(cursor).await }).await
     }
 
     /// Breaks the lock and returns its former holders. They don't notice until their guards report the loss; each
@@ -424,6 +443,14 @@ impl Locks {
         self.leftovers(older_than, true).await
     }
 
+    /// Returns [`Backend::prune_page`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub async fn prune_page(&self, age: Duration, is_dry_run: bool, cursor: Option<String>) -> Result<Page<Leftover>> {
+        self.engine.check_open()?;
+        let backend = self.engine.backend.clone();
+        self.engine.call_backend(async move { backend.prune_page(age, is_dry_run, cursor).await }).await
+    }
+
     async fn leftovers(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
@@ -432,8 +459,8 @@ impl Locks {
         Ok(found)
     }
 
-    /// Checks that the backend is configured safely, and returns the findings, most severe first. May create a lock
-    /// table. If the client lacks permission for a check, that check yields a finding of severity `Note`.
+    /// Checks that the backend is configured safely, and returns the findings, most severe first. If the client
+    /// lacks permission for a check, that check yields a finding of severity `Note`.
     ///
     /// # Errors
     ///

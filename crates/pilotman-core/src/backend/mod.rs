@@ -39,6 +39,7 @@ mod holder;
 mod host;
 mod identity;
 mod leftover;
+mod listing;
 mod records;
 mod text;
 mod timing;
@@ -52,6 +53,7 @@ pub use holder::Holder;
 pub use host::{host_name, parent_namespace_uid};
 pub use identity::Identity;
 pub use leftover::Leftover;
+pub use listing::{Inspection, Page};
 pub use records::{ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use text::printable;
 pub(crate) use timing::operation_timeout;
@@ -227,22 +229,6 @@ pub trait Watch: Send + Sync {
     fn changed(&mut self) -> BoxFuture<'_, ()>;
 }
 
-/// A snapshot of a lock's holders and waiters.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Inspection {
-    /// The name that programs use for the lock (its *logical* name), or `None` if only the physical name is known.
-    pub name: Option<String>,
-    /// The physical name.
-    pub physical: String,
-    /// The current holders. Empty if the lock is free.
-    pub holders: Vec<Holder>,
-    /// The number of waiters, if the backend knows it.
-    pub waiters: Option<usize>,
-    /// The last fencing token, if the backend keeps it.
-    pub token: Option<u64>,
-}
-
 /// The environment that the engine gives a backend.
 #[derive(Debug, Clone)]
 pub struct Environment {
@@ -302,6 +288,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// future must enforce its own timeout, because the attempt's timeout doesn't apply.
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
         None
+    }
+
+    /// Like [`Self::ready`], without the setup that only a holder needs.
+    #[doc(hidden)]
+    fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        self.ready()
     }
 
     /// Tries once to acquire the lock. It does not wait for holders.
@@ -364,6 +356,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend can't list its locks")) })
     }
 
+    /// Returns the page of [`Self::list`] that has this cursor, or the first. By default, there is only one.
+    fn list_page(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        let _ = cursor;
+        Box::pin(async { Ok(Page { items: self.list().await?, next: None }) })
+    }
+
     /// Ends all holds of a target, and returns their holders.
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         let _ = target;
@@ -389,6 +387,19 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
         let _ = (older_than, is_dry_run);
         Box::pin(async { Err(Error::unsupported("this backend has nothing that it can prune")) })
+    }
+
+    /// Like [`Self::prune`], for one page of the locks.
+    #[doc(hidden)]
+    fn prune_page(&self, age: Duration, is_dry_run: bool, _: Option<String>) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(async move { Ok(Page { items: self.prune(age, is_dry_run).await?, next: None }) })
+    }
+
+    /// Returns what the backend has noticed so far, for the command, which reads no logs. Does no I/O. A problem says
+    /// why requests fail at the moment.
+    #[doc(hidden)]
+    fn warnings(&self) -> Vec<Finding> {
+        Vec::new()
     }
 
     /// Checks that the backend is configured safely, without changing anything. A check that can't run is reported as a
