@@ -96,7 +96,7 @@ async fn call_with_timeout<T: Send + 'static>(
 ) -> Result<T> {
     let (backend, pace) = (engine.backend.clone(), engine.pace.clone());
     let timed_request = async move {
-        if let Some(ready) = backend.ready() {
+        if let Some(ready) = backend.ready_to_read() {
             ready.await?;
         }
         let call = Call::new(&pace, CallKind::Limited, timeout);

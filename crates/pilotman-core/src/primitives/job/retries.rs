@@ -68,7 +68,7 @@ impl StartRetries {
         if self.deadline.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
-            return (is_first && self.engine.backend.ready().is_none()).then(|| requested_pause(error));
+            return (is_first && self.engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
         }
         let now = self.engine.clock.now();
         let deadline = *self.deadline.get_or_insert(now.after(SHORT_OUTAGE));
