@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob};
+use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
 use pilotman_core::retry::repeat;
 use pilotman_core::{Name, Result, Target};
 
@@ -12,8 +12,9 @@ use crate::record::{Entry, Stamp};
 use crate::requests::stamp;
 use crate::{Family, Store, StoreBackend};
 
-/// A listing may need a request for each key.
-const LIST_LIMIT: Duration = Duration::from_secs(60);
+/// A page may need a request for each key.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+const CONCURRENT_DELETES: usize = 16;
 
 /// One key of a listing.
 struct Listed<V> {
@@ -38,24 +39,27 @@ impl<S: Store> StoreBackend<S> {
         Ok(self.inspection(lock.key.clone(), view.record.name.clone().or_else(|| lock.name.clone()), view))
     }
 
-    /// Returns the keys that are locks. A store may hold other things too.
-    async fn listing(&self) -> Result<Vec<Listed<S::Version>>> {
+    /// Reads a page, and passes the keys that are locks to `select`. A store may hold other things too.
+    async fn page<T>(
+        &self,
+        cursor: Option<String>,
+        select: impl Fn(Listed<S::Version>) -> Option<T> + Send,
+    ) -> Result<Page<T>> {
         self.requests.ready().await?;
         let environment = self.requests.environment();
-        let listed = environment.within(LIST_LIMIT, repeat(environment, || self.requests.store.list())).await?;
-        let locks = listed.into_iter().filter_map(|(key, snapshot)| {
+        let read = repeat(environment, || self.store().list_page(cursor.clone()));
+        let Page { items, next } = environment.within(PAGE_TIMEOUT, read).await?;
+        let locks = items.into_iter().filter_map(|(key, snapshot)| {
             let object = snapshot.object?;
             let written = object.written.map(stamp);
             let view = View::new(&self.requests, &key, Some(object), stamp(snapshot.now), None).ok()?;
-            Some(Listed { key, view, written })
+            select(Listed { key, view, written })
         });
-        Ok(locks.collect())
+        Ok(Page { items: locks.collect(), next })
     }
 
-    pub(crate) async fn list_locks(&self) -> Result<Vec<Inspection>> {
-        let inspect =
-            |Listed { key, view, .. }: Listed<S::Version>| self.inspection(key, view.record.name.clone(), view);
-        Ok(self.listing().await?.into_iter().map(inspect).collect())
+    pub(crate) async fn list_locks(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
+        self.page(cursor, |Listed { key, view, .. }| Some(self.inspection(key, view.record.name.clone(), view))).await
     }
 
     pub(crate) async fn jobs(&self) -> Result<Vec<ListedJob>> {
@@ -68,7 +72,7 @@ impl<S: Store> StoreBackend<S> {
                 None => ListedJob::Unnamed(key, job.into_record::<S>(store_time)),
             })
         };
-        Ok(self.listing().await?.into_iter().filter_map(job).collect())
+        Page::collect(|cursor| self.page(cursor, job)).await
     }
 
     /// Ends the holds of `only`, or all, in one write.
@@ -81,6 +85,7 @@ impl<S: Store> StoreBackend<S> {
         if chosen.is_empty() {
             return Ok(Vec::new());
         }
+        self.ready_to_write().await?;
         let ended = lock.update(|draft| {
             let is_ended = |hold: &Entry| {
                 chosen.iter().any(|one| one.id == hold.id && (only.is_none() || one.token == hold.token))
@@ -93,25 +98,41 @@ impl<S: Store> StoreBackend<S> {
         ended.await
     }
 
-    pub(crate) async fn prune_locks(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
+    pub(crate) async fn prune_locks(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        cursor: Option<String>,
+    ) -> Result<Page<Leftover>> {
         if !S::DELETES {
-            return Ok(Vec::new());
+            return Ok(Page { items: Vec::new(), next: None });
         }
-        let (listing, now) = (self.listing().await?, self.requests.now());
-        let prune = |Listed { key, view: View { mut record, version, store_time }, written }: Listed<S::Version>| async move {
-            let (Some(version), Some(written)) = (version, written) else { return Ok(None) };
-            let age = Duration::from_micros(store_time.saturating_sub(written));
-            record.remove_expired(now);
+        let leftover = |Listed { key, view, written }: Listed<S::Version>| {
+            let (mut record, version, store_time) = (view.record, view.version?, view.store_time);
+            let age = Duration::from_micros(store_time.saturating_sub(written?));
+            record.remove_expired(self.requests.now());
             // A key without a nonce is another program's. After the delete, the next token is the store's time.
             let is_unused = record.entries().next().is_none() && !record.nonce.is_empty();
-            if !is_unused || age < older_than || record.token >= store_time {
-                return Ok(None);
-            }
-            let is_removed = is_dry_run || self.requests.delete(&key, &version).await?;
-            Ok(is_removed.then(|| Leftover::new(record.name, key, age)))
+            (is_unused && age >= older_than && record.token < store_time)
+                .then(|| ((key.clone(), version), Leftover::new(record.name, key, age)))
         };
-        let pruned: Vec<_> = listing.into_iter().map(prune).collect();
-        let pruned: Result<Vec<_>> = stream::iter(pruned).buffered(16).try_collect().await;
-        Ok(pruned?.into_iter().flatten().collect())
+        let Page { items, next } = self.page(cursor, leftover).await?;
+        let (keys, mut items): (Vec<_>, Vec<_>) = items.into_iter().unzip();
+        if !is_dry_run && !keys.is_empty() {
+            let mut are_deleted = self.delete_unchanged(&keys).await?.into_iter();
+            items.retain(|_| are_deleted.next() == Some(true));
+        }
+        Ok(Page { items, next })
+    }
+
+    /// Deletes each key that still has its version, and returns which ones had.
+    async fn delete_unchanged(&self, keys: &[(String, S::Version)]) -> Result<Vec<bool>> {
+        let environment = self.requests.environment();
+        let batch = repeat(environment, || self.store().delete_batch(keys));
+        if let Some(are_deleted) = environment.within(PAGE_TIMEOUT, batch).await? {
+            return Ok(are_deleted);
+        }
+        let deletes: Vec<_> = keys.iter().map(|(key, version)| self.requests.delete(key, version)).collect();
+        stream::iter(deletes).buffered(CONCURRENT_DELETES).try_collect().await
     }
 }

@@ -1,6 +1,6 @@
 //! Checks that the store keeps the condition of a write, also in a race.
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use pilotman_core::backend::Finding;
 use pilotman_core::retry::repeat;
 use pilotman_core::{Name, Result};
@@ -15,7 +15,21 @@ const RACERS: usize = 4;
 
 impl<S: Store> StoreBackend<S> {
     pub(crate) async fn reach(&self) -> Result<()> {
-        self.lock(&Name::new(PROBE)?, Family::Mutex)?.read().await.map(drop)
+        let lock = self.lock(&Name::new(PROBE)?, Family::Mutex)?;
+        let Err(error) = lock.read().await.map(drop) else { return Ok(()) };
+        let is_skipped = !error.is_retryable() && matches!(self.reason_to_skip(&lock).await, Ok(Some(_)));
+        if is_skipped { Ok(()) } else { Err(error) }
+    }
+
+    async fn reason_to_skip(&self, lock: &Lock<S>) -> Result<Option<String>> {
+        repeat(self.requests.environment(), || self.store().reason_to_skip(&lock.key)).await
+    }
+
+    /// Runs the store's own checks before the first write. A process that only reads never gets here.
+    pub(crate) async fn ready_to_write(&self) -> Result<()> {
+        self.requests.ready().await?;
+        let setup = || async { OptionFuture::from(self.store().ready_to_write()).await.unwrap_or(Ok(())) };
+        repeat(self.requests.environment(), setup).await.map_err(|error| error.no_effect(true).with_retry_after(None))
     }
 
     pub(crate) async fn findings(&self) -> Result<Vec<Finding>> {
@@ -30,6 +44,10 @@ impl<S: Store> StoreBackend<S> {
 
     async fn check_writes(&self) -> Result<Vec<Finding>> {
         let lock = self.lock(&Name::new(PROBE)?, Family::Mutex)?;
+        if let Some(reason) = self.reason_to_skip(&lock).await? {
+            return Ok(vec![Finding::note("conditions", format!("writes were not tested, because {reason}"))]);
+        }
+        self.ready_to_write().await?;
         let mut most_winners = 0;
         for _ in 0..RACES {
             let view = lock.read().await?;

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use pilotman_core::backend::{Environment, Finding};
+use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
 use pilotman_core::{Error, Name, Result};
+
+type KeyPage<V> = Page<(String, Snapshot<V>)>;
 
 /// A place that keeps small texts under keys, and replaces one only if it is unchanged.
 ///
@@ -74,6 +76,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Reads all keys that may be locks.
     fn list(&self) -> impl Future<Output = Result<Vec<(String, Snapshot<Self::Version>)>>> + Send;
 
+    /// Reads the page of [`list`](Self::list) that has this cursor, or the first. By default, there is only one.
+    fn list_page(&self, cursor: Option<String>) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send {
+        let _ = cursor;
+        async { Ok(Page { items: self.list().await?, next: None }) }
+    }
+
     /// Waits until a key no longer has the version `seen`, and returns its new state. It may also return early, with
     /// `None`; the protocol then reads the key.
     fn changed(
@@ -90,6 +98,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn delete(&self, key: &str, expected: &Self::Version) -> impl Future<Output = Result<bool>> + Send {
         let _ = (key, expected);
         async { Err(Error::unsupported("this store has no conditional delete")) }
+    }
+
+    /// Like [`delete`](Self::delete), for keys of one page in one request. Returns `None` if the store can't do that.
+    #[doc(hidden)]
+    fn delete_batch(&self, _: &[(String, Self::Version)]) -> impl Future<Output = Result<Option<Vec<bool>>>> + Send {
+        async { Ok(None) }
     }
 
     /// Returns how many requests may run at once. Others wait their turn before their time limit starts.
@@ -112,6 +126,25 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// again until it has succeeded once. It must enforce its own time limit.
     fn ready(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
+    }
+
+    /// Returns the setup that remains before the first write, if any. It follows [`ready`](Self::ready), and must
+    /// enforce its own time limit.
+    #[doc(hidden)]
+    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        None
+    }
+
+    /// Returns why a check must leave `key` alone, although other locks may work.
+    #[doc(hidden)]
+    fn reason_to_skip(&self, _key: &str) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
+    }
+
+    /// Returns the [backend's warnings](pilotman_core::backend::Backend::warnings).
+    #[doc(hidden)]
+    fn warnings(&self) -> Vec<Finding> {
+        Vec::new()
     }
 
     /// Checks the store's own settings and permissions. The protocol adds a test of conditional writes.
