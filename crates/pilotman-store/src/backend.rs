@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
-    Leftover, Outcome, Prepared, RecordStore, Released, Renewal,
+    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -139,6 +139,11 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        let is_ready = self.requests.is_ready() && self.store().ready_to_write().is_none();
+        if is_ready { None } else { Some(Box::pin(self.ready_to_write())) }
+    }
+
+    fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
         if self.requests.is_ready() { None } else { Some(Box::pin(self.requests.ready())) }
     }
 
@@ -147,7 +152,12 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
-        Box::pin(attempt.spec.prepared::<Lock<S>>().wait(attempt))
+        Box::pin(async move {
+            if let Some(ready) = self.ready() {
+                ready.await?;
+            }
+            attempt.spec.prepared::<Lock<S>>().wait(attempt).await
+        })
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
@@ -190,7 +200,11 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.list_locks())
+        Box::pin(Page::collect(|cursor| self.list_page(cursor)))
+    }
+
+    fn list_page(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(self.list_locks(cursor))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
@@ -202,7 +216,20 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.prune_locks(older_than, is_dry_run))
+        Box::pin(Page::collect(move |cursor| self.prune_page(older_than, is_dry_run, cursor)))
+    }
+
+    fn prune_page(
+        &self,
+        age: Duration,
+        is_dry_run: bool,
+        cursor: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(self.prune_locks(age, is_dry_run, cursor))
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        self.store().warnings()
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
