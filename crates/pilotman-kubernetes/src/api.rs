@@ -12,20 +12,20 @@ use pilotman_core::{Error, Result, retry};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-/// How long a credential plugin may take.
-pub(crate) const PLUGIN_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::pool::{CurrentPool, PLUGIN_TIMEOUT, Pool};
+
 /// How much of the server's message an error quotes.
 const MAX_MESSAGE_CHARS: usize = 500;
 
 /// A client and the namespace of its Leases.
 pub(crate) struct Api {
-    pub(crate) client: kube::Client,
+    pub(crate) pool: CurrentPool,
     pub(crate) namespace: String,
 }
 
 /// A response of the server. `kube::Api` would hide the `Date` header.
 pub(crate) struct Answer {
-    status: u16,
+    pub(crate) status: u16,
     pub(crate) date: Option<SystemTime>,
     retry_after: Option<Duration>,
     body: Value,
@@ -37,36 +37,53 @@ impl Api {
         format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace)
     }
 
+    /// Sends a request. If the credentials are refused, it has had no effect, so it is repeated once with new ones.
     pub(crate) async fn send(&self, method: Method, path: String, body: Option<Value>) -> Result<Answer> {
-        let request = request(method, path, body)?.map(Body::from);
-        let (head, body) = self.send_detached(request).await?.into_parts();
-        let body = body.collect_bytes().await.map_err(failure)?;
-        let header = |name: &'static str| head.headers.get(name)?.to_str().ok();
-        let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
-        let (status, date) = (head.status.as_u16(), header("date").and_then(parse_date));
-        let retry_after = retry::is_transient(status).then(|| retry::requested_pause(header, parse_date));
-        // The error page of a proxy is not JSON.
-        Ok(Answer { status, date, retry_after, body: serde_json::from_slice(&body).unwrap_or_default() })
+        let (request, pool) = (request(method, path, body)?, self.pool.get().await?);
+        let answer = pool.detect_silence(exchange(&pool, request.clone())).await?;
+        if answer.status != 401 || !pool.expire_credentials() {
+            return Ok(answer);
+        }
+        let pool = self.pool.get().await?;
+        pool.detect_silence(exchange(&pool, request)).await
     }
+}
 
-    /// Lets a request outlive its caller. It may be waiting for a slow credential plugin, and kube keeps the new token
-    /// only if the request is still there. The protocol is safe against the late write.
-    async fn send_detached(&self, request: Request<Body>) -> Result<Response<Body>> {
-        let (client, (mut sender, receiver)) = (self.client.clone(), oneshot::channel());
-        tokio::spawn(async move {
-            let abandoned = async {
-                sender.closed().await;
-                tokio::time::sleep(PLUGIN_TIMEOUT).await;
-            };
-            let outcome = match select(pin!(client.send(request)), pin!(abandoned)).await {
-                Either::Left((outcome, _)) => outcome,
-                Either::Right(_) => return,
-            };
-            // This fails only if the caller has gone.
-            let _ = sender.send(outcome);
-        });
-        receiver.await.map_err(|_| Error::unavailable("the request to the API server was cancelled"))?.map_err(failure)
+async fn exchange(pool: &Pool, request: Request<Vec<u8>>) -> Result<Answer> {
+    let (head, body) = send_detached(pool, request.map(Body::from)).await?.into_parts();
+    let body = body.collect_bytes().await.map_err(failure)?;
+    let header = |name: &'static str| head.headers.get(name)?.to_str().ok();
+    let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
+    let (status, date) = (head.status.as_u16(), header("date").and_then(parse_date));
+    let retry_after = retry::is_transient(status).then(|| retry::requested_pause(header, parse_date));
+    // The error page of a proxy is not JSON.
+    Ok(Answer { status, date, retry_after, body: serde_json::from_slice(&body).unwrap_or_default() })
+}
+
+/// Lets a request outlive its caller. It may be waiting for a slow credential plugin, and kube keeps the new token
+/// only if the request is still there. The protocol is safe against the late write.
+async fn send_detached(pool: &Pool, request: Request<Body>) -> Result<Response<Body>> {
+    let (client, (mut sender, receiver)) = (pool.client.clone(), oneshot::channel());
+    tokio::spawn(async move {
+        let abandoned = async {
+            sender.closed().await;
+            tokio::time::sleep(PLUGIN_TIMEOUT).await;
+        };
+        let outcome = match select(pin!(client.send(request)), pin!(abandoned)).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right(_) => return,
+        };
+        // This fails only if the caller has gone.
+        let _ = sender.send(outcome);
+    });
+    let outcome = receiver.await.map_err(|_| Error::unavailable("the request to the API server was cancelled"))?;
+    // The token file may have gained a line break, which kube doesn't remove.
+    if let Err(kube::Error::Service(cause)) = &outcome
+        && let Some(AuthError::InvalidBearerToken(_)) = cause.downcast_ref()
+    {
+        pool.expire_credentials();
     }
+    outcome.map_err(failure)
 }
 
 pub(crate) fn request(method: Method, path: String, body: Option<Value>) -> Result<Request<Vec<u8>>> {
@@ -84,6 +101,11 @@ impl Answer {
 
     pub(crate) fn is_conflict(&self) -> bool {
         self.status == 409 && self.body["kind"] == "Status"
+    }
+
+    /// Returns the cursor of a listing's next page.
+    pub(crate) fn cursor(&self) -> Option<String> {
+        self.body["metadata"]["continue"].as_str().filter(|cursor| !cursor.is_empty()).map(str::to_owned)
     }
 
     /// Returns the server's time, which a read needs.

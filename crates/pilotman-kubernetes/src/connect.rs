@@ -1,86 +1,86 @@
-//! Finds the configuration of the cluster, and builds a client for it.
+//! Builds a client for the cluster.
 //!
 //! kube's own transport installs a process-wide rustls provider, and fails if `HTTPS_PROXY` is set. So kube only
 //! authenticates the requests, and reqwest sends them.
 
+use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-use std::{env, fs};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::{Request, Response};
+use kube::client::middleware::AuthLayer;
 use kube::client::{Body, ConfigExt};
-use kube::config::{Kubeconfig, KubeconfigError};
 use kube::{Client, Config};
 use pilotman_connect::{Certificates, Source};
 use pilotman_core::{Error, Result};
 use tower::{BoxError, ServiceBuilder};
 
-use crate::Kubernetes;
 use crate::api::failure;
+use crate::config::{self, Settings};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused connection stays open. Load balancers drop idle connections silently after a minute or more.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Reads the configuration. Unlike `Config::infer`, this never goes on to another cluster if a file is broken.
-pub(crate) fn config(options: &Kubernetes) -> Result<Config> {
-    let is_set = |variable| env::var_os(variable).is_some_and(|value| !value.is_empty());
-    let wants_file = options.kubeconfig.is_some() || options.context.is_some() || is_set("KUBECONFIG");
-    if !wants_file && is_set("KUBERNETES_SERVICE_HOST") {
-        return Config::incluster().map_err(|error| {
-            Error::misconfigured("can't read the pod's service account")
-                .with_source(error)
-                .with_advice("set automountServiceAccountToken: true")
-        });
-    }
-    let file = options.kubeconfig.as_ref().map_or_else(Kubeconfig::read, Kubeconfig::read_from);
-    let config = file.and_then(|mut file| {
-        file.current_context = options.context.clone().or(file.current_context);
-        Config::try_from(file)
-    });
-    config.map_err(|error| {
-        match error {
-            // The parser quotes the lines around the mistake, which may be secret.
-            KubeconfigError::Parse(_) => Error::misconfigured("the kubeconfig is not valid YAML"),
-            error => Error::misconfigured("can't use the kubeconfig").with_source(error),
-        }
-        .with_advice("run in a pod, or set KUBECONFIG or the option kubeconfig to a file that kubectl accepts")
-    })
+/// The settings with their credentials. Its methods block while a credential plugin runs.
+pub(crate) struct Login {
+    settings: Settings,
+    auth: Option<AuthLayer>,
 }
 
-/// Builds a client. This blocks while a credential plugin runs.
-pub(crate) fn client(mut config: Config) -> Result<Client> {
-    config.default_retry = false;
-    config.connect_timeout = Some(CONNECT_TIMEOUT);
-    let auth = config.auth_layer().map_err(failure)?;
-    let has_plugin_certificate = config.auth_info.exec.is_some() && auth.is_none();
-    if has_plugin_certificate || config.tls_server_name.is_some() || config.accept_invalid_certs {
-        // Only kube's transport supports these settings. It panics without a provider.
-        pilotman_connect::crypto_provider()?;
-        pilotman_connect::install_crypto_provider();
-        return Client::try_from(config).map_err(failure);
+impl Login {
+    pub(crate) fn new(settings: Settings) -> Result<Arc<Self>> {
+        Ok(Arc::new(Self { auth: settings.config.auth_layer().map_err(failure)?, settings }))
     }
-    // A watch ends by closing its connection. With one pool, the write after it would need a new handshake.
-    let (requests, watches) = (transport(&config)?, transport(&config)?);
-    let send = move |request: Request<Body>| {
-        let is_watch = request.uri().query().is_some_and(|query| query.starts_with("watch="));
-        let transport = reqwest::Client::clone(if is_watch { &watches } else { &requests });
-        async move {
-            let (head, body) = request.into_parts();
-            let request = Request::from_parts(head, body.collect_bytes().await?);
-            Ok::<Response<reqwest::Body>, BoxError>(transport.execute(request.try_into()?).await?.into())
+
+    /// Reads the credentials again.
+    pub(crate) fn reload(&self) -> Result<Arc<Self>> {
+        let settings = config::read(&self.settings.options)?;
+        // Another cluster has other locks, and its credentials must not reach this one.
+        if settings.config.cluster_url != self.settings.config.cluster_url {
+            return Err(Error::misconfigured(
+                "the API server refuses the credentials, and the kubeconfig now names another server",
+            )
+            .with_advice("restart the program"));
         }
-    };
-    let service = ServiceBuilder::new()
-        .layer(config.base_uri_layer())
-        .option_layer(auth)
-        .layer(config.extra_headers_layer().map_err(failure)?)
-        .service_fn(send);
-    Ok(Client::new(service, config.default_namespace))
+        Self::new(settings)
+    }
+
+    /// Builds a client, which shares no connection with an earlier one.
+    pub(crate) fn client(&self) -> Result<Client> {
+        let (mut config, auth) = (self.settings.config.clone(), self.auth.as_ref());
+        config.default_retry = false;
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        let has_plugin_certificate = config.auth_info.exec.is_some() && auth.is_none();
+        if has_plugin_certificate || config.tls_server_name.is_some() || config.accept_invalid_certs {
+            // Only kube's transport supports these settings. It panics without a provider.
+            pilotman_connect::crypto_provider()?;
+            pilotman_connect::install_crypto_provider();
+            return Client::try_from(config).map_err(failure);
+        }
+        // A watch ends by closing its connection. With one pool, the write after it would need a new handshake.
+        let (requests, watches) = (transport(&self.settings)?, transport(&self.settings)?);
+        let send = move |request: Request<Body>| {
+            let is_watch = request.uri().query().is_some_and(|query| query.starts_with("watch="));
+            let transport = reqwest::Client::clone(if is_watch { &watches } else { &requests });
+            async move {
+                let (head, body) = request.into_parts();
+                let request = Request::from_parts(head, body.collect_bytes().await?);
+                Ok::<Response<reqwest::Body>, BoxError>(transport.execute(request.try_into()?).await?.into())
+            }
+        };
+        let service = ServiceBuilder::new()
+            .layer(config.base_uri_layer())
+            .option_layer(auth)
+            .layer(config.extra_headers_layer().map_err(failure)?)
+            .service_fn(send);
+        Ok(Client::new(service, config.default_namespace))
+    }
 }
 
-fn transport(config: &Config) -> Result<reqwest::Client> {
+fn transport(Settings { config, has_proxy_url, .. }: &Settings) -> Result<reqwest::Client> {
     let builder = reqwest::Client::builder()
         .user_agent(concat!("pilotman/", env!("CARGO_PKG_VERSION")))
         .redirect(reqwest::redirect::Policy::none())
@@ -89,9 +89,11 @@ fn transport(config: &Config) -> Result<reqwest::Client> {
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tls_backend_preconfigured(certificates(config)?.https_config()?);
     let is_loopback = matches!(config.cluster_url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
-    let builder = match config.proxy_url.as_ref().filter(|_| !is_loopback) {
-        Some(url) => reqwest::Proxy::all(url.to_string())
-            .map(|proxy| builder.proxy(proxy.no_proxy(reqwest::NoProxy::from_env()))),
+    let exceptions = reqwest::NoProxy::from_env().filter(|_| !has_proxy_url);
+    let builder = match config.proxy_url.as_ref().filter(|_| *has_proxy_url || !is_loopback) {
+        // As with kubectl, the proxy resolves the server's name.
+        Some(url) => reqwest::Proxy::all(url.to_string().replacen("socks5://", "socks5h://", 1))
+            .map(|proxy| builder.proxy(proxy.no_proxy(exceptions))),
         None => Ok(builder.no_proxy()),
     };
     // The URL of a proxy may contain a password.

@@ -11,6 +11,8 @@ use pilotman_store::{ForeignHold, Object, Put, ShownHold};
 use serde_json::{Value, json};
 
 const RECORD: &str = "pilotman/record";
+/// For `kubectl get lease -l`. Never select by it: version 0.1.2 sets no label.
+const LABEL: &str = "pilotman/lock";
 /// Separates the process from the id of the hold in `holderIdentity`, and marks the identity as pilotman's.
 const MARKER: &str = " pilotman/";
 /// The lease of a foreign hold that states none. It is client-go's usual one.
@@ -25,7 +27,8 @@ impl Lease {
         // A write without these two would be unconditional, or would re-create a deleted Lease.
         let is_complete = ["uid", "resourceVersion"].iter().all(|field| lease["metadata"][field].is_string());
         let is_map = |value: &Value| value.is_object() || value.is_null();
-        match is_complete && is_map(&lease["spec"]) && is_map(&lease["metadata"]["annotations"]) {
+        let maps = [&lease["spec"], &lease["metadata"]["annotations"], &lease["metadata"]["labels"]];
+        match is_complete && maps.into_iter().all(is_map) {
             true => Ok(Self(Arc::new(lease))),
             false => Err(Error::unavailable("the API server's answer is not a Lease")),
         }
@@ -73,8 +76,20 @@ pub(crate) fn for_put(name: &str, put: &Put<'_, Lease>, now: Timestamp) -> Value
     lease["apiVersion"] = "coordination.k8s.io/v1".into();
     lease["kind"] = "Lease".into();
     lease["metadata"]["annotations"][RECORD] = put.body.into();
-    // The server keeps its own copy.
-    lease["metadata"]["managedFields"] = Value::Null;
+    lease["metadata"]["labels"][LABEL] = "true".into();
+    // The server keeps its own copy. But it tracks no writes of a Lease that was created empty, until it gets a first
+    // entry. It then adds the time, by which others know that a holder has died.
+    let is_tracked = put.expected.is_none() || lease["metadata"]["managedFields"][0].is_object();
+    lease["metadata"]["managedFields"] = match is_tracked {
+        true => Value::Null,
+        false => json!([{
+            "manager": "pilotman",
+            "operation": "Update",
+            "apiVersion": lease["apiVersion"],
+            "fieldsType": "FieldsV1",
+            "fieldsV1": { "f:metadata": { "f:annotations": { format!("f:{RECORD}"): {} } } },
+        }]),
+    };
     match put.holder {
         _ if put.keeps_foreign => {}
         Some(hold) => show(&mut lease["spec"], hold, now),

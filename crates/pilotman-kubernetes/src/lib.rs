@@ -3,18 +3,22 @@
 
 // Modules:
 // - `options`, `url`: the cluster and the namespace
-// - `connect`: finds the configuration, and builds the client
+// - `config`: finds the configuration
+// - `connect`: builds the client
+// - `pool`: replaces the client after silence or a 401
 // - `api`: sends requests, and converts failures
 // - `store`: implements `Store`
 // - `lease`: the layout of a Lease, shared with client-go
 // - `names`: maps lock names to Lease names
 // - `doctor`: checks the permissions
 mod api;
+mod config;
 mod connect;
 mod doctor;
 mod lease;
 mod names;
 mod options;
+mod pool;
 mod store;
 mod url;
 

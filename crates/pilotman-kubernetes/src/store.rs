@@ -8,7 +8,8 @@ use futures_util::{StreamExt, TryFutureExt};
 use http::Method;
 use k8s_openapi::jiff::Timestamp;
 use kube::core::WatchEvent;
-use pilotman_core::backend::{Budget, Finding};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use pilotman_core::backend::{Budget, Finding, Page};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use serde_json::{Value, json};
@@ -16,12 +17,14 @@ use tokio::sync::OnceCell;
 
 use crate::api::{self, Api, failure};
 use crate::lease::{self, Lease};
-use crate::{Kubernetes, connect, doctor, names};
+use crate::pool::CurrentPool;
+use crate::{Kubernetes, config, doctor, names};
 
 /// When the server ends a watch. Load balancers drop idle connections silently after a minute or more.
 const WATCH_SECONDS: u32 = 50;
-/// The status of a watch from a version that the server has forgotten.
+/// The status of a watch or a page from a version that the server has forgotten.
 const GONE: u16 = 410;
+const PAGE_SIZE: usize = 500;
 
 pub(crate) struct Leases {
     options: Kubernetes,
@@ -38,15 +41,10 @@ impl Leases {
     }
 
     async fn connect(&self) -> Result<Api> {
-        let options = self.options.clone();
-        let build = move || options.client.clone().map_or_else(|| connect::client(connect::config(&options)?), Ok);
-        let client = tokio::time::timeout(api::PLUGIN_TIMEOUT, tokio::task::spawn_blocking(build))
-            .await
-            .map_err(|_| Error::unavailable("the credential plugin of the kubeconfig doesn't finish"))?
-            .map_err(|error| Error::misconfigured("can't create a Kubernetes client").with_source(error))??;
-        let namespace = self.namespace(client.default_namespace()).to_owned();
+        let pool = CurrentPool::open(self.options.clone()).await?;
+        let namespace = self.namespace(pool.get().await?.client.default_namespace()).to_owned();
         names::check_namespace(&namespace)?;
-        Ok(Api { client, namespace })
+        Ok(Api { pool, namespace })
     }
 
     fn namespace<'a>(&'a self, default: &'a str) -> &'a str {
@@ -71,7 +69,7 @@ impl Store for Leases {
 
     fn identity(&self) -> Option<String> {
         // The URL doesn't name the cluster, so this has to read the configuration.
-        let config = self.options.client.is_none().then(|| connect::config(&self.options))?.ok()?;
+        let config = self.options.client.is_none().then(|| config::read(&self.options))?.ok()?.config;
         let server = &config.cluster_url;
         let (host, port) = (server.host()?, server.port_u16().unwrap_or(443));
         Some(format!("{host}:{port}{} {}", server.path(), self.namespace(&config.default_namespace)))
@@ -103,8 +101,19 @@ impl Store for Leases {
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<Lease>)>> {
-        let api = self.api().await?;
-        let answer = api.send(Method::GET, api.leases(), None).await?;
+        Page::collect(|cursor| self.list_page(cursor)).await
+    }
+
+    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<Lease>)>> {
+        let (api, cursor) = (self.api().await?, cursor.unwrap_or_default());
+        let path =
+            format!("{}?limit={PAGE_SIZE}&continue={}", api.leases(), utf8_percent_encode(&cursor, NON_ALPHANUMERIC));
+        let answer = api.send(Method::GET, path, None).await?;
+        let next = answer.cursor();
+        // A cursor expires after some minutes. The server then offers one that goes on in its current state.
+        if answer.status == GONE && next.as_ref().is_some_and(|next| *next != cursor) {
+            return Ok(Page { items: Vec::new(), next });
+        }
         let (now, list) = (answer.now(), answer.into_body()?);
         let now = now?;
         let items = list["items"].as_array().ok_or_else(|| Error::unavailable("the API server's answer is no list"))?;
@@ -113,7 +122,7 @@ impl Store for Leases {
         let entry = |object: Object<Lease>| {
             (object.version.metadata("name").to_owned(), Snapshot { object: Some(object), now })
         };
-        Ok(leases.flat_map(Lease::into_object).map(entry).collect())
+        Ok(Page { items: leases.flat_map(Lease::into_object).map(entry).collect(), next })
     }
 
     async fn changed(&self, key: &str, seen: &Lease) -> Result<Option<Object<Lease>>> {
@@ -122,9 +131,10 @@ impl Store for Leases {
         // If the server has forgotten `seen`, start from its current state, which `0` selects.
         for version in [seen, "0"] {
             let path = format!("{}?{query}&resourceVersion={version}", api.leases());
-            let events = api.client.request_events::<Value>(api::request(Method::GET, path, None)?);
+            let pool = api.pool.get().await?;
+            let events = pool.client.request_events::<Value>(api::request(Method::GET, path, None)?);
             // The server confirms a watch at once, so a lost request need not cost half a lease.
-            let mut events = pin!(Budget::current().request(events.map_err(failure)).await?);
+            let mut events = pin!(Budget::current().request(pool.detect_silence(events).map_err(failure)).await?);
             loop {
                 match events.next().await.transpose().map_err(failure)? {
                     Some(WatchEvent::Added(lease) | WatchEvent::Modified(lease)) => {
@@ -149,6 +159,10 @@ impl Store for Leases {
             return Ok(false);
         }
         answer.into_body().map(|_| true)
+    }
+
+    async fn reason_to_skip(&self, key: &str) -> Result<Option<String>> {
+        doctor::reason_to_skip(self.api().await?, key).await
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {

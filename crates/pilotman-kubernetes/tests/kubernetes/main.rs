@@ -4,4 +4,5 @@
 mod access;
 mod common;
 mod leases;
+mod network;
 mod requests;
