@@ -4,16 +4,18 @@ use std::env;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, S3ConditionalPut};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, S3ConditionalPut};
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
-use object_store::{ClientOptions, Extensions, ObjectStore, RetryConfig, StaticCredentialProvider};
+use object_store::{ClientOptions, Extensions, RetryConfig, StaticCredentialProvider};
 use pilotman_connect::{Certificates, crypto_provider};
+use pilotman_core::backend::Finding;
 use pilotman_core::{Error, Result, retry};
 use reqwest::Url;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::S3;
 use crate::failure::CREDENTIALS_ADVICE;
+use crate::options::Place;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused connection stays open. This spans the renewals of the default lease.
@@ -102,8 +104,17 @@ pub(crate) fn endpoint(settings: &AmazonS3Builder) -> Result<Option<Url>> {
     [Key::S3Endpoint, Key::Endpoint].iter().find_map(|key| settings.get_config_value(key)).map(parse).transpose()
 }
 
+/// Returns a warning if the user has selected a profile, which may name another account, region or endpoint.
+pub(crate) fn ignored_profile(options: &S3) -> Option<Finding> {
+    let has_profile = env::var_os("AWS_PROFILE").is_some_and(|profile| !profile.is_empty());
+    (has_profile && matches!(options.place, Place::Bucket(_))).then(|| {
+        Finding::warning("profile", "AWS_PROFILE is ignored, because the files in ~/.aws are not read")
+            .advice("use `aws configure export-credentials --format env`, and then unset AWS_PROFILE")
+    })
+}
+
 /// Builds the client. `has_key` says whether the options contain an access key.
-pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<Arc<dyn ObjectStore>> {
+pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS3> {
     let has = |key| settings.get_config_value(&key).is_some();
     let has_key = has_key || has(Key::AccessKeyId);
     let roles = [Key::WebIdentityTokenFile, Key::ContainerCredentialsRelativeUri, Key::ContainerCredentialsFullUri];
@@ -137,7 +148,7 @@ pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<Arc<dyn
     let failed =
         |error: reqwest::Error| Error::misconfigured("can't create an HTTP client").with_source(error.without_url());
     let store = settings.clone().with_http_connector(Transport(http.build().map_err(failed)?)).build();
-    Ok(Arc::new(store.map_err(|error| Error::misconfigured("the AWS variables are invalid").with_source(error))?))
+    store.map_err(|error| Error::misconfigured("the AWS variables are invalid").with_source(error))
 }
 
 #[derive(Debug, Clone)]

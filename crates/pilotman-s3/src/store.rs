@@ -1,27 +1,28 @@
 //! Implements [`Store`] with one object for each lock. It has no delete, because `object_store` has no conditional one.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, PutMode, PutOptions, UpdateVersion};
-use pilotman_core::backend::{Environment, Finding, within};
-use pilotman_core::clock::{Clock, SystemClock};
+use pilotman_core::backend::{BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use tokio::sync::OnceCell;
 
+use crate::S3;
 use crate::client::{self, Reply};
 use crate::clock::{self, StoreClock};
 use crate::failure::{failure, is_absent, is_conflict, on_live_connection, single_failure};
 use crate::names::{self, Root};
 use crate::options::Place;
-use crate::{S3, probe};
+use crate::probe::{self, Probe, Reading};
 
-/// The time limit for getting credentials, connecting and probing.
+/// The time limit for getting credentials and connecting, and that for probing.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// No larger object is a lock.
 const MAX_BYTES: u64 = 1 << 20;
@@ -33,56 +34,105 @@ pub(crate) struct Objects {
     /// Unused with a user's own store.
     settings: AmazonS3Builder,
     root: Root,
-    store: OnceCell<Arc<dyn ObjectStore>>,
-    clock: OnceLock<Arc<dyn Clock>>,
+    bucket: OnceCell<AmazonS3>,
+    environment: OnceLock<Environment>,
+    first_reading: OnceLock<Option<Reading>>,
+    /// Set once the store has passed the probe.
+    probed: OnceCell<()>,
     store_clock: StoreClock,
 }
 
 impl Objects {
     pub(crate) fn new(options: S3) -> Result<Self> {
-        let (settings, store) = match &options.place {
-            Place::Bucket(bucket) => (client::settings(bucket, &options)?, None),
+        let settings = match &options.place {
+            Place::Bucket(bucket) => client::settings(bucket, &options)?,
             Place::Own(_) if options.endpoint.is_some() || options.region.is_some() || options.access_key.is_some() => {
                 return Err(Error::misconfigured("an endpoint, a region or a key has no effect on your own store"));
             }
-            Place::Own(store) => (AmazonS3Builder::new(), Some(store.clone())),
+            Place::Own(_) => AmazonS3Builder::new(),
         };
-        let (root, store) = (Root::new(&options.prefix)?, OnceCell::new_with(store));
-        Ok(Self { options, settings, root, store, clock: OnceLock::new(), store_clock: StoreClock::default() })
+        Ok(Self {
+            root: Root::new(&options.prefix)?,
+            options,
+            settings,
+            bucket: OnceCell::new(),
+            environment: OnceLock::new(),
+            first_reading: OnceLock::new(),
+            probed: OnceCell::new(),
+            store_clock: StoreClock::default(),
+        })
     }
 
     async fn store(&self) -> Result<&dyn ObjectStore> {
+        if let Place::Own(store) = &self.options.place {
+            return Ok(&**store);
+        }
         let build = || async { client::build(&self.settings, self.options.access_key.is_some()) };
-        Ok(&**self.store.get_or_try_init(build).await?)
+        let bucket = self.bucket.get_or_try_init(build).await?;
+        Ok(bucket)
     }
 
-    fn clock(&self) -> &Arc<dyn Clock> {
-        self.clock.get_or_init(|| Arc::new(SystemClock::new()))
+    fn environment(&self) -> &Environment {
+        self.environment.get().expect("the protocol starts a store before it uses it")
+    }
+
+    async fn probe(&self) -> Result<Probe<'_>> {
+        let (path, identity) = (self.root.file("probe"), self.identity().unwrap_or_default());
+        Ok(Probe { store: self.store().await?, path, environment: self.environment(), identity })
+    }
+
+    async fn set_up<T>(&self, step: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let outcome = within(&self.environment().clock, SETUP_TIMEOUT, step).await;
+        outcome.unwrap_or_else(|| Err(Error::unavailable(format!("the store gave no answer within {SETUP_TIMEOUT:?}"))))
     }
 
     async fn read(&self, path: &Path) -> Result<Snapshot<UpdateVersion>> {
-        let (store, reply) = (self.store().await?, Reply::default());
-        let options = GetOptions { extensions: reply.extensions(), ..GetOptions::default() };
-        let object = match on_live_connection(|| store.get_opts(path, options.clone())).await {
-            Ok(found) if !may_be_lock(&found.meta) => {
-                return Err(Error::misconfigured(format!("'{path}' holds something that is not a lock"))
-                    .with_advice("use another name or prefix, or remove it"));
-            }
-            Ok(found) => {
-                let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
-                let written = clock::written(&found.meta);
-                let body = found.bytes().await.map_err(|cause| single_failure(cause, &reply))?;
-                Some(Object::new(String::from_utf8_lossy(&body).into_owned(), version, written))
-            }
-            Err(cause) if is_absent(&cause, &reply) => None,
-            Err(cause) => return Err(failure(cause, &reply)),
-        };
-        let now = match reply.date() {
+        let store = self.store().await?;
+        let (object, date) = fetch(store, path).await?;
+        let now = match date {
             Some(date) => date,
-            None => self.store_clock.now(store, &self.root.file("clock"), self.clock()).await?,
+            None => self.store_clock.now(store, &self.root.file("clock"), &self.environment().clock).await?,
         };
         Ok(Snapshot { object, now })
     }
+
+    /// Lists up to 1000 objects. A user's own store has neither cursors nor an order, so it lists all.
+    async fn objects(
+        &self,
+        store: &dyn ObjectStore,
+        page_token: Option<String>,
+    ) -> object_store::Result<Page<ObjectMeta>> {
+        let Some(bucket) = self.bucket.get() else {
+            return Ok(Page { items: store.list(Some(self.root.path())).try_collect().await?, next: None });
+        };
+        let options = PaginatedListOptions { page_token, ..PaginatedListOptions::default() };
+        let page = bucket.list_paginated(Some(&format!("{}/", self.root.path())), options).await?;
+        Ok(Page { items: page.result.objects, next: page.page_token.filter(|token| !token.is_empty()) })
+    }
+}
+
+/// Reads an object. Also returns the store's time, if the response shows it.
+pub(crate) async fn fetch(
+    store: &dyn ObjectStore,
+    path: &Path,
+) -> Result<(Option<Object<UpdateVersion>>, Option<SystemTime>)> {
+    let reply = Reply::default();
+    let options = GetOptions { extensions: reply.extensions(), ..GetOptions::default() };
+    let object = match on_live_connection(|| store.get_opts(path, options.clone())).await {
+        Ok(found) if !may_be_lock(&found.meta) => {
+            return Err(Error::misconfigured(format!("'{path}' holds something that is not a lock"))
+                .with_advice("use another name or prefix, or remove it"));
+        }
+        Ok(found) => {
+            let version = UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
+            let written = clock::written(&found.meta);
+            let body = found.bytes().await.map_err(|cause| single_failure(cause, &reply))?;
+            Some(Object::new(String::from_utf8_lossy(&body).into_owned(), version, written))
+        }
+        Err(cause) if is_absent(&cause, &reply) => None,
+        Err(cause) => return Err(failure(cause, &reply)),
+    };
+    Ok((object, reply.date()))
 }
 
 /// The protocol would take an empty object for a free lock, and overwrite it.
@@ -117,13 +167,28 @@ impl Store for Objects {
     }
 
     fn start(&self, environment: &Environment) {
-        self.clock.get_or_init(|| environment.clock.clone());
+        self.environment.get_or_init(|| environment.clone());
+        self.warnings().iter().for_each(|warning| tracing::warn!(lock.backend = Self::KIND, "{}", warning.what));
     }
 
+    fn warnings(&self) -> Vec<Finding> {
+        Vec::from_iter(client::ignored_profile(&self.options))
+    }
+
+    /// Gets the credentials and a connection, which can take longer than a request may.
     async fn ready(&self) -> Result<()> {
-        let (store, path) = (self.store().await?, self.root.file("probe"));
-        let outcome = within(self.clock(), SETUP_TIMEOUT, probe::check_conditions(store, &path)).await;
-        outcome.unwrap_or_else(|| Err(Error::unavailable(format!("the store gave no answer within {SETUP_TIMEOUT:?}"))))
+        let reading = self.set_up(self.probe().await?.read()).await?;
+        self.first_reading.get_or_init(|| reading);
+        Ok(())
+    }
+
+    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.probed.initialized() {
+            return None;
+        }
+        let check =
+            || async { self.probe().await?.check_conditions(self.first_reading.get().cloned().flatten()).await };
+        Some(Box::pin(async move { self.set_up(self.probed.get_or_try_init(check)).await.copied() }))
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<UpdateVersion>> {
@@ -131,6 +196,10 @@ impl Store for Objects {
     }
 
     async fn put(&self, key: &str, put: Put<'_, UpdateVersion>) -> Result<PutOutcome<UpdateVersion>> {
+        // A backend that wraps this one may not pass on the call for the setup.
+        if let Some(probe) = self.ready_to_write() {
+            probe.await.map_err(|error| error.no_effect(true))?;
+        }
         let (store, path, reply) = (self.store().await?, names::path(key)?, Reply::default());
         match store.put_opts(&path, put.body.to_owned().into(), put_options(put.expected.cloned(), &reply)).await {
             Ok(written) => Ok(PutOutcome::Written { version: written.into(), time: reply.date() }),
@@ -140,19 +209,23 @@ impl Store for Objects {
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<UpdateVersion>)>> {
+        Page::collect(|cursor| self.list_page(cursor)).await
+    }
+
+    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<UpdateVersion>)>> {
         let store = self.store().await?;
-        let objects = on_live_connection(|| store.list(Some(self.root.path())).try_collect::<Vec<_>>()).await;
-        let mut objects = objects.map_err(|cause| failure(cause, &Reply::default()))?;
+        let page = on_live_connection(|| self.objects(store, cursor.clone())).await;
+        let Page { items: mut objects, next } = page.map_err(|cause| failure(cause, &Reply::default()))?;
         objects.retain(|object| self.root.is_lock(&object.location) && may_be_lock(object));
         let read = |object: ObjectMeta| async move {
             self.read(&object.location).await.map(|snapshot| (object.location.to_string(), snapshot))
         };
-        stream::iter(objects).map(read).buffered(CONCURRENT_READS).try_collect().await
+        Ok(Page { items: stream::iter(objects).map(read).buffered(CONCURRENT_READS).try_collect().await?, next })
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {
         let (store, path) = (self.store().await?, self.root.file("missing"));
-        Ok(Vec::from_iter(probe::check_missing_object(store, &path).await?))
+        Ok(probe::check_missing_object(store, &path).await?.into_iter().chain(self.warnings()).collect())
     }
 }
 

@@ -44,10 +44,11 @@ fn count_requests(port: u16) -> (u16, Arc<Mutex<Vec<String>>>) {
 async fn hold_takes_three_requests_for_a_new_name_and_two_for_a_used_one() {
     let Some(port) = port() else { return };
     let ((proxy, log), prefix) = (count_requests(port), unique());
-    open(&minio::url(port, &prefix)).check().await.unwrap();
+    open(&minio::url(proxy, &prefix)).mutex("first").acquire().await.unwrap().finish().await.unwrap();
+    log.lock().unwrap().clear();
     let locks = open(&minio::url(proxy, &prefix));
     // The first hold begins with the probe.
-    for (name, expected) in [("a", "PUT PUT GET PUT PUT"), ("b", "GET PUT PUT"), ("a", "PUT PUT")] {
+    for (name, expected) in [("a", "GET PUT PUT GET PUT PUT"), ("b", "GET PUT PUT"), ("a", "PUT PUT")] {
         locks.mutex(name).acquire().await.unwrap().finish().await.unwrap();
         assert_eq!(std::mem::take(&mut *log.lock().unwrap()).join(" "), expected);
     }

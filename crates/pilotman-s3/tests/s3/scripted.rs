@@ -28,7 +28,9 @@ async fn attempt(answer: impl Fn(&str) -> (u16, &'static str) + Send + 'static) 
     let url = minio::url(listener.local_addr().unwrap().port(), "");
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let (status, body) = answer(&read_request(&stream).0.to_lowercase());
+            let head = read_request(&stream).0.to_lowercase();
+            let reads_probe = head.starts_with("get") && head.contains("/probe ");
+            let (status, body) = if reads_probe { (404, "<Code>NoSuchKey</Code>") } else { answer(&head) };
             let head =
                 format!("HTTP/1.1 {status} X\r\netag: \"1\"\r\nconnection: close\r\ncontent-length: {}", body.len());
             // No call has time for this pause, so a transient error ends it at once.
