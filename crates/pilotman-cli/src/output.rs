@@ -23,6 +23,17 @@ pub(crate) fn try_print(text: &str) -> Result<bool, Failure> {
     }
 }
 
+/// Prints a long text without keeping all of it in memory.
+pub(crate) fn print_parts(mut parts: impl Iterator<Item = String>) -> Result<(), Failure> {
+    const PARTS_PER_WRITE: usize = 1000;
+    loop {
+        let text: String = parts.by_ref().take(PARTS_PER_WRITE).collect();
+        if text.is_empty() || !try_print(&text)? {
+            return Ok(());
+        }
+    }
+}
+
 /// Prints `value` as indented JSON.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<(), Failure> {
     print(&format!("{value:#}\n"))

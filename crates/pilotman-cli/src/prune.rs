@@ -1,41 +1,56 @@
 //! `pilotman prune`: removes what unused locks have left behind.
 
-use pilotman::backend::Leftover;
-use serde_json::{Value, json};
+mod leftovers;
 
+use std::time::Duration;
+
+use pilotman::backend::Leftover;
+use pilotman::blocking::Locks;
+use serde_json::json;
+
+use self::leftovers::Leftovers;
 use crate::args::Prune;
 use crate::backend::Backend;
 use crate::duration::format_duration;
 use crate::events::{escape, millis, say};
 use crate::exit::{Code, Ending, Failure};
-use crate::output::{confirm, print, print_json};
+use crate::output::{confirm, print_parts};
 
 pub(crate) fn prune(args: &Prune, backend: Option<String>) -> Result<Ending, Failure> {
     let locks = Backend::choose_and_warn(backend)?.connect()?;
     let leftovers = if !locks.capabilities().prune {
         say(&format!("this {} backend has nothing that it can prune", locks.backend_kind()));
-        Vec::new()
-    } else if args.dry_run {
-        locks.prunable(args.older_than)?
-    } else if args.yes {
-        locks.prune(args.older_than)?
+        Leftovers::default()
+    } else if args.dry_run || args.yes {
+        prune_pages(&locks, args.older_than, args.dry_run)?
     } else {
-        match locks.prunable(args.older_than)?.len() {
-            0 => Vec::new(),
-            found if is_confirmed(args, found)? => locks.prune(args.older_than)?,
+        let found = prune_pages(&locks, args.older_than, true)?.sorted().len();
+        match found {
+            0 => Leftovers::default(),
+            _ if is_confirmed(args, found)? => prune_pages(&locks, args.older_than, false)?,
             _ => {
                 say("nothing was done");
                 return Ok(Code::NotAcquired.into());
             }
         }
     };
-    if args.json {
-        let all: Value = leftovers.iter().map(as_json).collect();
-        print_json(&json!({ "dry_run": args.dry_run, "leftovers": all }))?;
-    } else {
-        print(&as_text(&leftovers, args.dry_run))?;
+    match args.json {
+        true => print_parts(as_json(leftovers.sorted(), args.dry_run))?,
+        false => print_parts(as_text(leftovers.sorted(), args.dry_run))?,
     }
     Ok(Ending::Success)
+}
+
+fn prune_pages(locks: &Locks, older_than: Duration, is_dry_run: bool) -> pilotman::Result<Leftovers> {
+    let (mut leftovers, mut cursor) = (Leftovers::default(), None);
+    loop {
+        let page = pollster::block_on(locks.as_async().prune_page(older_than, is_dry_run, cursor))?;
+        page.items.iter().for_each(|leftover| leftovers.push(leftover));
+        cursor = page.next;
+        if cursor.is_none() {
+            return Ok(leftovers);
+        }
+    }
 }
 
 fn is_confirmed(args: &Prune, found: usize) -> Result<bool, Failure> {
@@ -50,17 +65,29 @@ fn count(number: usize) -> String {
 }
 
 /// Lists the leftovers below the names of their locks.
-fn as_text(leftovers: &[Leftover], is_dry_run: bool) -> String {
-    let mut page = String::new();
-    for of_one_lock in leftovers.chunk_by(|a, b| a.name.is_some() && a.name == b.name) {
-        let name = of_one_lock[0].name.as_deref().map_or("a lock without a name".into(), escape);
-        let age = of_one_lock.iter().map(|leftover| leftover.age).min().unwrap_or_default();
-        page += &format!("{name}, last used {} ago\n", format_duration(age));
-        page.extend(of_one_lock.iter().map(|leftover| format!("  {}\n", escape(&leftover.physical))));
-    }
-    page + &format!("{} {}\n", if is_dry_run { "would remove" } else { "removed" }, count(leftovers.len()))
+fn as_text(leftovers: impl ExactSizeIterator<Item = Leftover>, is_dry_run: bool) -> impl Iterator<Item = String> {
+    let summary = format!("{} {}\n", if is_dry_run { "would remove" } else { "removed" }, count(leftovers.len()));
+    let mut leftovers = leftovers.peekable();
+    let next_lock = move || {
+        let Leftover { name, physical, mut age, .. } = leftovers.next()?;
+        let mut lines = format!("  {}\n", escape(&physical));
+        while let Some(other) = leftovers.next_if(|other| name.is_some() && other.name == name) {
+            age = age.min(other.age);
+            lines += &format!("  {}\n", escape(&other.physical));
+        }
+        let name = name.as_deref().map_or("a lock without a name".into(), escape);
+        Some(format!("{name}, last used {} ago\n{lines}", format_duration(age)))
+    };
+    std::iter::from_fn(next_lock).chain([summary])
 }
 
-fn as_json(leftover: &Leftover) -> Value {
-    json!({ "name": leftover.name, "physical": leftover.physical, "age_ms": millis(leftover.age) })
+/// Returns the parts of an indented document. As one value, it would take a kilobyte for each leftover.
+fn as_json(leftovers: impl ExactSizeIterator<Item = Leftover>, is_dry_run: bool) -> impl Iterator<Item = String> {
+    let start = format!("{{\n  \"dry_run\": {is_dry_run},\n  \"leftovers\": [");
+    let end = if leftovers.len() == 0 { "]\n}\n" } else { "\n  ]\n}\n" };
+    let items = leftovers.enumerate().map(|(index, Leftover { name, physical, age, .. })| {
+        let item = json!({ "name": name, "physical": physical, "age_ms": millis(age) });
+        format!("{}\n{item:#}", if index == 0 { "" } else { "," }).replace('\n', "\n    ")
+    });
+    [start].into_iter().chain(items).chain([end.to_owned()])
 }
