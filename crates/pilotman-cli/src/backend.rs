@@ -7,7 +7,7 @@ use pilotman::backend::{Finding, Identity};
 use pilotman::{Error, Labels, Locks, plain_url};
 
 use crate::connection::Connection;
-use crate::events::say;
+use crate::events::{escape, say};
 use crate::exit::{Code, Failure};
 
 mod default;
@@ -97,7 +97,9 @@ impl Backend {
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
-        self.open().map(|locks| Connection::from(pilotman::blocking::Locks::from(locks)))
+        let locks = self.open()?;
+        locks.warnings().iter().for_each(|warning| say(&format!("warning: {}", describe(warning))));
+        Ok(Connection::from(pilotman::blocking::Locks::from(locks)))
     }
 
     /// Creates the locks, without any traffic.
@@ -189,6 +191,11 @@ impl Backend {
             Origin::Default => "of the default backend",
         }
     }
+}
+
+/// Returns a backend's warning with its advice, on one line.
+pub(crate) fn describe(warning: &Finding) -> String {
+    escape(&warning.advice.iter().fold(warning.what.clone(), |what, advice| what + "; " + advice))
 }
 
 /// Returns the command that installs `pilotman` with its default features.

@@ -40,7 +40,9 @@ pub(crate) async fn acquire(
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
     let mut acquire = Acquire { client, request, wait, deadline, holders: None, is_refused: false, outage: None };
+    client.report_warnings();
     let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquire.run(claim))).await?;
+    client.report_warnings();
     match answer {
         Some(Ok(Some(hold))) => return Ok(hold),
         Some(Ok(None)) => {}

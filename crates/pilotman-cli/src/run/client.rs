@@ -1,16 +1,16 @@
 //! An open backend, and the means to call it without hanging.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use pilotman::backend::Inspection;
+use pilotman::backend::{Finding, Inspection, Severity};
 use pilotman::clock::Time;
 use pilotman::{Capabilities, Error, Locks, Primitive};
 
 use super::main_loop::{MainLoop, on_thread};
 use super::plan::WaitPlan;
 use crate::args::Kind;
-use crate::backend::Backend;
+use crate::backend::{Backend, describe};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::platform::{self, Suspend, now};
@@ -66,6 +66,7 @@ pub(crate) struct Client<'a> {
     pub(super) capabilities: Capabilities,
     /// Whether the backend has said in this round that others hold the lock.
     pub(super) is_contended: Cell<bool>,
+    reported_warnings: RefCell<Vec<Finding>>,
 }
 
 impl<'a> Client<'a> {
@@ -95,7 +96,30 @@ impl<'a> Client<'a> {
         let locks = Locks::from(if kind.physical { locks.with_physical_names() } else { locks });
         reporter.explain(|| format!("backend: {}", backend.shown()));
         let capabilities = locks.capabilities();
-        Ok(Self { main_loop, reporter, backend, locks, capabilities, is_contended: Cell::new(false) })
+        Ok(Self {
+            main_loop,
+            reporter,
+            backend,
+            locks,
+            capabilities,
+            is_contended: Cell::new(false),
+            reported_warnings: RefCell::default(),
+        })
+    }
+
+    /// Reports what the backend has noticed since the last call.
+    pub(super) fn report_warnings(&self) {
+        let warnings = self.locks.warnings();
+        let reported = self.reported_warnings.replace(warnings.clone());
+        let is_new = |warning: &&Finding| warning.severity < Severity::Problem && !reported.contains(warning);
+        warnings.iter().filter(is_new).for_each(|warning| self.reporter.warn(&describe(warning)));
+    }
+
+    /// Reports why a lease could not be renewed, if the backend knows.
+    pub(super) fn report_loss_cause(&self) {
+        for problem in self.locks.warnings().iter().filter(|warning| warning.severity == Severity::Problem) {
+            self.reporter.report(&Event::LossCause(&describe(problem)));
+        }
     }
 
     /// Moves a deadline that would leave a distant server too little time for a few requests.

@@ -223,6 +223,7 @@ impl<'a> Supervisor<'a> {
                         OnLost::Ignore => {}
                     }
                     self.client.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
+                    self.client.report_loss_cause();
                 }
                 Action::Kill => _ = self.progress.killing_since.get_or_insert_with(now),
                 // Dropping a hold releases it without waiting for a server.
