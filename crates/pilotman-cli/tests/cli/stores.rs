@@ -2,6 +2,8 @@
 
 mod faults;
 mod gateway;
+mod kubernetes;
+mod s3;
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -133,5 +135,24 @@ fn password_of_a_proxy_is_not_shown_on_kubernetes() {
             .env("HTTPS_PROXY", format!("{scheme}me:SECRET@127.0.0.1:{}", cluster.port()));
         let text = err(&command.output().unwrap());
         assert!(text.contains("***@127.0.0.1") && !text.contains("SECRET"), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "long: creates 1100 locks on each server"]
+fn listings_have_pages() {
+    const NAMES: usize = 1100;
+    for server in [gateway::Server::kubernetes(), gateway::Server::minio()].into_iter().flatten() {
+        let url = with_option(&server.url(), "operation-timeout=30s&lease=10m");
+        let locks = pilotman::blocking::Locks::from(pilotman::Locks::open(&url).unwrap());
+        locks.acquire_all((0..NAMES).map(|index| format!("order-{index}"))).unwrap().finish().unwrap();
+        let first = locks.list_page(None).unwrap();
+        assert!(first.items.len() < NAMES && first.next.is_some());
+        let names: Vec<_> = locks.list().unwrap().into_iter().map(|lock| lock.name).collect();
+        assert_eq!((names.len(), BTreeSet::from_iter(&names).len()), (NAMES, NAMES));
+        if locks.capabilities().prune {
+            until("all are old enough", || locks.prunable(Duration::ZERO).unwrap().len() == NAMES);
+            assert_eq!((locks.prune(Duration::ZERO).unwrap().len(), locks.list().unwrap().len()), (NAMES, 0));
+        }
     }
 }

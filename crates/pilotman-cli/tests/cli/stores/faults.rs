@@ -29,8 +29,8 @@ fn assert_job_runs(server: &Server, gateway: &Gateway, options: &[&str], case: &
 
 /// Runs a job once for each of its requests and each fault.
 fn break_each_request(server: &Server, faults: &[Fault]) {
-    // The first use of a prefix takes one more request.
-    assert!(pilotman(&server.url(), &["list"]).output().unwrap().status.success());
+    // The first use of a prefix takes more requests.
+    assert!(pilotman(&server.url(), &["run", "first", "--", "true"]).output().unwrap().status.success());
     let healthy = server.gateway(|_, _| None);
     assert_job_runs(server, &healthy, &[], "no fault");
     let requests = healthy.requests.lock().unwrap().clone();
@@ -72,7 +72,7 @@ fn slow_writes_cost_no_job_on_kubernetes_in_real_time() {
 #[test]
 fn probes_and_reads_are_repeated_after_each_transient_status() {
     let commands: [&[&str]; 3] = [&["run", "-n", "x", "--", "true"], &["list"], &["wait", "x"]];
-    for (server, first_read) in [(Server::kubernetes(), 0), (Server::minio(), 3)] {
+    for (server, first_read) in [(Server::kubernetes(), 0), (Server::minio(), 2)] {
         let Some(server) = server else { continue };
         for status in [429, 500, 502, 503, 504] {
             for arguments in commands {

@@ -51,7 +51,7 @@ impl Server {
         }
     }
 
-    /// Starts a gateway. `select` gets the index and the first line of each request.
+    /// Starts a gateway. `select` gets the index and the head of each request.
     pub(super) fn gateway(&self, select: impl Fn(usize, &str) -> Option<Fault> + Copy + Send + 'static) -> Gateway {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let gateway = Gateway { url: self.url_at(listener.local_addr().unwrap().port()), requests: Arc::default() };
@@ -59,10 +59,10 @@ impl Server {
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (server, requests) = (server.clone(), requests.clone());
-                let select = move |line: &str| {
+                let select = move |head: &str| {
                     let mut requests = requests.lock().unwrap();
-                    requests.push((line.to_owned(), Instant::now()));
-                    select(requests.len() - 1, line)
+                    requests.push((head.lines().next().unwrap().to_owned(), Instant::now()));
+                    select(requests.len() - 1, head)
                 };
                 thread::spawn(move || server.serve(client, select));
             }
@@ -91,7 +91,7 @@ impl Server {
         let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         reader.take(length.unwrap_or(0)).read_to_string(&mut body)?;
         let forward = || self.forward(&head, &body);
-        let answer = match select(head.lines().next().unwrap()) {
+        let answer = match select(&head) {
             None => forward()?,
             Some(Fault::Delay(delay)) => {
                 thread::sleep(delay);

@@ -1,0 +1,231 @@
+//! Tests the command on a slow cluster, and with the configurations that kubectl accepts.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use pilotman_testkit::Process;
+use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Cluster};
+use serde_json::{Value, json};
+
+use crate::common::*;
+
+const LEASES: &str = "apis/coordination.k8s.io";
+const RBAC: &str = "apis/rbac.authorization.k8s.io";
+const HOLD: &str = "echo held; exec sleep 600";
+
+struct Namespace {
+    cluster: Cluster,
+    name: String,
+}
+
+impl Namespace {
+    fn new() -> Option<Self> {
+        super::cluster().map(|(cluster, name)| Self { cluster, name })
+    }
+
+    fn request(&self, method: &str, group: &str, resource: &str, body: &str) -> Value {
+        let path = format!("/{group}/v1/namespaces/{}/{resource}", self.name);
+        let (status, body) = self.cluster.request(method, &path, body).unwrap();
+        assert!(status < 300, "{body}");
+        serde_json::from_str(&body).unwrap()
+    }
+
+    fn lease(&self, name: &str) -> Value {
+        self.request("GET", LEASES, &format!("leases/{name}"), "")
+    }
+
+    /// Returns the kubeconfig of the service account `app`, which may use only the Lease `leader`.
+    fn restricted_user(&self) -> PathBuf {
+        let leases = "apiGroups: [coordination.k8s.io], resources: [leases]";
+        let rules = format!(
+            "rules: [{{{leases}, verbs: [create]}}, {{{leases}, verbs: [get, update, watch], resourceNames: [leader]}}]"
+        );
+        let binding = "roleRef: {kind: Role, name: app}\nsubjects: [{kind: ServiceAccount, name: app}]";
+        for (group, resource, rest) in
+            [("api", "serviceaccounts", ""), (RBAC, "roles", &rules), (RBAC, "rolebindings", binding)]
+        {
+            self.request("POST", group, resource, &format!("metadata: {{name: app}}\n{rest}"));
+        }
+        let token = self.request("POST", "api", "serviceaccounts/app/token", "{spec: {}}");
+        let path =
+            self.cluster.write_kubeconfig(self.cluster.port(), token["status"]["token"].as_str().unwrap()).unwrap();
+        until("the binding takes effect", || self.succeeds(&path, &["status", "leader"]));
+        path
+    }
+
+    fn pilotman(&self, kubeconfig: &Path, arguments: &[&str]) -> Command {
+        let mut command = pilotman_command(arguments);
+        command.env("PILOTMAN_BACKEND", format!("kubernetes://{}", self.name)).env("KUBECONFIG", kubeconfig);
+        command
+    }
+
+    fn succeeds(&self, kubeconfig: &Path, arguments: &[&str]) -> bool {
+        self.pilotman(kubeconfig, arguments).output().unwrap().status.success()
+    }
+
+    fn assert_job_runs(&self, kubeconfig: &Path) {
+        let output = self.pilotman(kubeconfig, &["run", "-n", "job", "--", "echo", "ran"]).output().unwrap();
+        assert_eq!(out(&output), "ran\n", "{output:?}");
+    }
+
+    fn admin_config(&self) -> String {
+        fs::read_to_string(self.cluster.kubeconfig()).unwrap()
+    }
+}
+
+#[test]
+#[ignore = "long: leads for three leases"]
+fn leader_stays_like_kube_scheduler_when_writes_take_four_seconds_in_real_time() {
+    let Some(namespace) = Namespace::new() else { return };
+    let (Namespace { cluster, name }, scratch) = (&namespace, Scratch::new());
+    let dead_webhook = TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = json!({ "metadata": { "name": name }, "webhooks": [{
+        "name": "dead.pilotman.example",
+        "clientConfig": { "url": format!("https://{}", dead_webhook.local_addr().unwrap()) },
+        "namespaceSelector": { "matchLabels": { "kubernetes.io/metadata.name": name } },
+        "rules": [{ "apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": ["leases"] }],
+        "timeoutSeconds": 4, "failurePolicy": "Ignore", "sideEffects": "None", "admissionReviewVersions": ["v1"],
+    }]});
+    let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+    assert_eq!(cluster.request("POST", path, &webhook.to_string()).unwrap().0, 201);
+    until("writes are slow", || {
+        let start = std::time::Instant::now();
+        namespace.request("POST", LEASES, "leases", "metadata: {generateName: test-}");
+        start.elapsed() >= Duration::from_secs(4)
+    });
+
+    let mut scheduler = cluster.start_scheduler(name, "scheduler", 15).unwrap();
+    let candidate = |log: &str| {
+        let job = "echo led >> terms; exec sleep 600";
+        let mut command = namespace.pilotman(&cluster.kubeconfig(), &["elect", "leader", "--", "sh", "-c", job]);
+        command.current_dir(scratch.path(""));
+        Process::spawn("pilotman", command, &scratch.path(log)).unwrap()
+    };
+    let mut candidates = vec![candidate("first"), candidate("second")];
+    until("a leader", || !scratch.read("terms").is_empty());
+    candidates.push(candidate("late"));
+    thread::sleep(Duration::from_secs(37));
+    assert!(fs::read_to_string(scheduler.log()).unwrap().contains("successfully acquired lease"));
+    for process in candidates.iter_mut().chain([&mut scheduler]) {
+        assert_eq!(process.exit_status().unwrap(), None, "{}", fs::read_to_string(process.log()).unwrap());
+    }
+    assert_eq!(scratch.read("terms"), "led\n");
+}
+
+#[test]
+fn leader_reads_its_context_again_after_a_401() {
+    let Some(namespace) = Namespace::new() else { return };
+    let (old, scratch) = (namespace.restricted_user(), Scratch::new());
+    let kubeconfig = scratch.write("kubeconfig", &fs::read_to_string(&old).unwrap());
+    let mut leader =
+        Running::start(namespace.pilotman(&kubeconfig, &["elect", "leader", "--", "sh", "-c", HOLD]), "held");
+    scratch.write("kubeconfig", &namespace.admin_config().replace("current-context: test", "current-context: other"));
+    namespace.request("DELETE", "api", "serviceaccounts/app", "");
+    // The server remembers a valid token for 10 s.
+    until("the old token is refused", || {
+        thread::sleep(Duration::from_millis(500));
+        !namespace.succeeds(&old, &["status", "leader"])
+    });
+    let renewed = || namespace.lease("leader")["spec"]["renewTime"].take();
+    let before = renewed();
+    until("a renewal", || {
+        thread::sleep(Duration::from_millis(500));
+        assert_eq!(leader.wrapper.try_wait().unwrap(), None);
+        renewed() != before
+    });
+}
+
+#[test]
+fn job_takes_over_a_lease_that_was_created_empty() {
+    let Some(namespace) = Namespace::new() else { return };
+    let kubeconfig = namespace.cluster.kubeconfig();
+    let created = namespace.request("POST", LEASES, "leases", "{metadata: {name: job}, spec: {}}");
+    assert_eq!(created["metadata"]["managedFields"], Value::Null);
+    // The holder is cut off, so it never releases.
+    let proxy = pilotman_testkit::proxy::Proxy::in_front_of(namespace.cluster.port()).unwrap();
+    let proxied = namespace.cluster.write_kubeconfig(proxy.port(), ADMIN_TOKEN).unwrap();
+    let holder =
+        Running::start(namespace.pilotman(&proxied, &["run", "--lease", "6s", "job", "sh", "-c", HOLD]), "held");
+    proxy.refuse();
+    proxy.stall_existing();
+    assert_eq!(holder.finish().0.code(), Some(76));
+    until("a takeover", || {
+        thread::sleep(Duration::from_millis(500));
+        namespace.succeeds(&kubeconfig, &["run", "-n", "job", "--", "true"])
+    });
+}
+
+#[test]
+fn leases_have_a_label_but_are_listed_without_it() {
+    let Some(namespace) = Namespace::new() else { return };
+    namespace.assert_job_runs(&namespace.cluster.kubeconfig());
+    let mut lease = namespace.lease("job");
+    assert_eq!(lease["metadata"]["labels"].take(), json!({ "pilotman/lock": "true" }));
+    namespace.request("PUT", LEASES, "leases/job", &lease.to_string());
+    assert!(out(&namespace.pilotman(&namespace.cluster.kubeconfig(), &["list"]).output().unwrap()).contains("job"));
+}
+
+#[test]
+fn doctor_and_check_accept_a_role_with_resource_names() {
+    let Some(namespace) = Namespace::new() else { return };
+    let kubeconfig = namespace.restricted_user();
+    let output = namespace.pilotman(&kubeconfig, &["doctor", "--json"]).output().unwrap();
+    assert!(code(&output) == 0 && out(&output).contains("may update only these leases: leader"), "{output:?}");
+    let url = format!("kubernetes://{}?kubeconfig={}", namespace.name, kubeconfig.display());
+    pollster::block_on(pilotman::Locks::open(&url).unwrap().check()).unwrap();
+}
+
+#[test]
+fn token_file_may_end_in_a_line_break() {
+    let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
+    scratch.write("token", &format!("{ADMIN_TOKEN}\n"));
+    let config = namespace.admin_config().replace(&format!("token: \"{ADMIN_TOKEN}\""), "tokenFile: token");
+    namespace.assert_job_runs(&scratch.write("kubeconfig", &config));
+}
+
+#[test]
+fn kubeconfig_variable_may_name_a_missing_file() {
+    let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
+    let files = std::env::join_paths([scratch.path("absent"), namespace.cluster.kubeconfig()]).unwrap();
+    namespace.assert_job_runs(Path::new(&files));
+    let output = namespace.pilotman(&scratch.path("absent"), &["list"]).output().unwrap();
+    assert!(code(&output) == 78 && err(&output).contains("absent"), "{output:?}");
+}
+
+/// Serves a SOCKS5 client that asks for `localhost` by name, and connects it to `port`.
+fn serve_socks(mut client: TcpStream, port: u16) -> io::Result<u64> {
+    let mut request = [0; 16];
+    client.read_exact(&mut request[..3])?;
+    client.write_all(&[5, 0])?;
+    client.read_exact(&mut request)?;
+    assert_eq!(&request[5..14], b"localhost");
+    client.write_all(&[5, 0, 0, 1, 127, 0, 0, 1, 0, 0])?;
+    let mut server = TcpStream::connect(("127.0.0.1", port))?;
+    let (mut replies, mut receiver) = (server.try_clone()?, client.try_clone()?);
+    thread::spawn(move || io::copy(&mut replies, &mut receiver));
+    io::copy(&mut client, &mut server)
+}
+
+#[test]
+fn proxy_url_may_be_a_socks_tunnel_to_localhost() {
+    let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
+    let ([proxy, silent], port) =
+        ([(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()), namespace.cluster.port());
+    let server = format!(
+        "localhost:{}\", proxy-url: \"socks5://{}",
+        silent.local_addr().unwrap().port(),
+        proxy.local_addr().unwrap()
+    );
+    thread::spawn(move || {
+        for client in proxy.incoming().flatten() {
+            thread::spawn(move || serve_socks(client, port));
+        }
+    });
+    let config = namespace.admin_config().replace(&format!("127.0.0.1:{port}"), &server);
+    namespace.assert_job_runs(&scratch.write("kubeconfig", &config));
+}
