@@ -93,13 +93,25 @@ const BACKENDS: &[BackendInfo] = &[
     ),
 ];
 
-/// Returns all backends, including those that this build lacks. `kubernetes` and `s3` are listed only if they are
-/// built. It connects to nothing.
+/// Returns all backends, including those that this build lacks. `kubernetes`, `s3` and `table` are listed only if they
+/// are built. `table` has the schemes and the URL format of a database. It connects to nothing.
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
     let listed = BACKENDS.iter().filter(|info| info.built || !matches!(info.kind, "kubernetes" | "s3"));
-    listed.map(|info| BackendInfo { capabilities: capabilities(info), ..info.clone() }).collect()
+    let mut all: Vec<_> =
+        listed.cloned().chain(table()).map(|info| BackendInfo { capabilities: capabilities(&info), ..info }).collect();
+    all.sort_by_key(|info| info.kind);
+    all
+}
+
+/// Describes the lock table, which an option selects instead of a scheme.
+fn table() -> Option<BackendInfo> {
+    let urls = ["postgres://app@127.0.0.1/shop?scope=lease", "mysql://app@127.0.0.1/shop?scope=lease"];
+    urls.into_iter().find_map(|example_url| {
+        let database = by_scheme(split_scheme(example_url)?.0).filter(|database| database.built)?;
+        Some(BackendInfo { kind: "table", example_url, ..database.clone() })
+    })
 }
 
 /// Returns a backend address without surrounding spaces and quotes. A known scheme is converted to lower case.
