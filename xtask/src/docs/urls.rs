@@ -35,7 +35,9 @@ struct UrlOption {
 pub(super) fn for_all_backends(json: &str) -> Result<String> {
     let backends = parse(json)?;
     let shared = &backends.first().context("`pilotman backends --json` lists no backend")?.urls.lock_options;
-    let forms = form_table(backends.iter().flat_map(|backend| &backend.urls.forms));
+    // The table has the URLs of its database.
+    let forms =
+        form_table(backends.iter().filter(|backend| backend.kind != "table").flat_map(|backend| &backend.urls.forms));
     Ok(format!("{forms}\n{}", option_table(shared)))
 }
 
