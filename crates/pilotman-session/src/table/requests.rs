@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{Environment, Finding};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
 
 use super::dialect::{Dialect, Refusal, check_state, refusal_error};
 use super::statements::Statements;
@@ -67,6 +68,10 @@ pub(super) struct Table<C> {
     permits: Arc<Semaphore>,
     runtime: Option<Handle>,
     pub(super) environment: EnvironmentCell,
+    /// Whether a statement has found the table locked since the last successful write.
+    pub(super) is_locked: Arc<AtomicBool>,
+    /// The warning about a table of the same name, once the catalog has been read.
+    pub(super) namesake: OnceCell<Option<Finding>>,
 }
 
 /// A request's error, and its meaning. `None` if there was no connection.
@@ -82,6 +87,8 @@ impl<C: Connections> Table<C> {
             // A connection that sqlx opens from the I/O thread would move the program's own queries to that thread.
             runtime: Handle::try_current().ok().filter(|_| C::NEEDS_RUNTIME),
             environment: EnvironmentCell::default(),
+            is_locked: Arc::default(),
+            namesake: OnceCell::new(),
         }
     }
 
@@ -94,6 +101,7 @@ impl<C: Connections> Table<C> {
         };
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| ended())?;
         let (connections, environment) = (self.connections.clone(), self.environment.get()?.clone());
+        let is_locked = self.is_locked.clone();
         let (mut reply, receiver) = oneshot::channel();
         self.runtime.clone().unwrap_or_else(Handle::current).spawn(async move {
             let answer = match connections.take(&environment).await {
@@ -109,6 +117,10 @@ impl<C: Connections> Table<C> {
                         },
                         None => Ok(Vec::new()),
                     };
+                    // With a short lease, the caller has gone by now.
+                    if answer.as_ref().is_err_and(|failure| C::DIALECT.classify(&failure.code()) == Refusal::Locked) {
+                        is_locked.store(true, Ordering::Relaxed);
+                    }
                     connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
                     Ok(answer)
                 }
