@@ -1,5 +1,7 @@
 //! Tests every subcommand on a lock table.
 
+mod admin;
+
 use pilotman_testkit::servers::shared;
 
 use crate::common::*;

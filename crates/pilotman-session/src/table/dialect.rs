@@ -1,10 +1,15 @@
 //! The table's layout, what differs between the servers, and the meaning of their errors.
 
+use std::time::Duration;
+
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, Result};
 
 use crate::sql::{Database, Request};
 use crate::{ObjectNames, STANDBY_ADVICE};
+
+pub(super) const LOCKED: &str = "another session has locked the lock table";
+pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction";
 
 /// What differs between PostgreSQL and MySQL.
 #[derive(Debug)]
@@ -87,7 +92,8 @@ pub const MYSQL: Dialect = Dialect {
     create_table: "CREATE TABLE IF NOT EXISTS pilotman_lock (id VARBINARY(255) PRIMARY KEY, \
                    version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
     is_postgres: false,
-    setup: "SET SESSION autocommit=1,lock_wait_timeout=2,innodb_lock_wait_timeout=2",
+    // The server must report a locked table before the caller gives up.
+    setup: "SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1",
     prefix: "",
     // Only MariaDB has `@@in_transaction`, but both refuse `SET TRANSACTION` inside one. The rollback has nothing to
     // undo. It keeps that setting from reaching the next transaction.
@@ -116,6 +122,8 @@ pub(super) enum Refusal {
     Duplicate,
     ReadOnly,
     Denied,
+    /// MySQL has given up waiting for another session's lock.
+    Locked,
     Permanent,
     Transient,
 }
@@ -132,6 +140,7 @@ impl Database {
 impl Dialect {
     pub(super) fn classify(&self, code: &str) -> Refusal {
         match code {
+            "1205" => Refusal::Locked,
             _ if self.in_transaction.contains(&code) => Refusal::InTransaction,
             _ if self.missing_table.contains(&code) => Refusal::MissingTable,
             _ if self.duplicate.contains(&code) => Refusal::Duplicate,
@@ -188,6 +197,9 @@ pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create:
             )),
         Refusal::Permanent | Refusal::MissingTable => Error::misconfigured(with_cause("the lock table can't be used"))
             .with_advice(format!("check its name, and compare it with this definition: {create}")),
+        Refusal::Locked => {
+            Error::unavailable(with_cause(LOCKED)).with_advice(LOCKED_ADVICE).with_retry_after(Some(Duration::ZERO))
+        }
         // A pooler also sends an error when it gives up on a statement, which the server can still commit.
         Refusal::Transient | Refusal::Duplicate => {
             return Error::unavailable(with_cause("the server didn't complete the statement")).may_have_taken_effect();

@@ -9,6 +9,7 @@
 //! such a pool starts with a check. If that fails, the store closes the connection and takes another.
 
 mod dialect;
+mod doctor;
 mod key;
 mod pool;
 mod requests;

@@ -4,6 +4,9 @@ use super::Dialect;
 use crate::hex;
 use crate::sql::Request;
 
+/// The rows of a page, and so of a batch. MariaDB turns a longer `IN` list into a subquery.
+pub(super) const PAGE_SIZE: usize = 999;
+
 /// The statements for one table. Each `id` must have passed [`check`](super::key::check).
 #[derive(Debug)]
 pub(super) struct Statements {
@@ -17,18 +20,26 @@ impl Statements {
         self.dialect.create_table.replacen(self.dialect.default_table, &self.table, 1)
     }
 
-    /// Reads one row, or all. The join yields the time and the state even if no row matches.
-    pub(super) fn select(&self, id: Option<&str>) -> Request {
+    fn select_columns(&self) -> String {
         let body = if self.dialect.is_postgres { "pg_catalog.encode(body,'hex')" } else { "HEX(body)" };
-        let condition = id.map_or_else(|| "TRUE".to_owned(), |id| format!("id='{id}'"));
         let columns = ["id", "version", "written"].map(|column| self.dialect.text(column)).join(",");
-        // The limit overrides MySQL's `sql_select_limit`.
+        format!("{},{columns},{body}", self.dialect.status())
+    }
+
+    /// Reads one row. The join yields the time and the state even if no row matches.
+    pub(super) fn select(&self, id: &str) -> Request {
+        // The limit overrides MySQL's `sql_select_limit`. A second row shows that the primary key is missing.
         Request::query(format!(
-            "{},{columns},{body} FROM (SELECT 1) one LEFT JOIN {} ON {condition} LIMIT {}",
-            self.dialect.status(),
-            self.table,
-            i64::MAX
+            "{} FROM (SELECT 1) one LEFT JOIN {} ON id='{id}' LIMIT 2",
+            self.select_columns(),
+            self.table
         ))
+    }
+
+    /// Reads the page of rows that follow `id`.
+    pub(super) fn select_after(&self, id: &str) -> Request {
+        let (columns, table) = (self.select_columns(), &self.table);
+        Request::query(format!("{columns} FROM {table} t WHERE t.id>'{id}' ORDER BY t.id LIMIT {PAGE_SIZE}"))
     }
 
     pub(super) fn put(&self, id: &str, expected: Option<u128>, version: u128, body: &str) -> Request {
@@ -52,6 +63,17 @@ impl Statements {
         self.write(&format!("DELETE FROM {} WHERE id='{id}' AND version='{expected:032x}'", self.table))
     }
 
+    /// Deletes the rows that still have their versions, and reads the status and the id of the others.
+    pub(super) fn delete_batch(&self, rows: &[(String, u128)]) -> Request {
+        let Self { dialect, table } = self;
+        let ids = Vec::from_iter(rows.iter().map(|(id, _)| format!("'{id}'"))).join(",");
+        // The plain list of ids lets every server use the primary key.
+        let versions = Vec::from_iter(rows.iter().map(|(id, version)| format!("'{version:032x}{id}'"))).join(",");
+        let (status, id) = (dialect.status(), dialect.text("id"));
+        Request::query(format!("{status},{id} FROM {table} WHERE id IN ({ids}) LIMIT {PAGE_SIZE}"))
+            .after(&format!("DELETE FROM {table} WHERE id IN ({ids}) AND CONCAT(version,id) IN ({versions})"))
+    }
+
     /// Makes a write return a row if it has changed one.
     fn write(&self, statement: &str) -> Request {
         match self.dialect.is_postgres {
@@ -64,16 +86,37 @@ impl Statements {
         }
     }
 
-    /// Reads the status, and 1 if a commit survives a crash of the server's machine.
-    pub(super) fn durability(&self) -> Request {
-        let is_durable = match self.dialect.is_postgres {
+    /// Returns an expression that is 1 if a commit survives a crash of the server's machine.
+    pub(super) fn is_durable(&self) -> String {
+        match self.dialect.is_postgres {
             true => format!(
                 "(pg_catalog.current_setting('fsync')='on' AND NOT EXISTS (SELECT FROM pg_catalog.pg_class \
                  WHERE oid=pg_catalog.to_regclass('{}') AND relpersistence<>'p'))::int4",
                 self.table.replace('\'', "''")
             ),
             false => "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned(),
-        };
-        Request::query(format!("{},{}", self.dialect.status(), self.dialect.text(&is_durable)))
+        }
     }
+
+    /// Returns PostgreSQL's expression for another schema that has a table of this name, which must be unqualified.
+    pub(super) fn other_schema(&self) -> String {
+        format!(
+            "SELECT min(relnamespace::regnamespace::text) FROM pg_catalog.pg_class WHERE relname={} \
+             AND relkind IN ('r','p') AND NOT pg_catalog.pg_table_is_visible(oid)",
+            literal(&self.table)
+        )
+    }
+
+    /// Returns PostgreSQL's expression for whether the user may create the table.
+    pub(super) fn may_create(&self) -> String {
+        let schema = self.table.rsplit('.').nth(1).map_or_else(|| "current_schema".to_owned(), literal);
+        format!(
+            "SELECT pg_catalog.has_schema_privilege(oid,'CREATE') FROM pg_catalog.pg_namespace WHERE nspname={schema}"
+        )
+    }
+}
+
+/// Converts a quoted identifier of PostgreSQL to a string literal.
+fn literal(identifier: &str) -> String {
+    format!("'{}'", identifier.trim_matches('"').replace('\'', "''"))
 }

@@ -1,15 +1,17 @@
 //! Implements the `Store` trait on a table.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pilotman_core::backend::{Backend, Environment, Finding, within};
+use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 
 use super::dialect::Refusal;
 use super::key;
-use super::requests::{Connections, Table};
-use super::statements::Statements;
+use super::requests::{Connections, RequestError, Table};
+use super::statements::PAGE_SIZE;
 use crate::from_hex;
 use crate::sql::{Request, Rows};
 
@@ -21,16 +23,20 @@ pub(super) fn backend<C: Connections>(connections: C, table: &str) -> impl Backe
 }
 
 impl<C: Connections> Table<C> {
-    /// Returns the server's time and the rows. A missing table counts as empty, so that only writers create it.
-    async fn select(&self, id: Option<&str>) -> Result<(SystemTime, Rows)> {
-        let mut rows = self.run(self.statements.select(id)).await;
-        // An idle connection may date from before a restart or a switchover. A read is safe to repeat on a new one.
-        if matches!(rows, Err((Some(Refusal::Transient | Refusal::ReadOnly), _))) {
-            rows = self.run(self.statements.select(id)).await;
-        }
-        let mut rows = match rows {
-            Err((Some(Refusal::MissingTable), _)) => self.run(Request::query(self.statements.dialect.status())).await,
+    /// Runs a query. An idle connection may date from before a restart or a switchover, so this also tries a new one.
+    pub(super) async fn read(&self, query: Request) -> Result<Rows, RequestError> {
+        match self.run(query.clone()).await {
+            Err((Some(Refusal::Transient | Refusal::ReadOnly), _)) => self.run(query).await,
             rows => rows,
+        }
+    }
+
+    /// Returns the server's time and the rows. A missing table counts as empty, so that only writers create it.
+    async fn select(&self, query: Request) -> Result<(SystemTime, Rows)> {
+        let mut rows = match self.read(query).await {
+            Ok(rows) if !rows.is_empty() => Ok(rows),
+            Ok(_) | Err((Some(Refusal::MissingTable), _)) => self.read(Request::query(C::DIALECT.status())).await,
+            failure => failure,
         }
         .map_err(|(_, error)| error.no_effect(true))?;
         let now = rows.first().and_then(|row| time(row.first()?));
@@ -49,7 +55,10 @@ impl<C: Connections> Table<C> {
             };
         }
         match written {
-            Ok(rows) => Ok(rows.into_iter().next()),
+            Ok(rows) => {
+                self.is_locked.store(false, Ordering::Relaxed);
+                Ok(rows.into_iter().next())
+            }
             Err((Some(Refusal::Duplicate), _)) => Ok(None),
             Err((Some(Refusal::MissingTable), _)) if !may_create_table => Ok(None),
             Err((_, error)) => Err(error),
@@ -61,7 +70,7 @@ fn time(micros: &str) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_micros(micros.parse().ok()?))
 }
 
-/// Reads a row of [`Statements::select`]. Returns `None` if something else has written it.
+/// Reads a row of a `SELECT`. Returns `None` if something else has written it.
 fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
     let [_, _, id, digits, written, body] = row else { return None };
     // With another spelling of the version, no update would ever match.
@@ -94,7 +103,7 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn get(&self, id: &str) -> Result<Snapshot<u128>> {
-        let (now, rows) = self.select(Some(key::check(id)?)).await?;
+        let (now, rows) = self.select(self.statements.select(key::check(id)?)).await?;
         let unusable = |why: &str, advice: &'static str| {
             Error::misconfigured(format!("the table {} {why} {id}", self.statements.table)).with_advice(advice)
         };
@@ -120,9 +129,25 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<u128>)>> {
-        let (now, rows) = self.select(None).await?;
+        Page::collect(|cursor| self.list_page(cursor)).await
+    }
+
+    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<u128>)>> {
+        let (now, rows) = self.select(self.statements.select_after(key::check(&cursor.unwrap_or_default())?)).await?;
+        // Another program's id may be unfit for a statement. The next page then starts with that row again.
+        let last = rows.iter().rev().find_map(|row| key::check(&row[2]).ok()).map(str::to_owned).ok_or_else(|| {
+            Error::misconfigured(format!("the table {} has many rows that are not locks", self.statements.table))
+                .with_advice("remove them")
+        });
         let locks = rows.iter().filter_map(|row| parse(row));
-        Ok(locks.map(|(id, object)| (id, Snapshot { object: Some(object), now })).collect())
+        let items = locks.map(|(id, object)| (id, Snapshot { object: Some(object), now })).collect();
+        Ok(Page { items, next: (rows.len() == PAGE_SIZE).then_some(last).transpose()? })
+    }
+
+    async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {
+        let kept = self.run(self.statements.delete_batch(rows)).await.map_err(|(_, error)| error)?;
+        let kept: BTreeSet<_> = kept.iter().filter_map(|row| row.get(2)).collect();
+        Ok(Some(rows.iter().map(|(id, _)| !kept.contains(id)).collect()))
     }
 
     async fn delete(&self, id: &str, expected: &u128) -> Result<bool> {
@@ -138,16 +163,32 @@ impl<C: Connections> Store for Table<C> {
         self.request(None).await.map(drop)
     }
 
+    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.namesake.initialized() || !self.follows_search_path() {
+            return None;
+        }
+        Some(Box::pin(async {
+            let environment = self.environment.get()?;
+            // The locks work without the catalog, so a failure costs only the warning.
+            let find = || async {
+                let found = environment.within(environment.operation_timeout(), self.find_namesake()).await;
+                found.inspect_err(|error| tracing::warn!(%error, "can't look for other tables of this name")).ok()?
+            };
+            self.namesake.get_or_init(find).await;
+            Ok(())
+        }))
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        self.noticed()
+    }
+
+    async fn reason_to_skip(&self, _: &str) -> Result<Option<String>> {
+        Ok(self.awaits_creation().await?.then(|| "the table doesn't exist yet; the first lock creates it".to_owned()))
+    }
+
     async fn diagnose(&self) -> Result<Vec<Finding>> {
-        let Statements { dialect, table } = &self.statements;
-        let rows = self.run(self.statements.durability()).await.map_err(|(_, error)| error)?;
-        let durability = match rows.first().and_then(|row| row.get(2)).is_some_and(|is_durable| is_durable == "1") {
-            true => Finding::fine("durability", "commits are durable"),
-            false => Finding::warning("durability", "a crash of the server can forget holds")
-                .advice(dialect.durability_advice),
-        };
-        let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
-        Ok(vec![durability, Finding::note("scope", scope)])
+        self.findings().await
     }
 
     async fn close(&self) {

@@ -1,0 +1,81 @@
+//! Checks the table's setup, without creating it. A table that an administrator's check created would shut the
+//! application out.
+
+use pilotman_core::Result;
+use pilotman_core::backend::{Finding, printable};
+
+use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
+use super::requests::{Connections, Table};
+use super::statements::Statements;
+use crate::sql::Request;
+
+const SCHEMA_ADVICE: &str = "name the same schema everywhere, as in lock-table=app.locks";
+
+impl<C: Connections> Table<C> {
+    /// Returns the value of an SQL expression.
+    async fn value(&self, expression: &str) -> Result<String> {
+        let query = Request::query(format!("{},{}", C::DIALECT.status(), C::DIALECT.text(expression)));
+        let rows = self.read(query).await.map_err(|(_, error)| error)?;
+        Ok(rows.into_iter().flatten().nth(2).unwrap_or_default())
+    }
+
+    /// Returns whether each role may find another table under this name.
+    pub(super) fn follows_search_path(&self) -> bool {
+        C::DIALECT.is_postgres && !self.statements.table.contains('.')
+    }
+
+    /// Returns a warning if another schema has a table of the same name.
+    pub(super) async fn find_namesake(&self) -> Result<Option<Finding>> {
+        let (schema, table) = (self.value(&self.statements.other_schema()).await?, &self.statements.table);
+        if schema.is_empty() {
+            return Ok(None);
+        }
+        let what = format!(
+            "the schema {} has another table {table}, whose locks don't exclude these",
+            printable(&schema, 100)
+        );
+        tracing::warn!(lock.backend = C::DIALECT.kind, "{what}; {SCHEMA_ADVICE}");
+        Ok(Some(Finding::warning("schema", what).advice(SCHEMA_ADVICE)))
+    }
+
+    pub(super) fn noticed(&self) -> Vec<Finding> {
+        let is_locked = self.is_locked.load(std::sync::atomic::Ordering::Relaxed);
+        let locked = is_locked.then(|| Finding::problem("locked", LOCKED).advice(LOCKED_ADVICE));
+        self.namesake.get().cloned().flatten().into_iter().chain(locked).collect()
+    }
+
+    /// Returns whether the first write will create the table. Fails if the user may neither read nor create it.
+    pub(super) async fn awaits_creation(&self) -> Result<bool> {
+        match self.read(self.statements.select("")).await {
+            Ok(_) => return Ok(false),
+            Err((Some(Refusal::MissingTable), _)) => {}
+            Err((_, error)) => return Err(error),
+        }
+        let create = self.statements.create();
+        if !C::DIALECT.is_postgres {
+            // The server checks the privileges when it prepares a statement.
+            let prepare = format!("PREPARE pilotman_check FROM '{create}';DEALLOCATE PREPARE pilotman_check");
+            self.run(Request::execute(prepare)).await.map_err(|(_, error)| error)?;
+        } else if self.value(&self.statements.may_create()).await? != "true" {
+            return Err(refusal_error(Refusal::Denied, "42501", "it is missing, and can't be created", &create));
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn findings(&self) -> Result<Vec<Finding>> {
+        let Statements { dialect, table } = &self.statements;
+        let durability = match self.value(&self.statements.is_durable()).await? == "1" {
+            true => Finding::fine("durability", "commits are durable"),
+            false => Finding::warning("durability", "a crash of the server can forget holds")
+                .advice(dialect.durability_advice),
+        };
+        let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
+        let mut findings = vec![durability, Finding::note("scope", scope)];
+        if self.follows_search_path() {
+            let what = format!("the search_path selects the table {table}, so two roles may not exclude each other");
+            findings.push(Finding::warning("schema", what).advice(SCHEMA_ADVICE));
+            findings.extend(self.find_namesake().await?);
+        }
+        Ok(findings)
+    }
+}
