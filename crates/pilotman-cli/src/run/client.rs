@@ -115,11 +115,9 @@ impl<'a> Client<'a> {
         warnings.iter().filter(is_new).for_each(|warning| self.reporter.warn(&describe(warning)));
     }
 
-    /// Reports why a lease could not be renewed, if the backend knows.
-    pub(super) fn report_loss_cause(&self) {
-        for problem in self.locks.warnings().iter().filter(|warning| warning.severity == Severity::Problem) {
-            self.reporter.report(&Event::LossCause(&describe(problem)));
-        }
+    /// Returns why renewals fail, if the backend knows.
+    pub(super) fn loss_cause(&self) -> Option<String> {
+        self.locks.warnings().iter().find(|warning| warning.severity == Severity::Problem).map(describe)
     }
 
     /// Moves a deadline that would leave a distant server too little time for a few requests.

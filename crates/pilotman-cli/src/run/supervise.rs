@@ -216,6 +216,8 @@ impl<'a> Supervisor<'a> {
         while let Some(action) = self.rules.watchdog.step(&self.snapshot) {
             match action {
                 Action::Notify(reason) => {
+                    // The cause may be the job itself, and so end with the signal.
+                    let cause = self.client.loss_cause();
                     self.progress.lost = true;
                     match self.rules.on_lost {
                         OnLost::Kill => self.job.terminate()?,
@@ -223,7 +225,7 @@ impl<'a> Supervisor<'a> {
                         OnLost::Ignore => {}
                     }
                     self.client.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
-                    self.client.report_loss_cause();
+                    cause.inspect(|cause| self.client.reporter.report(&Event::LossCause(cause)));
                 }
                 Action::Kill => _ = self.progress.killing_since.get_or_insert_with(now),
                 // Dropping a hold releases it without waiting for a server.
