@@ -94,7 +94,7 @@ const BACKENDS: &[BackendInfo] = &[
 ];
 
 /// Returns all backends, including those that this build lacks. `kubernetes`, `s3` and `table` are listed only if they
-/// are built. `table` has the schemes and the URL format of a database. It connects to nothing.
+/// are built. `table` has no schemes, and the URL format of a database. It connects to nothing.
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
@@ -110,7 +110,7 @@ fn table() -> Option<BackendInfo> {
     let urls = ["postgres://app@127.0.0.1/shop?scope=lease", "mysql://app@127.0.0.1/shop?scope=lease"];
     urls.into_iter().find_map(|example_url| {
         let database = by_scheme(split_scheme(example_url)?.0).filter(|database| database.built)?;
-        Some(BackendInfo { kind: "table", example_url, ..database.clone() })
+        Some(BackendInfo { kind: "table", schemes: &[], example_url, ..database.clone() })
     })
 }
 

@@ -9,8 +9,8 @@ fn registry_has_the_schemes_of_each_backend() {
     for backend in backends() {
         assert_eq!(backend.built, backend.url_format.is_some(), "{}", backend.kind);
         let Some(format) = backend.url_format else { continue };
-        let kind = if backend.kind == "table" { backend.feature } else { backend.kind };
-        assert_eq!((kind, backend.schemes), (format.kind, format.schemes));
+        let expected = if backend.kind == "table" { ("table", &[][..]) } else { (format.kind, format.schemes) };
+        assert_eq!((backend.kind, backend.schemes), expected);
         let forms = format!("{:?}", format.forms);
         for scheme in format.schemes {
             assert!(forms.contains(&format!("{scheme}://")), "{scheme}:// is not documented");
