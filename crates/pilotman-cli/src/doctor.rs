@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::args::Doctor;
 use crate::backend::Backend;
+use crate::connection::Connection;
 use crate::events::escape;
 use crate::exit::{Code, Ending, Failure};
 use crate::layout::{self, wrap};
@@ -12,7 +13,8 @@ use crate::output::{print, print_json};
 
 pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, Failure> {
     let backend = Backend::choose_and_warn(backend)?;
-    let locks = backend.connect()?;
+    // `connect` would print warnings that are among the findings.
+    let locks = Connection::from(pilotman::blocking::Locks::from(backend.open()?));
     let mut findings = locks.diagnose()?;
     findings.extend(backend.findings());
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

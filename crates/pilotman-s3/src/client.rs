@@ -107,9 +107,11 @@ pub(crate) fn endpoint(settings: &AmazonS3Builder) -> Result<Option<Url>> {
 /// Returns a warning if the user has selected a profile, which may name another account, region or endpoint.
 pub(crate) fn ignored_profile(options: &S3) -> Option<Finding> {
     let has_profile = env::var_os("AWS_PROFILE").is_some_and(|profile| !profile.is_empty());
-    (has_profile && matches!(options.place, Place::Bucket(_))).then(|| {
+    // If the options leave nothing open, the profile is meant for the job.
+    let is_complete = options.access_key.is_some() && (options.endpoint.is_some() || options.region.is_some());
+    (has_profile && !is_complete && matches!(options.place, Place::Bucket(_))).then(|| {
         Finding::warning("profile", "AWS_PROFILE is ignored, because the files in ~/.aws are not read")
-            .advice("use `aws configure export-credentials --format env`, and then unset AWS_PROFILE")
+            .advice("export the profile's keys and region instead, or put a key and a region in the URL")
     })
 }
 

@@ -44,8 +44,8 @@ fn count_requests(port: u16) -> (u16, Arc<Mutex<Vec<String>>>) {
 async fn hold_takes_three_requests_for_a_new_name_and_two_for_a_used_one() {
     let Some(port) = port() else { return };
     let ((proxy, log), prefix) = (count_requests(port), unique());
-    open(&minio::url(proxy, &prefix)).mutex("first").acquire().await.unwrap().finish().await.unwrap();
-    log.lock().unwrap().clear();
+    open(&minio::url(proxy, &prefix)).check().await.unwrap();
+    assert!(std::mem::take(&mut *log.lock().unwrap()).contains(&"PUT".to_owned()), "a check must probe");
     let locks = open(&minio::url(proxy, &prefix));
     // The first hold begins with the probe.
     for (name, expected) in [("a", "GET PUT PUT GET PUT PUT"), ("b", "GET PUT PUT"), ("a", "PUT PUT")] {

@@ -1,6 +1,7 @@
 //! Tests that slow writes, throttling and transient errors cost no job and leave no lock.
 
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pilotman_testkit::unique;
@@ -72,12 +73,15 @@ fn slow_writes_cost_no_job_on_kubernetes_in_real_time() {
 #[test]
 fn probes_and_reads_are_repeated_after_each_transient_status() {
     let commands: [&[&str]; 3] = [&["run", "-n", "x", "--", "true"], &["list"], &["wait", "x"]];
-    for (server, first_read) in [(Server::kubernetes(), 0), (Server::minio(), 2)] {
-        let Some(server) = server else { continue };
+    for server in [Server::kubernetes(), Server::minio()].into_iter().flatten() {
         for status in [429, 500, 502, 503, 504] {
             for arguments in commands {
-                let is_refused = move |index| [0, first_read, first_read + 1].contains(&index);
-                let gateway = server.gateway(move |index, _| is_refused(index).then_some(Fault::Refuse(status, 0)));
+                // The first two tries fail: of the probe's read, of its write, and of the lock's read.
+                let tries: &[AtomicUsize; 3] = Box::leak(Box::default());
+                let gateway = server.gateway(move |_, head| {
+                    let kind = if head.contains("/probe ") { usize::from(head.starts_with("PUT")) } else { 2 };
+                    (tries[kind].fetch_add(1, Ordering::Relaxed) < 2).then_some(Fault::Refuse(status, 0))
+                });
                 let output = pilotman(&with_option(&gateway.url, "operation-timeout=10s"), arguments).output().unwrap();
                 assert_eq!(code(&output), 0, "{status}, {arguments:?}: {output:?}");
             }

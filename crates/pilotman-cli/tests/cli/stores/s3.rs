@@ -2,6 +2,8 @@
 
 use std::process::{Command, Stdio};
 
+use pilotman_testkit::servers::minio;
+
 use super::gateway::{Fault, Server};
 use crate::common::*;
 
@@ -60,9 +62,20 @@ fn sixty_simultaneous_starts_pass_the_probe_in_real_time() {
 #[test]
 fn ignored_profile_gets_one_warning() {
     let Some(server) = Server::minio() else { return };
-    for arguments in ["run job true", "list"] {
-        let output = pilotman(&server.url(), arguments).env("AWS_PROFILE", "production").output().unwrap();
-        assert!(code(&output) == 0 && err(&output).matches("AWS_PROFILE is ignored").count() == 1, "{output:?}");
-        assert_eq!(err(&pilotman(&server.url(), arguments).output().unwrap()), "");
+    let url = server.url();
+    let (without_key, _) = url.split_once("&access-key-id").unwrap();
+    for arguments in ["run job true", "list", "doctor"] {
+        for (url, profile, warnings) in [(without_key, "production", 1), (without_key, "", 0), (&url, "production", 0)]
+        {
+            let variables = [
+                ("AWS_ACCESS_KEY_ID", minio::KEY_ID),
+                ("AWS_SECRET_ACCESS_KEY", minio::SECRET),
+                ("AWS_SESSION_TOKEN", ""),
+                ("AWS_PROFILE", profile),
+            ];
+            let output = pilotman(url, arguments).envs(variables).output().unwrap();
+            let text = out(&output) + &err(&output);
+            assert_eq!((code(&output), text.matches("AWS_PROFILE is ignored").count()), (0, warnings), "{text}");
+        }
     }
 }
