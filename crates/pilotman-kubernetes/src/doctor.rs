@@ -52,7 +52,8 @@ pub(crate) async fn reason_to_skip(api: &Api, key: &str) -> Result<Option<String
             return Ok(named_leases(api, verb).await?.map(|_| format!("the Role's resourceNames lack {key}")));
         }
     }
-    Ok(None)
+    let has_fixed_leases = !is_allowed(api, "create", "").await? && named_leases(api, "update").await?.is_some();
+    Ok(has_fixed_leases.then(|| format!("this user may not create {key}")))
 }
 
 /// Returns whether the user may apply a verb to one Lease, or to all if `name` is empty.
