@@ -79,7 +79,7 @@ impl Namespace {
 }
 
 #[test]
-#[ignore = "long: leads for three leases"]
+#[ignore = "long: leads for four leases"]
 fn leader_stays_like_kube_scheduler_when_writes_take_four_seconds_in_real_time() {
     let Some(namespace) = Namespace::new() else { return };
     let (Namespace { cluster, name }, scratch) = (&namespace, Scratch::new());
@@ -99,22 +99,33 @@ fn leader_stays_like_kube_scheduler_when_writes_take_four_seconds_in_real_time()
         start.elapsed() >= Duration::from_secs(4)
     });
 
-    let mut scheduler = cluster.start_scheduler(name, "scheduler", 15).unwrap();
-    let candidate = |log: &str| {
-        let job = "echo led >> terms; exec sleep 600";
-        let mut command = namespace.pilotman(&cluster.kubeconfig(), &["elect", "leader", "--", "sh", "-c", job]);
+    let scheduler = cluster.start_scheduler(name, "scheduler", 15).unwrap();
+    let candidate = |index: usize| {
+        let job = format!("echo {index} >> terms; exec sleep 600");
+        let mut command = namespace.pilotman(&cluster.kubeconfig(), &["elect", "leader", "--", "sh", "-c", &job]);
         command.current_dir(scratch.path(""));
-        Process::spawn("pilotman", command, &scratch.path(log)).unwrap()
+        Process::spawn("pilotman", command, &scratch.path(&format!("{index}.log"))).unwrap()
     };
-    let mut candidates = vec![candidate("first"), candidate("second")];
+    let mut candidates = vec![candidate(0), candidate(1)];
     until("a leader", || !scratch.read("terms").is_empty());
-    candidates.push(candidate("late"));
+    candidates.push(candidate(2));
     thread::sleep(Duration::from_secs(37));
     assert!(fs::read_to_string(scheduler.log()).unwrap().contains("successfully acquired lease"));
-    for process in candidates.iter_mut().chain([&mut scheduler]) {
-        assert_eq!(process.exit_status().unwrap(), None, "{}", fs::read_to_string(process.log()).unwrap());
-    }
-    assert_eq!(scratch.read("terms"), "led\n");
+    let assert_running = |processes: &mut [Process]| {
+        for process in processes {
+            assert_eq!(process.exit_status().unwrap(), None, "{}", fs::read_to_string(process.log()).unwrap());
+        }
+    };
+    assert_running(&mut [scheduler]);
+    assert_running(&mut candidates);
+    let leader: usize = scratch.read("terms").trim().parse().expect("one term");
+
+    signal(candidates[leader].id() as i32, nix::sys::signal::SIGTERM);
+    candidates.remove(leader).wait_exit(TEST_TIMEOUT).unwrap();
+    until("a successor", || scratch.read("terms").lines().count() > 1);
+    thread::sleep(Duration::from_secs(15));
+    assert_running(&mut candidates);
+    assert_eq!(scratch.read("terms").lines().count(), 2);
 }
 
 #[test]
@@ -157,6 +168,19 @@ fn job_takes_over_a_lease_that_was_created_empty() {
     until("a takeover", || {
         thread::sleep(Duration::from_millis(500));
         namespace.succeeds(&kubeconfig, &["run", "-n", "job", "--", "true"])
+    });
+}
+
+#[test]
+fn job_takes_over_an_untracked_lease_of_another_program() {
+    let Some(namespace) = Namespace::new() else { return };
+    let mut lease = namespace.request("POST", LEASES, "leases", "{metadata: {name: job}, spec: {}}");
+    lease["spec"] = json!({ "holderIdentity": "go-1", "leaseDurationSeconds": 2 });
+    let held = namespace.request("PUT", LEASES, "leases/job", &lease.to_string());
+    assert_eq!(held["metadata"]["managedFields"], Value::Null);
+    until("a takeover", || {
+        thread::sleep(Duration::from_millis(500));
+        namespace.succeeds(&namespace.cluster.kubeconfig(), &["run", "-n", "job", "--", "true"])
     });
 }
 
