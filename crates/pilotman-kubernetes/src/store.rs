@@ -112,7 +112,7 @@ impl Store for Leases {
         let next = answer.cursor();
         // A cursor expires after some minutes. The server then offers one that goes on in its current state.
         if answer.status == GONE && next.as_ref().is_some_and(|next| *next != cursor) {
-            return Ok(Page { items: Vec::new(), next });
+            return Ok(Page::new(Vec::new(), next));
         }
         let (now, list) = (answer.now(), answer.into_body()?);
         let now = now?;
@@ -122,7 +122,7 @@ impl Store for Leases {
         let entry = |object: Object<Lease>| {
             (object.version.metadata("name").to_owned(), Snapshot { object: Some(object), now })
         };
-        Ok(Page { items: leases.flat_map(Lease::into_object).map(entry).collect(), next })
+        Ok(Page::new(leases.flat_map(Lease::into_object).map(entry).collect(), next))
     }
 
     async fn changed(&self, key: &str, seen: &Lease) -> Result<Option<Object<Lease>>> {

@@ -103,11 +103,11 @@ impl Objects {
         page_token: Option<String>,
     ) -> object_store::Result<Page<ObjectMeta>> {
         let Some(bucket) = self.bucket.get() else {
-            return Ok(Page { items: store.list(Some(self.root.path())).try_collect().await?, next: None });
+            return Ok(Page::new(store.list(Some(self.root.path())).try_collect().await?, None));
         };
         let options = PaginatedListOptions { page_token, ..PaginatedListOptions::default() };
         let page = bucket.list_paginated(Some(&format!("{}/", self.root.path())), options).await?;
-        Ok(Page { items: page.result.objects, next: page.page_token.filter(|token| !token.is_empty()) })
+        Ok(Page::new(page.result.objects, page.page_token.filter(|token| !token.is_empty())))
     }
 }
 
@@ -215,12 +215,12 @@ impl Store for Objects {
     async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<UpdateVersion>)>> {
         let store = self.store().await?;
         let page = on_live_connection(|| self.objects(store, cursor.clone())).await;
-        let Page { items: mut objects, next } = page.map_err(|cause| failure(cause, &Reply::default()))?;
+        let Page { items: mut objects, next, .. } = page.map_err(|cause| failure(cause, &Reply::default()))?;
         objects.retain(|object| self.root.is_lock(&object.location) && may_be_lock(object));
         let read = |object: ObjectMeta| async move {
             self.read(&object.location).await.map(|snapshot| (object.location.to_string(), snapshot))
         };
-        Ok(Page { items: stream::iter(objects).map(read).buffered(CONCURRENT_READS).try_collect().await?, next })
+        Ok(Page::new(stream::iter(objects).map(read).buffered(CONCURRENT_READS).try_collect().await?, next))
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {

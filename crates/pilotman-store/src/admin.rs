@@ -48,14 +48,14 @@ impl<S: Store> StoreBackend<S> {
         self.requests.ready().await?;
         let environment = self.requests.environment();
         let read = repeat(environment, || self.store().list_page(cursor.clone()));
-        let Page { items, next } = environment.within(PAGE_TIMEOUT, read).await?;
+        let Page { items, next, .. } = environment.within(PAGE_TIMEOUT, read).await?;
         let locks = items.into_iter().filter_map(|(key, snapshot)| {
             let object = snapshot.object?;
             let written = object.written.map(stamp);
             let view = View::new(&self.requests, &key, Some(object), stamp(snapshot.now), None).ok()?;
             select(Listed { key, view, written })
         });
-        Ok(Page { items: locks.collect(), next })
+        Ok(Page::new(locks.collect(), next))
     }
 
     pub(crate) async fn list_locks(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
@@ -105,7 +105,7 @@ impl<S: Store> StoreBackend<S> {
         cursor: Option<String>,
     ) -> Result<Page<Leftover>> {
         if !S::DELETES {
-            return Ok(Page { items: Vec::new(), next: None });
+            return Ok(Page::new(Vec::new(), None));
         }
         let leftover = |Listed { key, view, written }: Listed<S::Version>| {
             let (mut record, version, store_time) = (view.record, view.version?, view.store_time);
@@ -116,13 +116,13 @@ impl<S: Store> StoreBackend<S> {
             (is_unused && age >= older_than && record.token < store_time)
                 .then(|| ((key.clone(), version), Leftover::new(record.name, key, age)))
         };
-        let Page { items, next } = self.page(cursor, leftover).await?;
+        let Page { items, next, .. } = self.page(cursor, leftover).await?;
         let (keys, mut items): (Vec<_>, Vec<_>) = items.into_iter().unzip();
         if !is_dry_run && !keys.is_empty() {
             let mut are_deleted = self.delete_unchanged(&keys).await?.into_iter();
             items.retain(|_| are_deleted.next() == Some(true));
         }
-        Ok(Page { items, next })
+        Ok(Page::new(items, next))
     }
 
     /// Deletes each key that still has its version, and returns which ones had.

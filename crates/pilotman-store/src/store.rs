@@ -79,7 +79,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Reads the page of [`list`](Self::list) that has this cursor, or the first. By default, there is only one.
     fn list_page(&self, cursor: Option<String>) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send {
         let _ = cursor;
-        async { Ok(Page { items: self.list().await?, next: None }) }
+        async { Ok(Page::new(self.list().await?, None)) }
     }
 
     /// Waits until a key no longer has the version `seen`, and returns its new state. It may also return early, with

@@ -21,6 +21,7 @@ pub struct Inspection {
 
 /// One part of a listing. It may be empty even if more follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Page<T> {
     /// The items, in no particular order.
     pub items: Vec<T>,
@@ -29,11 +30,13 @@ pub struct Page<T> {
 }
 
 impl<T> Page<T> {
+    /// Creates a page.
+    pub fn new(items: Vec<T>, next: Option<String>) -> Self {
+        Self { items, next }
+    }
+
     /// Reads all pages, and returns their items. `read` gets the cursor of each, starting with `None`.
-    ///
-    /// # Errors
-    ///
-    /// The first error of `read`.
+    #[doc(hidden)]
     pub async fn collect<F: Future<Output = Result<Self>>>(read: impl Fn(Option<String>) -> F) -> Result<Vec<T>> {
         let Self { mut items, mut next } = read(None).await?;
         while next.is_some() {

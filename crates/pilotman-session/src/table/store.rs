@@ -141,7 +141,7 @@ impl<C: Connections> Store for Table<C> {
         });
         let locks = rows.iter().filter_map(|row| parse(row));
         let items = locks.map(|(id, object)| (id, Snapshot { object: Some(object), now })).collect();
-        Ok(Page { items, next: (rows.len() == PAGE_SIZE).then_some(last).transpose()? })
+        Ok(Page::new(items, (rows.len() == PAGE_SIZE).then_some(last).transpose()?))
     }
 
     async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {
