@@ -1,6 +1,7 @@
 //! Tests that slow writes, throttling and transient errors cost no job and leave no lock.
 
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pilotman_testkit::unique;
@@ -29,8 +30,8 @@ fn assert_job_runs(server: &Server, gateway: &Gateway, options: &[&str], case: &
 
 /// Runs a job once for each of its requests and each fault.
 fn break_each_request(server: &Server, faults: &[Fault]) {
-    // The first use of a prefix takes one more request.
-    assert!(pilotman(&server.url(), &["list"]).output().unwrap().status.success());
+    // The first use of a prefix takes more requests.
+    assert!(pilotman(&server.url(), &["run", "first", "--", "true"]).output().unwrap().status.success());
     let healthy = server.gateway(|_, _| None);
     assert_job_runs(server, &healthy, &[], "no fault");
     let requests = healthy.requests.lock().unwrap().clone();
@@ -72,12 +73,15 @@ fn slow_writes_cost_no_job_on_kubernetes_in_real_time() {
 #[test]
 fn probes_and_reads_are_repeated_after_each_transient_status() {
     let commands: [&[&str]; 3] = [&["run", "-n", "x", "--", "true"], &["list"], &["wait", "x"]];
-    for (server, first_read) in [(Server::kubernetes(), 0), (Server::minio(), 3)] {
-        let Some(server) = server else { continue };
+    for server in [Server::kubernetes(), Server::minio()].into_iter().flatten() {
         for status in [429, 500, 502, 503, 504] {
             for arguments in commands {
-                let is_refused = move |index| [0, first_read, first_read + 1].contains(&index);
-                let gateway = server.gateway(move |index, _| is_refused(index).then_some(Fault::Refuse(status, 0)));
+                // The first two tries fail: of the probe's read, of its write, and of the lock's read.
+                let tries: &[AtomicUsize; 3] = Box::leak(Box::default());
+                let gateway = server.gateway(move |_, head| {
+                    let kind = if head.contains("/probe ") { usize::from(head.starts_with("PUT")) } else { 2 };
+                    (tries[kind].fetch_add(1, Ordering::Relaxed) < 2).then_some(Fault::Refuse(status, 0))
+                });
                 let output = pilotman(&with_option(&gateway.url, "operation-timeout=10s"), arguments).output().unwrap();
                 assert_eq!(code(&output), 0, "{status}, {arguments:?}: {output:?}");
             }
