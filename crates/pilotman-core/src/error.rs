@@ -11,6 +11,7 @@ use crate::{LossReason, redact};
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+const CROWDED: &str = "too many processes use the lock at once";
 const UNSETTLED: &str = "an earlier request of this client got no answer, and may be what holds the lock";
 
 /// The kind of an [`Error`], which says what the caller can do.
@@ -168,6 +169,17 @@ impl Error {
     #[doc(hidden)]
     pub fn is_unsettled(&self) -> bool {
         self.0.message == UNSETTLED
+    }
+
+    /// Creates the error for a call that found room on a lock, but no moment to take it.
+    #[doc(hidden)]
+    pub fn crowded() -> Self {
+        Self::unavailable(CROWDED).with_advice("wait longer, use a longer lease, or spread the work over more names")
+    }
+
+    #[doc(hidden)]
+    pub fn is_crowded(&self) -> bool {
+        self.0.message == CROWDED
     }
 
     fn inner_mut(&mut self) -> &mut Inner {

@@ -84,6 +84,9 @@ pub struct LockOptions {
     /// Whether the caller goes on to wait if a single attempt fails. Such an attempt stands back as a waiter does, for
     /// example during a [free turn](crate::backend::FreeTurns).
     pub will_wait: bool,
+    /// How long such a caller waits in all. Its single attempt must not stand back for that long.
+    #[doc(hidden)]
+    pub wait_limit: Option<Duration>,
 }
 
 impl LockOptions {

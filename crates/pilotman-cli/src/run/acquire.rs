@@ -182,7 +182,7 @@ impl Acquire<'_> {
 
 /// Returns until when to repeat a first attempt that has failed with `error`.
 fn retry_deadline(error: &Error, wait: WaitPlan) -> Time {
-    if error.is_unsettled() && wait.limit.is_some() {
+    if (error.is_unsettled() || error.is_crowded()) && wait.limit.is_some() {
         return wait.end();
     }
     let is_passing = error.is_quarantine() || wait.retries_unreachable && is_outage(error);

@@ -29,6 +29,7 @@ pub(crate) enum Report {
     Refused,
     RivalShown,
     Failed,
+    Crowded,
 }
 
 pub(crate) trait Sink: Send + Sync {
@@ -36,6 +37,7 @@ pub(crate) trait Sink: Send + Sync {
     fn at_risk(&self, id: AttemptId);
     fn extended(&self, id: AttemptId, valid_from: Time);
     fn report(&self, id: AttemptId, report: Report);
+    fn wait_ends(&self, id: AttemptId) -> Option<Time>;
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId;
     fn settled(&self, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
@@ -102,6 +104,18 @@ impl Events {
     #[doc(hidden)]
     pub fn request_failed(&self, id: AttemptId) {
         self.report(id, Report::Failed);
+    }
+
+    /// Reports that a wait stands back or has lost a race, so that its timeout doesn't blame the server.
+    #[doc(hidden)]
+    pub fn crowded(&self, id: AttemptId) {
+        self.report(id, Report::Crowded);
+    }
+
+    /// Returns the earliest timeout of the callers for which an attempt waits, or [`Time::NEVER`].
+    #[doc(hidden)]
+    pub fn wait_ends(&self, id: AttemptId) -> Time {
+        self.sink.upgrade().and_then(|sink| sink.wait_ends(id)).unwrap_or(Time::NEVER)
     }
 
     fn report(&self, id: AttemptId, report: Report) {

@@ -345,7 +345,7 @@ impl QueuedWait {
         let limit = TimeLimit::new(lock_queue, wait, started, evidence);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
-        let waiter = Waiter::new(answer, started);
+        let waiter = Waiter { ends: limit.ends, ..Waiter::new(answer, started) };
         let (ticket, length, task, has_reason) = {
             let mut queue = lock_queue.queue();
             // Log the wait now only if there is a known reason for it. Otherwise it is logged when the backend reports

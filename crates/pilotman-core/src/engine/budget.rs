@@ -65,6 +65,17 @@ impl Budget {
         }
     }
 
+    /// Reports that the server is alive but busy, and that the call goes on after `pause`. The timeout starts again then,
+    /// and even a `close` in a hurry allows it for each further answer.
+    #[doc(hidden)]
+    pub fn allow_pause(&self, pause: Duration) {
+        let Some(call) = self.0.as_ref().filter(|call| call.kind != CallKind::Unlimited) else { return };
+        let resumes = call.pace.clock.now().after(pause);
+        call.restarted.fetch_max(resumes.as_nanos(), Ordering::Relaxed);
+        call.is_busy.store(true, Ordering::Relaxed);
+        call.restart();
+    }
+
     /// Like [`Self::restart`], for a request that went out at `sent`. Also measures the
     /// [round trip](crate::Locks::round_trip).
     pub fn answered(&self, sent: Time) {
@@ -118,11 +129,14 @@ pub(crate) struct Pace {
     round_trip: AtomicU64,
     /// The [`Time`] of the last answer to a cleanup.
     last_cleanup: AtomicU64,
+    /// The [`Time`] until which silence is no sign of a stuck cleanup.
+    busy_until: AtomicU64,
 }
 
 impl Pace {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { clock, round_trip: AtomicU64::new(0), last_cleanup: AtomicU64::new(0) })
+        let (round_trip, last_cleanup, busy_until) = Default::default();
+        Arc::new(Self { clock, round_trip, last_cleanup, busy_until })
     }
 
     pub(crate) fn round_trip(&self) -> Duration {
@@ -134,7 +148,8 @@ impl Pace {
     pub(super) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
         let began = self.clock.now();
         let last_answer = || began.max(Time::from_nanos(self.last_cleanup.load(Ordering::Relaxed)));
-        until(&self.clock, || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS)), work).await
+        let silence_ends = || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS));
+        until(&self.clock, || silence_ends().max(Time::from_nanos(self.busy_until.load(Ordering::Relaxed))), work).await
     }
 }
 
@@ -161,6 +176,8 @@ pub(crate) struct Call {
     shortest: AtomicU64,
     /// Whether the backend uses [`Budget::request`], and so ends the call by itself.
     has_requests: AtomicBool,
+    /// Whether the backend has called [`Budget::allow_pause`].
+    is_busy: AtomicBool,
     is_measured: AtomicBool,
 }
 
@@ -180,6 +197,7 @@ impl Call {
             restarted: AtomicU64::new(began.as_nanos()),
             shortest: AtomicU64::new(u64::MAX),
             has_requests: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             is_measured: AtomicBool::new(false),
         })
     }
@@ -190,6 +208,9 @@ impl Call {
         self.restarted.fetch_max(now.as_nanos(), Ordering::Relaxed);
         if self.kind == CallKind::Cleanup {
             self.pace.last_cleanup.fetch_max(now.as_nanos(), Ordering::Relaxed);
+            if self.is_busy.load(Ordering::Relaxed) {
+                self.pace.busy_until.fetch_max(self.deadline().as_nanos(), Ordering::Relaxed);
+            }
         }
         now
     }

@@ -250,6 +250,9 @@ impl Engine {
             (_, None) => {}
             (Report::RivalShown, Some((lock_queue, _))) => lock_queue.note_rival(Time::NEVER),
             (Report::Asking, Some((lock_queue, _))) => self.ledger.ask(id, lock_queue.name(), true, self.clock.now()),
+            (Report::Crowded, Some((lock_queue, _))) => {
+                lock_queue.note_failure(lock_queue.add_context(Error::crowded()))
+            }
             (Report::Failed, Some((lock_queue, _))) => {
                 self.ledger.answer(id, lock_queue.name(), true);
                 lock_queue.set_wait_state(WaitState::Doubtful);

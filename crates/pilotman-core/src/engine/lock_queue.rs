@@ -20,6 +20,8 @@ pub(super) struct Waiter {
     pub(super) answer: oneshot::Sender<Result<Option<Ownership>>>,
     /// When the call began.
     pub(super) since: Time,
+    /// When the call times out.
+    pub(super) ends: Time,
     /// Whether the wait has been logged.
     pub(super) is_logged: Cell<bool>,
     /// Whether a grant for this waiter has expired before it arrived.
@@ -28,7 +30,7 @@ pub(super) struct Waiter {
 
 impl Waiter {
     pub(super) fn new(answer: oneshot::Sender<Result<Option<Ownership>>>, since: Time) -> Self {
-        Self { answer, since, is_logged: Cell::new(false), had_late_grant: false }
+        Self { answer, since, ends: Time::NEVER, is_logged: Cell::new(false), had_late_grant: false }
     }
 
     /// Sends the result. If the waiter has left, the result is dropped, which releases any hold in it.

@@ -328,6 +328,11 @@ impl crate::backend::Sink for Engine {
         self.request_reported(id, report);
     }
 
+    fn wait_ends(&self, id: AttemptId) -> Option<Time> {
+        let lock_queue = lock(&self.enqueued).get(&id)?.0.upgrade()?;
+        lock_queue.queue().waiters().map(|waiter| waiter.ends).min()
+    }
+
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId {
         let (id, now) = (self.new_id(), self.clock.now());
         self.ledger.add_stray(id, name, ledger::Stray::lapsing(now.after(at_most)), now);

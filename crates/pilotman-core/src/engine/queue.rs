@@ -230,6 +230,10 @@ impl<W> Queue<W> {
         self.waiting.front().map(|(_, waiter)| waiter)
     }
 
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = &W> {
+        self.waiting.iter().map(|(_, waiter)| waiter)
+    }
+
     /// Returns the number of waiters.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()

@@ -33,7 +33,7 @@ pub(super) enum Evidence {
 pub(super) struct TimeLimit {
     limit: Duration,
     since: Time,
-    ends: Time,
+    pub(super) ends: Time,
     grace_ends: Time,
     /// Fires for each probe and at the timeout.
     timer: Sleep,
