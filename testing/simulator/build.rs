@@ -16,8 +16,8 @@ const SWITCHES: [(&str, &str, &str, &str); 9] = [
     (
         "ErrorIsContention",
         "acquire",
-        "Contender::new(self, attempt).look(None, false).await?",
-        "let Ok(look) = Contender::new(self, attempt).look(None, false).await else {
+        "contender.look(None).await?",
+        "let Ok(look) = contender.look(None).await else {
             return Ok(Outcome::Contended { retry_after: None });
         };
         look",

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Released, Renewal};
+use pilotman_core::backend::{AttemptId, Budget, Released, Renewal};
 use pilotman_core::{Error, LossReason, Result};
 
-use crate::lock::{Decision, Lock};
+use crate::lock::{Change, Decision, Lock};
 use crate::record::millis;
 use crate::{Store, locked};
 
@@ -14,7 +14,7 @@ fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
 }
 
 fn released(was_held: bool) -> Released {
-    // Claims and pauses of the protocol give others their turn.
+    // The record's queue gives others their turn.
     if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) }
 }
 
@@ -29,8 +29,14 @@ impl<S: Store> Lock<S> {
 
     pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
         self.settle(ids);
-        let renewed = self.update(|draft| {
-            let mut renew = |id: &AttemptId| draft.record.hold(&id.to_string()).map(|hold| hold.renew(draft.nonce));
+        let renewed = self.apply(Change::Renewal, None, |draft| {
+            let mut renew = |id: &AttemptId| {
+                // A release must not wait for the races of a renewal that nobody needs any more.
+                let hold = draft.record.hold(&id.to_string()).filter(|_| !locked(&self.releasing).contains(id))?;
+                hold.write_ms = self.requests.write_ms();
+                hold.renew(draft.nonce);
+                Some(())
+            };
             let renewed: Vec<_> = ids.iter().map(|id| renew(id).is_some()).collect();
             write_if(renewed.contains(&true), (renewed, draft.now))
         });
@@ -55,7 +61,11 @@ impl<S: Store> Lock<S> {
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
     pub(crate) async fn release(&self, attempts: &[AttemptId]) -> Result<Vec<Released>> {
-        locked(&self.releasing).extend(attempts);
+        let is_first_try = attempts.iter().filter(|id| locked(&self.releasing).insert(**id)).count() > 0;
+        // When a crowd leaves together, even the first answer takes many round trips.
+        if is_first_try && self.may_have_a_crowd() {
+            Budget::current().allow_pause(Duration::ZERO);
+        }
         let ids: Vec<_> = attempts.iter().map(AttemptId::to_string).collect();
         let were_held = self.update(|draft| {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
@@ -99,7 +109,7 @@ impl<S: Store> Lock<S> {
     /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails. A
     /// rival's write does that too, so there is no need to win a race while this process's other changes wait.
     pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
-        if ids.iter().any(|id| locked(&self.writers).contains(id)) {
+        if ids.iter().any(|id| locked(&self.writers).contains_key(id)) {
             let mut first_nonce = None;
             let abandoned = self.update(|draft| {
                 let removed = ids.iter().filter(|id| draft.record.remove(&id.to_string())).count();

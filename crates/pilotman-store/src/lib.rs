@@ -1,18 +1,21 @@
 #![doc = include_str!("../store.md")]
 #![forbid(unsafe_code)]
 
-// `record` has the format and the rules, without I/O. `requests` talks to the store. `lock` applies a change to a
-// record with a conditional write. The other modules are the changes.
+// `record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store. `lock`
+// applies a change to a record with a conditional write. The other modules are the changes.
 mod acquire;
 mod admin;
 mod backend;
+mod contender;
 mod doctor;
 mod holds;
 mod lock;
 mod published;
+mod queue;
 mod record;
 mod requests;
 mod store;
+mod traffic;
 
 pub use backend::StoreBackend;
 pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};

@@ -1,47 +1,68 @@
 //! Changes the record of one lock: read it, decide, and write it if it is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::AttemptId;
+use pilotman_core::backend::{AttemptId, Budget, within};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::retry::Backoff;
-use pilotman_core::{Error, Primitive, Result};
+use pilotman_core::{Error, Result};
+use tokio::sync::{MutexGuard, Notify};
 
-use crate::record::{LONG_LEASE, MAX_BYTES, Record, Stamp};
+use crate::queue::Claim;
+use crate::record::{LONG_LEASE, MAX_BYTES, Mode, Record, Stamp};
 use crate::requests::{Requests, Slot, micros, stamp};
+use crate::traffic::Traffic;
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 
-/// How many races in a row one change may lose.
-const MAX_RACES: u32 = 64;
+/// How many conflicts one change accepts although the record is unchanged.
+const MAX_FALSE_CONFLICTS: u32 = 64;
+/// For how many operation timeouts a call may lose races or stand back, unless it is a wait. The engine ends it after 16.
+pub(crate) const MAX_TIMEOUTS: u32 = 12;
+/// How much longer than two writes a renewal waits for another change of its process.
+const RENEWAL_PATIENCE: Duration = Duration::from_millis(50);
 
 /// What this process knows about one lock.
 pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
     pub(crate) key: String,
     pub(crate) name: Option<String>,
-    /// The last state seen. It stays locked during a change, which puts this process's writes in order. A change
-    /// unlocks it during the pause after an error, and an attempt also after a lost race.
-    view: tokio::sync::Mutex<Option<View<S::Version>>>,
-    /// The attempts that have sent a write, and that the engine may still abandon.
-    pub(crate) writers: Mutex<BTreeSet<AttemptId>>,
+    /// The last state seen, and when.
+    last_view: Mutex<Option<(SharedView<S>, Time)>>,
+    /// Keeps this process's changes from racing with each other. Exclusion doesn't depend on it.
+    turn: tokio::sync::Mutex<()>,
+    /// When this process last sent a write.
+    last_write: Mutex<Time>,
+    /// The attempts that have sent a write, and that the engine may still abandon, and whether each was granted.
+    pub(crate) writers: Mutex<BTreeMap<AttemptId, bool>>,
     /// The holds whose release has no answer yet.
     pub(crate) releasing: Mutex<BTreeSet<AttemptId>>,
     /// The last token that a read has shown on a hold of those two sets.
     own_token: AtomicU64,
     /// The attempts that are running.
-    pub(crate) waiters: Mutex<BTreeMap<AttemptId, Primitive>>,
-    busy: Mutex<Run>,
+    pub(crate) claims: Mutex<BTreeMap<AttemptId, Claim>>,
+    /// The lease of the latest attempt.
+    pub(crate) lease: Mutex<Duration>,
+    pub(crate) attempt_began: Notify,
+    pub(crate) has_asked_for_stamp: AtomicBool,
+    /// The nonce of the last version that the store wouldn't replace yet.
+    throttled: Mutex<Option<String>>,
 }
 
-/// This process's current run of writes without a pause.
-struct Run {
-    began: Time,
-    ended: Time,
-    /// How long a pause must be for a process at the same distance to get a write in.
-    turn: Duration,
+type SharedView<S> = Arc<View<<S as Store>::Version>>;
+
+/// How a change shares the record with the others of its process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// Waits only briefly for the others, whose write may be lost.
+    Renewal,
+    /// Lets the others go first after a lost race.
+    Attempt,
+    /// An attempt that may lose any number of races.
+    Wait,
+    Other,
 }
 
 /// One version of a record.
@@ -63,6 +84,9 @@ pub(crate) struct Draft<'a, V> {
     pub(crate) follows_failure: bool,
     /// Whether the record has just come from the store. Otherwise it is the last state seen.
     pub(crate) is_current: bool,
+    /// Whether the write only keeps entries alive.
+    pub(crate) is_renewal: bool,
+    pub(crate) traffic: Traffic,
     pub(crate) now: Time,
     pub(crate) store_time: Stamp,
 }
@@ -72,6 +96,8 @@ pub(crate) enum Decision<T> {
     Write(T),
     /// There is nothing to write.
     Keep(T),
+    /// It is too early to write, even if the record has changed.
+    Defer(T),
 }
 
 impl<V> View<V> {
@@ -82,12 +108,18 @@ impl<V> View<V> {
         key: &str,
         object: Option<Object<V>>,
         store_time: Stamp,
-        earlier: Option<&mut Self>,
+        earlier: Option<&Self>,
     ) -> Result<Self> {
         let Some(object) = object else { return Ok(Self { record: Record::default(), version: None, store_time }) };
         let mut record = Record::parse(key, &object.body, object.foreign.as_ref())?;
-        record.stamp(object.written.map(stamp), store_time);
-        let earlier = earlier.into_iter().flat_map(|view| view.record.entries());
+        let written = object.written.map(stamp);
+        record.stamp(written, store_time);
+        if let Some(round) = &mut record.round {
+            let age = Duration::from_micros(written.map_or(0, |written| store_time.saturating_sub(written)));
+            let earlier = earlier.and_then(|view| view.record.round);
+            round.observe(earlier, age.saturating_sub(S::CLOCK_RESOLUTION), requests.now());
+        }
+        let earlier = earlier.into_iter().flat_map(|view| view.record.holds.iter().chain(&view.record.queue));
         let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry.expires)).collect();
         for entry in record.entries() {
             entry.expires = known.get(&(&*entry.id, &*entry.renewal)).copied().unwrap_or(Time::NEVER);
@@ -108,18 +140,21 @@ impl<V> View<V> {
 
 impl<S: Store> Lock<S> {
     pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
-        let busy = Mutex::new(Run { began: Time::ZERO, ended: Time::ZERO, turn: S::TURN });
-        let view = tokio::sync::Mutex::new(None);
         Self {
             requests,
             key,
             name,
-            view,
+            last_view: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            last_write: Mutex::new(Time::ZERO),
             writers: Mutex::default(),
             releasing: Mutex::default(),
             own_token: AtomicU64::new(0),
-            waiters: Mutex::default(),
-            busy,
+            claims: Mutex::default(),
+            lease: Mutex::new(S::DEFAULT_LEASE),
+            attempt_began: Notify::new(),
+            has_asked_for_stamp: AtomicBool::new(false),
+            throttled: Mutex::default(),
         }
     }
 
@@ -129,11 +164,7 @@ impl<S: Store> Lock<S> {
         self.view_of(snapshot, None)
     }
 
-    fn view_of(
-        &self,
-        snapshot: Snapshot<S::Version>,
-        earlier: Option<&mut View<S::Version>>,
-    ) -> Result<View<S::Version>> {
+    fn view_of(&self, snapshot: Snapshot<S::Version>, earlier: Option<&View<S::Version>>) -> Result<View<S::Version>> {
         let store_time = stamp(snapshot.now).max(self.requests.store_time().unwrap_or_default());
         View::new(&self.requests, &self.key, snapshot.object, store_time, earlier)
     }
@@ -149,93 +180,95 @@ impl<S: Store> Lock<S> {
         &self,
         change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
-        self.apply(None, false, change).await
+        self.apply(Change::Other, None, change).await
     }
 
-    /// Like [`Self::update`], for an attempt. It starts from `pushed` if a watch has just delivered that. After a lost
-    /// race, it lets this process's other changes go first.
-    pub(crate) async fn contend<T: Send>(
+    /// Like [`Self::update`]. It starts from `pushed` if a watch has just delivered that.
+    pub(crate) async fn apply<T: Send>(
         &self,
+        kind: Change,
         pushed: Option<Object<S::Version>>,
-        change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
-    ) -> Result<T> {
-        self.apply(pushed, true, change).await
-    }
-
-    async fn apply<T: Send>(
-        &self,
-        pushed: Option<Object<S::Version>>,
-        yields: bool,
         mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
         let requests = &*self.requests;
-        let mut last = requests.in_turn(self.view.lock()).await?;
-        let (mut slot, mut is_current, mut needs_read) = (requests.slot(), false, false);
-        match (requests.store_time(), pushed) {
-            (Some(store_time), Some(object)) => {
-                *last = Some(View::new(requests, &self.key, Some(object), store_time, last.as_mut())?);
-                is_current = true;
-            }
-            (Some(store_time), None) if last.is_some() => last.iter_mut().for_each(|view| view.store_time = store_time),
-            _ => needs_read = true,
-        }
+        let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);
+        let (mut turn, mut slot) = (self.take_turn(kind).await?, requests.slot());
+        let mut first_view = self.first_view(pushed)?;
         // The results of the writes that may have been applied, by nonce.
         let mut unsettled: Vec<(String, T)> = Vec::new();
-        let (mut failure, mut backoff) = (None::<Error>, Backoff::default());
-        let (mut follows_failure, mut has_retried, mut races, mut raced_token) = (false, false, 0, None);
+        let (mut failure, mut backoff, mut raced) = (None::<Error>, Backoff::default(), None::<SharedView<S>>);
+        let (mut follows_failure, mut has_retried, mut races, mut false_conflicts) = (false, false, 0, 0);
         let outcome = loop {
             if let Some(error) = failure.take() {
-                // A renewal must not wait for the pause of another change.
+                // Other changes need not wait for this pause.
                 slot = requests.slot();
-                drop(last);
+                drop(turn);
                 let resumed = async {
                     backoff.pause(requests.environment(), error).await?;
-                    requests.in_turn(self.view.lock()).await
+                    self.take_turn(kind).await
                 };
                 match resumed.await {
-                    Ok(view) => last = view,
+                    Ok(next_turn) => turn = next_turn,
                     Err(error) => break error,
                 }
             }
-            if std::mem::replace(&mut needs_read, true) {
-                failure = self.refresh(&mut slot, &mut last, raced_token).await.err();
-                if failure.is_some() {
-                    continue;
-                }
-                is_current = true;
-            }
-            let Some(view) = last.as_ref() else { unreachable!("the record has been read") };
+            let (view, is_current) = match first_view.take() {
+                Some(first_view) => first_view,
+                None => match self.refresh(&mut slot, raced.as_ref().map(|view| view.record.token)).await {
+                    Ok(view) => (view, true),
+                    Err(error) => {
+                        failure = Some(error);
+                        continue;
+                    }
+                },
+            };
             if let Some(index) = unsettled.iter().position(|(nonce, _)| *nonce == view.record.nonce) {
                 return Ok(unsettled.swap_remove(index).1);
             }
-            let (nonce, sent) = (requests.nonce(), requests.now());
-            let (record, version, store_time) = (view.record.clone(), view.version.as_ref(), view.store_time);
-            raced_token = is_current.then_some(record.token);
-            let mut draft =
-                Draft { record, version, nonce: &nonce, follows_failure, is_current, now: sent, store_time };
+            let is_unchanged = raced.is_some_and(|raced| raced.record.nonce == view.record.nonce);
+            raced = is_current.then(|| view.clone());
+            let (nonce, now) = (requests.nonce(), requests.now());
+            let store_time = requests.store_time().filter(|_| !is_current).unwrap_or(view.store_time);
+            let traffic = Traffic::new::<S>(&view.record, *locked(&self.lease), requests.round_trip(), now, store_time);
+            let is_renewal = kind == Change::Renewal;
+            let (record, version) = (view.record.clone(), view.version.as_ref());
+            let mut draft = Draft {
+                record,
+                version,
+                nonce: &nonce,
+                follows_failure,
+                is_current,
+                is_renewal,
+                traffic,
+                now,
+                store_time,
+            };
             let result = match change(&mut draft) {
-                Decision::Keep(result) if is_current => return Ok(result),
-                Decision::Keep(_) => continue,
+                Decision::Keep(_) if !is_current => continue,
+                Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
                 Decision::Write(result) => result,
             };
-            match self.write(&mut slot, view, draft.record, &nonce).await {
-                Ok(Some(written)) => {
-                    *last = Some(written);
-                    return Ok(result);
-                }
-                Ok(None) if races == MAX_RACES => break too_busy(),
-                Ok(None) if is_current => {
+            draft.record.round = Some(traffic.after_write(draft.is_renewal && races == 0));
+            match self.write(&mut slot, &view, draft.record, &nonce).await {
+                Ok(true) => return Ok(result),
+                Ok(false) if false_conflicts == MAX_FALSE_CONFLICTS => break always_conflicts(),
+                Ok(false) if now > gives_up && races > 0 && kind != Change::Wait => break Error::crowded(),
+                Ok(false) if is_current => {
                     (races, slot, backoff) = (races + 1, requests.slot(), Backoff::default());
-                    let kept = (!yields).then_some(last);
-                    self.back_off(sent, races).await;
-                    last = match kept {
-                        Some(kept) => kept,
-                        None => requests.in_turn(self.view.lock()).await.map_err(Error::may_have_taken_effect)?,
-                    };
+                    false_conflicts = if is_unchanged { false_conflicts + 1 } else { 0 };
+                    let has_yielded = turn.take_if(|_| matches!(kind, Change::Attempt | Change::Wait)).is_some();
+                    self.back_off(races, traffic.pause).await;
+                    if has_yielded {
+                        turn = self.take_turn(kind).await.map_err(Error::may_have_taken_effect)?;
+                    }
                 }
-                Ok(None) => {}
+                Ok(false) => Budget::current().allow_pause(Duration::ZERO),
                 Err(error) => {
                     follows_failure |= !error.has_no_effect();
+                    if error.retry_after().is_some() && self.is_newly_throttled(&view.record) {
+                        backoff = Backoff::default();
+                        Budget::current().allow_pause(Duration::ZERO);
+                    }
                     match error.retry_after() {
                         Some(_) => failure = Some(error),
                         None if error.is_retryable() && !has_retried => has_retried = true,
@@ -248,27 +281,65 @@ impl<S: Store> Lock<S> {
         Err(if unsettled.is_empty() { outcome } else { outcome.may_have_taken_effect() })
     }
 
-    async fn refresh(
-        &self,
-        slot: &mut Slot<'_, S>,
-        last: &mut Option<View<S::Version>>,
-        raced_token: Option<u64>,
-    ) -> Result<()> {
+    /// Returns `None` if a renewal goes out of turn.
+    async fn take_turn(&self, kind: Change) -> Result<Option<MutexGuard<'_, ()>>> {
+        let (requests, turn) = (&self.requests, self.requests.in_turn(self.turn.lock()));
+        if kind != Change::Renewal {
+            return turn.await.map(Some);
+        }
+        let overdue = locked(&self.last_write).after(requests.write_time() * 2).max(requests.now());
+        within(&requests.environment().clock, overdue.since(requests.now()) + RENEWAL_PATIENCE, turn).await.transpose()
+    }
+
+    /// Returns the state that a change can start from without a read, and whether it is current.
+    fn first_view(&self, pushed: Option<Object<S::Version>>) -> Result<Option<(SharedView<S>, bool)>> {
+        let (requests, last) = (&self.requests, locked(&self.last_view).clone());
+        let Some(store_time) = requests.store_time() else { return Ok(None) };
+        if pushed.is_some() {
+            let view = View::new(requests, &self.key, pushed, store_time, last.as_ref().map(|(view, _)| &**view))?;
+            return Ok(Some((self.remember(view), true)));
+        }
+        // A read costs less than a write that is bound to fail.
+        let is_stale =
+            |view: &View<_>, seen| view.record.is_shared() && requests.now().since(seen) > requests.round_trip();
+        Ok(last.filter(|(view, seen)| !is_stale(view, *seen)).map(|(view, _)| (view, false)))
+    }
+
+    /// Returns whether many processes may be writing: the lock had waiters, or can have several holders.
+    pub(crate) fn may_have_a_crowd(&self) -> bool {
+        locked(&self.last_view).as_ref().is_some_and(|(view, _)| {
+            let Record { holds, queue, .. } = &view.record;
+            !queue.is_empty() || holds.iter().any(|hold| matches!(hold.mode, Mode::Read | Mode::Permit))
+        })
+    }
+
+    fn remember(&self, view: View<S::Version>) -> SharedView<S> {
+        locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
+    }
+
+    async fn refresh(&self, slot: &mut Slot<'_, S>, raced_token: Option<u64>) -> Result<SharedView<S>> {
         let snapshot = slot.get(&self.key).await?;
-        let view = self.view_of(snapshot, last.as_mut())?;
-        self.report_rivals(&last.insert(view).record, raced_token);
-        Ok(())
+        let last = locked(&self.last_view).clone();
+        let view = self.view_of(snapshot, last.as_ref().map(|(view, _)| &**view))?;
+        self.report_rivals(&view.record, raced_token);
+        Ok(self.remember(view))
+    }
+
+    /// Some stores allow one write a second to a key. That is no outage while the record keeps changing.
+    fn is_newly_throttled(&self, record: &Record) -> bool {
+        locked(&self.throttled).replace(record.nonce.clone()).is_none_or(|nonce| nonce != record.nonce)
     }
 
     /// Reports the attempts that `record` keeps out, or that were overtaken since the token was `raced_token`. Any read
     /// counts, because a waiter can spend all its time behind another change of this process that keeps losing races.
     fn report_rivals(&self, record: &Record, raced_token: Option<u64>) {
-        let waiters = locked(&self.waiters).clone();
-        if waiters.is_empty() {
+        let claims = locked(&self.claims).clone();
+        if claims.is_empty() {
             return;
         }
         let mut rivals = record.clone();
-        for id in locked(&self.writers).union(&locked(&self.releasing)) {
+        let (writers, releasing) = (locked(&self.writers).clone(), locked(&self.releasing).clone());
+        for id in writers.keys().chain(&releasing) {
             rivals.remove(&id.to_string());
         }
         let has_last_token = |record: &Record| record.holds.iter().any(|hold| hold.token == record.token);
@@ -278,24 +349,29 @@ impl<S: Store> Lock<S> {
         // A late write is no rival even after its hold has been removed.
         let was_own_turn = self.own_token.load(Ordering::Relaxed) == record.token;
         let was_overtaken = raced_token.is_some_and(|token| token < record.token) && !was_own_turn;
+        // Permits can be used up by another process and the callers of this one together.
+        if rivals.holds.iter().any(|hold| hold.mode == Mode::Permit && self.requests.now() < hold.expires) {
+            let is_in_use = |id| writers.get(&id) == Some(&true) && !releasing.contains(&id);
+            rivals.holds.extend(record.holds.iter().filter(|hold| hold.attempt().is_some_and(is_in_use)).cloned());
+        }
         rivals.remove_expired(self.requests.now());
-        for (id, primitive) in waiters {
-            if was_overtaken || !rivals.admits(&id.to_string(), primitive) {
+        for (id, claim) in claims {
+            if was_overtaken && claim.limit == 1 || !rivals.admits(&claim) {
                 self.requests.environment().events.contended_by_rival(id);
             }
         }
     }
 
-    /// Replaces `view` with `record`. Returns `None` after a conflict.
+    /// Replaces `view` with `record`. Returns `false` after a conflict.
     async fn write(
         &self,
         slot: &mut Slot<'_, S>,
         view: &View<S::Version>,
         mut record: Record,
         nonce: &str,
-    ) -> Result<Option<View<S::Version>>> {
+    ) -> Result<bool> {
         record.name = record.name.or_else(|| self.name.clone());
-        record.next.take_if(|claim| claim.expires <= self.requests.now());
+        record.call_waiters(&view.record, nonce, self.requests.now());
         let body = record.seal(nonce)?;
         if body.len() > MAX_BYTES && record.holds.len() > view.record.holds.len() {
             let error =
@@ -305,48 +381,32 @@ impl<S: Store> Lock<S> {
         let owner_id = record.mutex_holder().and_then(|hold| hold.owner_id()).unwrap_or_default();
         let (holder, keeps_foreign) = (record.shown(&owner_id), record.has_foreign_hold());
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
-        let sent = self.requests.now();
+        *locked(&self.last_write) = self.requests.now();
         let PutOutcome::Written { version, time } = slot.put(&self.key, put).await? else {
-            return Ok(None);
+            return Ok(false);
         };
-        self.note_write(sent);
+        record.round.iter_mut().for_each(|round| round.observe(view.record.round, Duration::ZERO, self.requests.now()));
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
         // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
         record.stamp(time.map(stamp), store_time + micros(S::CLOCK_RESOLUTION));
-        Ok(Some(View::watching(&self.requests, record, version, store_time)))
+        self.remember(View::watching(&self.requests, record, version, store_time));
+        Ok(true)
     }
 
-    fn note_write(&self, sent: Time) {
-        let (mut run, ended) = (locked(&self.busy), self.requests.now());
-        let began = if sent.since(run.ended) < run.turn { run.began } else { sent };
-        // The pause counts against the timeout of an attempt.
-        let turn = (ended.since(sent) * 3).min(self.requests.environment().operation_timeout() / 2).max(S::TURN);
-        *run = Run { began, ended, turn };
-    }
-
-    /// Pauses for a random number of round trips, so that rivals stop colliding.
-    async fn back_off(&self, sent: Time, races: u32) {
+    /// Waits for a random number of round trips, to spare the store. It is never long enough to miss a `pause`.
+    async fn back_off(&self, races: u32, pause: Duration) {
         let environment = self.requests.environment();
-        let longest = (self.requests.now().since(sent) * races.min(8)).min(S::TURN);
-        Sleep::new(environment.clock.clone(), longest * (environment.random.next() % 64) as u32 / 64).await;
-    }
-
-    /// Leaves the lock alone for a moment if this process has kept it busy. While it writes back to back, every other
-    /// process loses the race, and can't even claim a turn.
-    pub(crate) async fn let_others_write(&self) {
-        let until = {
-            let mut run = locked(&self.busy);
-            if run.ended.since(run.began) < run.turn * 16 {
-                return;
-            }
-            run.began = run.ended;
-            run.ended.after(run.turn)
-        };
-        Sleep::until(self.requests.environment().clock.clone(), until).await;
+        let spare_time = pause.saturating_sub(self.requests.round_trip() * 3).min(pause / 2);
+        let longest = (self.requests.write_time() * races).min(spare_time);
+        let time = longest * (environment.random.next() % 64) as u32 / 64;
+        let waiting: Vec<_> = locked(&self.claims).keys().copied().collect();
+        waiting.into_iter().for_each(|id| environment.events.crowded(id));
+        Budget::current().allow_pause(time);
+        Sleep::new(environment.clock.clone(), time).await;
     }
 }
 
-fn too_busy() -> Error {
-    Error::unavailable(format!("other processes wrote first, {MAX_RACES} times in a row"))
-        .with_advice("spread the work over more names, or use a backend with a queue")
+fn always_conflicts() -> Error {
+    Error::unavailable(format!("the store refused {MAX_FALSE_CONFLICTS} writes in a row, but the lock didn't change"))
+        .with_advice("check its conditional writes with `pilotman doctor`")
 }

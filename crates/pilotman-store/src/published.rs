@@ -8,7 +8,7 @@ use pilotman_core::backend::{
 use pilotman_core::{Error, Result};
 
 use crate::lock::Decision;
-use crate::record::{self, Published, Stamp};
+use crate::record::{self, Entry, Published, Stamp};
 use crate::{Family, Store, StoreBackend};
 
 fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Published>> {
@@ -50,14 +50,26 @@ impl<S: Store> RecordStore for StoreBackend<S> {
             let lock = self.lock(&key.name, Family::Mutex)?;
             let written = lock.update(|draft| match slot(&mut draft.record, key.kind) {
                 Err(error) => Decision::Keep(Err(error)),
-                Ok(Some(stored)) if stored.version() > new.version => Decision::Keep(Ok(false)),
+                Ok(Some(stored)) if stored.version() > new.version => Decision::Keep(Ok((false, None))),
                 Ok(slot) => {
                     let since = slot.take().filter(|stored| stored.token == token).and_then(|stored| stored.since);
                     *slot = Some(Published { token, revision, value: new.value.clone(), since });
-                    Decision::Write(Ok(true))
+                    // A slow write delays the leader's renewal, so it takes that along.
+                    let is_at_risk = |hold: &&mut Entry| hold.token == token && self.requests.is_slow_for(hold.lease());
+                    let is_ours = !draft.record.has_foreign_hold();
+                    let leader = draft.record.holds.iter_mut().find(is_at_risk);
+                    let renewed = leader.filter(|_| key.kind == RecordKind::Election && is_ours).and_then(|hold| {
+                        hold.renew(draft.nonce);
+                        hold.attempt().zip(Some(draft.now))
+                    });
+                    Decision::Write(Ok((true, renewed)))
                 }
             });
-            written.await?
+            let (is_written, renewed) = written.await??;
+            if let Some((id, sent)) = renewed {
+                self.requests.environment().events.extended(id, sent);
+            }
+            Ok(is_written)
         })
     }
 }

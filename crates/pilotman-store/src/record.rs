@@ -1,4 +1,4 @@
-//! The state of one lock as it is stored, in format 1, and the rules that say who may take the lock.
+//! The state of one lock as it is stored, in format 1.
 
 use std::time::Duration;
 
@@ -7,13 +7,12 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Primitive, Result};
 use serde::{Deserialize, Serialize};
 
+use crate::traffic::Round;
 use crate::{ForeignHold, ShownHold};
 
 const FORMAT: u32 = 1;
-/// A record of this size takes no more holders. The rest of the 256 kB is for a claim, an election and a job.
+/// A record of this size takes no more holders. The rest of the 256 kB is for the queue, an election and a job.
 pub(crate) const MAX_BYTES: usize = 200_000;
-/// How long a free lock is kept for the waiter that has claimed the next turn. That waiter may be dead.
-const CLAIM_GRACE_MS: u64 = 2000;
 /// The margins for clocks stop growing at this lease. A tenth of a week would be 17 hours.
 pub(crate) const LONG_LEASE: Duration = Duration::from_secs(300);
 
@@ -32,10 +31,14 @@ pub(crate) struct Record {
     pub(crate) nonce: String,
     /// The last fencing token.
     pub(crate) token: u64,
-    pub(crate) holds: Vec<Entry>,
-    /// The *claim* of the waiter whose turn is next. It keeps others out like a hold.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) next: Option<Entry>,
+    pub(crate) round: Option<Round>,
+    pub(crate) holds: Vec<Entry>,
+    /// The first waiter, in the text only. Version 0.1.2 respects it, and drops the others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<Entry>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) queue: Vec<Entry>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) election: Option<Published>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,7 +54,7 @@ pub(crate) enum Mode {
     Permit,
 }
 
-/// A hold or a claim.
+/// A hold or a waiter.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
     /// The attempt's id.
@@ -64,8 +67,18 @@ pub(crate) struct Entry {
     /// When the store applied that write. The writer can't know it, so the next write fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) renewed: Option<Stamp>,
+    /// When the hold began, or the waiter's ticket.
     pub(crate) since: Stamp,
     pub(crate) token: u64,
+    /// How long a write of the process takes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) write_ms: Option<u32>,
+    /// How many holders the waiter's lock can have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) limit: Option<u32>,
+    /// The lease that the waiter had before the queue was called.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) own_lease_ms: Option<u64>,
     /// When this process may remove the entry, on its own clock.
     #[serde(skip, default = "never")]
     pub(crate) expires: Time,
@@ -110,18 +123,29 @@ impl Mode {
 }
 
 impl Entry {
-    fn foreign(hold: &ForeignHold) -> Self {
+    pub(crate) fn new(id: String, mode: Mode, lease_ms: u64, renewal: &str) -> Self {
         Self {
-            id: hold.owner.clone(),
-            mode: Mode::Mutex,
-            owner: hold.owner.clone(),
-            lease_ms: millis(hold.lease),
-            renewal: hold.renewal.clone(),
+            id,
+            mode,
+            owner: String::new(),
+            lease_ms,
+            renewal: renewal.to_owned(),
             renewed: None,
             since: 0,
             token: 0,
+            write_ms: None,
+            limit: None,
+            own_lease_ms: None,
             expires: Time::NEVER,
+            is_foreign: false,
+        }
+    }
+
+    fn foreign(ForeignHold { owner, lease, renewal }: &ForeignHold) -> Self {
+        Self {
+            owner: owner.clone(),
             is_foreign: true,
+            ..Self::new(owner.clone(), Mode::Mutex, millis(*lease), renewal)
         }
     }
 
@@ -149,8 +173,12 @@ impl Entry {
         self.renewed.map(|renewed| Duration::from_micros(now.saturating_sub(renewed)))
     }
 
+    pub(crate) fn attempt(&self) -> Option<AttemptId> {
+        u128::from_str_radix(&self.id, 16).ok().filter(|_| !self.is_foreign).map(AttemptId)
+    }
+
     pub(crate) fn owner_id(&self) -> Option<String> {
-        u128::from_str_radix(&self.id, 16).ok().filter(|_| !self.is_foreign).map(|id| AttemptId(id).public())
+        self.attempt().map(|id| id.public())
     }
 
     pub(crate) fn holder(&self, now: Stamp) -> Holder {
@@ -181,12 +209,17 @@ impl Record {
         };
         let mut record = Self::default();
         if !body.is_empty() {
-            let Header { pilotman: format } = serde_json::from_str(body).map_err(not_a_lock)?;
+            let parsed = serde_json::from_str::<Self>(body);
+            let format = match &parsed {
+                Ok(Self { format: FORMAT, .. }) if body.starts_with('{') => FORMAT,
+                _ => serde_json::from_str::<Header>(body).map_err(not_a_lock)?.pilotman,
+            };
             if format != FORMAT {
                 let error = Error::misconfigured(format!("'{key}' is a lock in format {format}, which is unknown"));
                 return Err(error.with_advice("update pilotman"));
             }
-            record = serde_json::from_str(body).map_err(not_a_lock)?;
+            record = parsed.map_err(not_a_lock)?;
+            record.queue.splice(..0, record.next.take());
         }
         record.holds.extend(foreign.map(Entry::foreign));
         Ok(record)
@@ -195,15 +228,9 @@ impl Record {
     /// Returns the text for the write with this nonce.
     pub(crate) fn seal(&mut self, nonce: &str) -> Result<String> {
         (self.format, self.nonce) = (FORMAT, nonce.to_owned());
-        if let Some(claim) = &mut self.next
-            && self.holds.is_empty()
-            && claim.lease_ms > CLAIM_GRACE_MS
-        {
-            claim.lease_ms = CLAIM_GRACE_MS;
-            claim.renew(nonce);
-        }
         let mut stored = self.clone();
         stored.holds.retain(|hold| !hold.is_foreign);
+        stored.next = (!stored.queue.is_empty()).then(|| stored.queue.remove(0));
         serde_json::to_string(&stored)
             .map_err(|error| Error::new(pilotman_core::ErrorKind::Internal, "can't encode a lock").with_source(error))
     }
@@ -219,12 +246,7 @@ impl Record {
     }
 
     pub(crate) fn entries(&mut self) -> impl Iterator<Item = &mut Entry> {
-        self.holds.iter_mut().chain(&mut self.next)
-    }
-
-    pub(crate) fn remove_expired(&mut self, now: Time) {
-        self.holds.retain(|hold| now < hold.expires);
-        self.next.take_if(|claim| claim.expires <= now);
+        self.holds.iter_mut().chain(&mut self.queue)
     }
 
     pub(crate) fn has_foreign_hold(&self) -> bool {
@@ -237,19 +259,12 @@ impl Record {
         self.holds.iter_mut().find(|hold| hold.id == id && !is_taken)
     }
 
-    /// Removes the hold and the claim of this attempt. Returns whether it had one.
+    /// Removes the entry of this attempt. Returns whether it had one.
     pub(crate) fn remove(&mut self, id: &str) -> bool {
-        let count = self.holds.len();
+        let count = self.entries().count();
         self.holds.retain(|hold| hold.id != id);
-        self.next.take_if(|claim| claim.id == id).is_some() || self.holds.len() < count
-    }
-
-    /// Returns whether the holds and the claims of others leave room for this attempt.
-    pub(crate) fn admits(&self, id: &str, primitive: Primitive) -> bool {
-        let mode = Mode::of(primitive);
-        let others = || self.holds.iter().chain(&self.next).filter(|entry| entry.id != id);
-        others().all(|entry| entry.mode == mode)
-            && primitive.limit().is_none_or(|limit| others().count() < limit as usize)
+        self.queue.retain(|waiter| waiter.id != id);
+        self.entries().count() < count
     }
 
     /// Issues a token. It follows the store's clock, so that it also rises over a deleted or restored record.
@@ -278,7 +293,7 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    /// A record with every field. Later releases must keep reading it.
+    /// A record with every field of 0.1.2. Later releases must keep reading it.
     const FORMAT_1: &str = concat!(
         r#"{"pilotman":1,"name":"nightly","nonce":"c3","token":17,"holds":[{"id":"a1","mode":"mutex","#,
         r#""owner":"pid 1 on web-1","lease_ms":30000,"renewal":"c1","renewed":15,"since":10,"token":17}],"#,

@@ -28,6 +28,8 @@ pub(crate) struct Requests<S> {
     setup: tokio::sync::Mutex<Option<(Time, Error)>>,
     slots: Semaphore,
     last_answer: Mutex<Time>,
+    shortest_request: Mutex<Option<Duration>>,
+    last_write: Mutex<Option<Duration>>,
     /// A time that the store's clock had reached at a time of this process.
     reading: Mutex<Option<(Stamp, Time)>>,
 }
@@ -37,6 +39,8 @@ pub(crate) struct Requests<S> {
 pub(crate) struct Slot<'a, S> {
     requests: &'a Requests<S>,
     permit: Option<SemaphorePermit<'a>>,
+    /// How long the last answer took.
+    took: Duration,
 }
 
 pub(crate) fn stamp(time: SystemTime) -> Stamp {
@@ -56,6 +60,8 @@ impl<S: Store> Requests<S> {
             is_ready: AtomicBool::new(false),
             setup: tokio::sync::Mutex::default(),
             last_answer: Mutex::new(Time::ZERO),
+            shortest_request: Mutex::default(),
+            last_write: Mutex::default(),
             reading: Mutex::default(),
         }
     }
@@ -74,6 +80,25 @@ impl<S: Store> Requests<S> {
 
     pub(crate) fn nonce(&self) -> String {
         format!("{:016x}", self.environment().random.next())
+    }
+
+    /// Returns the distance to the store, without the effects of its load.
+    pub(crate) fn round_trip(&self) -> Duration {
+        locked(&self.shortest_request).unwrap_or_default()
+    }
+
+    /// Returns how long a write takes at present.
+    pub(crate) fn write_time(&self) -> Duration {
+        locked(&self.last_write).unwrap_or_else(|| self.round_trip())
+    }
+
+    pub(crate) fn write_ms(&self) -> Option<u32> {
+        self.write_time().as_millis().try_into().ok()
+    }
+
+    /// Returns whether writes are so slow that a lost race could cost a hold with this lease.
+    pub(crate) fn is_slow_for(&self, lease: Duration) -> bool {
+        self.write_time() > lease / 10
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -126,7 +151,7 @@ impl<S: Store> Requests<S> {
     }
 
     pub(crate) fn slot(&self) -> Slot<'_, S> {
-        Slot { requests: self, permit: None }
+        Slot { requests: self, permit: None, took: Duration::ZERO }
     }
 
     /// Reads a key. Repeats the request after a transient error.
@@ -163,7 +188,11 @@ impl<S: Store> Slot<'_, S> {
             // The semaphore is never closed.
             self.permit = requests.in_turn(requests.slots.acquire()).await?.ok();
         }
+        let sent = requests.now();
         let answer = Budget::current().request(request).await?;
+        self.took = requests.now().since(sent);
+        let mut shortest = locked(&requests.shortest_request);
+        *shortest = Some(shortest.map_or(self.took, |shortest| shortest.min(self.took)));
         *locked(&requests.last_answer) = requests.now();
         Ok(answer)
     }
@@ -176,6 +205,7 @@ impl<S: Store> Slot<'_, S> {
 
     pub(crate) async fn put(&mut self, key: &str, put: Put<'_, S::Version>) -> Result<PutOutcome<S::Version>> {
         let outcome = self.send(self.requests.store.put(key, put)).await?;
+        *locked(&self.requests.last_write) = Some(self.took);
         if let PutOutcome::Written { time: Some(time), .. } = outcome {
             self.requests.note_time(time);
         }

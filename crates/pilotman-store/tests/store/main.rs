@@ -2,6 +2,7 @@
 
 mod memory;
 mod retries;
+mod waiters;
 
 use std::time::Duration;
 
@@ -89,21 +90,6 @@ async fn without_the_stores_stamps_only_a_wait_takes_over() {
 }
 
 #[tokio::test]
-async fn a_free_lock_is_kept_for_a_dead_waiter_only_briefly() {
-    let store = Memory::default();
-    let guard = store.locks().mutex("x").acquire().await.unwrap();
-    let claim =
-        r#"{"next":{"id":"a","mode":"mutex","owner":"dead","lease_ms":30000,"renewal":"1","since":1,"token":0},"#;
-    let body = store.server().objects["mutex/x"].body.replacen('{', claim, 1);
-    store.server().write("mutex/x", &body, None);
-    guard.release().await.unwrap();
-    for (seconds, is_free) in [(1, false), (4, true)] {
-        store.server().time = Duration::from_secs(seconds);
-        assert_eq!(store.locks().mutex("x").try_acquire().await.unwrap().is_some(), is_free, "after {seconds} s");
-    }
-}
-
-#[tokio::test]
 async fn a_key_that_is_not_a_lock_is_left_alone() {
     let store = Memory::default();
     store.server().write("mutex/x", "invoice,total", None);
@@ -164,6 +150,7 @@ async fn doctor_finds_a_store_that_ignores_conditions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tight_loop_lets_a_more_distant_process_in() {
     let store = Memory::default();
+    store.server().started = Some(std::time::Instant::now());
     let near = store.locks();
     let looping = tokio::spawn(async move {
         loop {
@@ -182,6 +169,7 @@ async fn a_tight_loop_lets_a_more_distant_process_in() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_distant_tight_loop_pauses_for_several_round_trips() {
     let store = Memory::default();
+    store.server().started = Some(std::time::Instant::now());
     let near = store.locks_at(Duration::from_millis(60));
     let looping = tokio::spawn(async move {
         loop {
@@ -199,7 +187,7 @@ async fn a_distant_tight_loop_pauses_for_several_round_trips() {
 /// The first race ends after a second, when the engine's probe is due. The second wait spends its time behind the
 /// cleanup of the first, which loses every race too.
 #[tokio::test]
-async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_time() {
+async fn a_wait_that_loses_every_race_is_contention_only_on_a_mutex_in_real_time() {
     let store = Memory::default();
     // Each time, another process has taken and released the lock. The nonce stays, so that the cleanup goes on.
     store.server().rival_text = Some(r#"{"pilotman":1,"nonce":"rival","token":{n}}"#);
@@ -207,7 +195,9 @@ async fn a_wait_that_loses_every_race_to_other_holders_is_contention_in_real_tim
         let locks = store.locks_at(Duration::from_millis(200));
         for wait in ["first", "second"] {
             let guard = locks.lock("x", primitive).try_acquire_for(Duration::from_secs(4)).await;
-            assert!(matches!(guard, Ok(None)), "{primitive:?}, {wait} wait: {guard:?}");
+            let expected = if primitive == Primitive::Mutex { Ok(true) } else { Err(ErrorKind::Unavailable) };
+            let found = guard.as_ref().map(Option::is_none).map_err(|error| error.kind());
+            assert_eq!(found, expected, "{primitive:?}, {wait} wait: {guard:?}");
         }
     };
     tokio::join!(wait(Primitive::Mutex), wait(Primitive::Read), wait(Primitive::Permit(2.try_into().unwrap())));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{Error, Locks, Name, Result};
@@ -13,10 +13,13 @@ pub(crate) struct Server {
     pub(crate) objects: BTreeMap<String, Object<u64>>,
     /// The clock moves only when a test moves it.
     pub(crate) time: Duration,
+    /// Makes the clock run by itself, from this moment.
+    pub(crate) started: Option<Instant>,
     /// The requests so far, such as `get` and `put`.
     pub(crate) requests: Vec<&'static str>,
     /// The errors with which the next puts fail.
     pub(crate) put_errors: Vec<Error>,
+    pub(crate) loses_next_put: bool,
     pub(crate) loses_next_reply: bool,
     /// What another process writes right after a write whose reply is lost.
     pub(crate) next_text: Option<&'static str>,
@@ -31,7 +34,7 @@ pub(crate) struct Server {
 
 impl Server {
     fn now(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.time
+        UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.started.map_or(self.time, |at| at.elapsed())
     }
 
     /// Writes a key as another program would.
@@ -49,9 +52,14 @@ pub(crate) struct Memory {
     server: Arc<Mutex<Server>>,
     /// How long a request and a reply each take.
     latency: Duration,
+    has_many_requests: bool,
 }
 
 impl Memory {
+    pub(crate) fn with_many_requests() -> Self {
+        Self { has_many_requests: true, ..Self::default() }
+    }
+
     pub(crate) fn server(&self) -> MutexGuard<'_, Server> {
         self.server.lock().unwrap()
     }
@@ -81,7 +89,7 @@ impl Store for Memory {
     const DELETES: bool = true;
 
     fn max_requests(&self) -> usize {
-        1
+        if self.has_many_requests { 64 } else { 1 }
     }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
@@ -93,6 +101,9 @@ impl Store for Memory {
     }
 
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+        if std::mem::take(&mut self.server().loses_next_put) {
+            return std::future::pending().await;
+        }
         let write = |server: &mut Server| {
             if let Some(error) = server.put_errors.pop() {
                 return Err(error);

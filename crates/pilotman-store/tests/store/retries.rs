@@ -13,7 +13,7 @@ fn throttled(pause: Duration) -> Error {
     Error::unavailable("slow down").no_effect(true).with_retry_after(Some(pause))
 }
 
-async fn until(mut condition: impl FnMut() -> bool) {
+pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
     let met = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -71,4 +71,27 @@ async fn only_another_clients_hold_is_a_rival_while_a_release_keeps_failing() {
     let body = store.server().objects["mutex/x"].body.clone();
     store.server().write("mutex/x", &body, crate::foreign_hold("1"));
     assert!(mutex.try_acquire().await.unwrap().is_none());
+}
+
+#[tokio::test]
+async fn a_renewal_does_not_wait_for_the_lost_write_of_a_jobs_start() {
+    let (store, clock) = (Memory::with_many_requests(), ManualClock::new());
+    let options = LockOptions::default().operation_timeout(HOUR * 10);
+    let locks = Locks::builder(StoreBackend::new(store.clone())).clock(clock.clone()).options(options).build();
+    let mutex = locks.mutex("x").lease(HOUR);
+    let (job, guard) = (mutex.job().at_least(HOUR), mutex.fenced().unwrap().acquire().await.unwrap());
+    store.server().loses_next_put = true;
+    let renewed = async {
+        until(|| !store.server().loses_next_put).await;
+        clock.advance(HOUR / 3);
+        until(|| {
+            clock.advance(Duration::from_millis(10));
+            guard.renewals() > 0
+        })
+        .await;
+    };
+    tokio::select! {
+        start = job.start(&guard) => panic!("the write should hang: {start:?}"),
+        () = renewed => {}
+    }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use libfuzzer_sys::fuzz_target;
 use pilotman_core::blocking::Locks;
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{Name, Primitive, Result};
+use pilotman_core::{LockOptions, Name, Primitive, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 
 /// A store with one object, whose text is its version too. Its clock stands still.
@@ -21,7 +21,11 @@ impl OneObject {
     }
 
     fn locks(&self) -> Locks {
-        pilotman_core::Locks::builder(StoreBackend::new(self.clone())).clock(ManualClock::new()).build().into()
+        // The clock stands still, so an attempt must not give waiters or a busy round any time.
+        let mut options = LockOptions::default();
+        options.wait_limit = Some(Duration::ZERO);
+        let builder = pilotman_core::Locks::builder(StoreBackend::new(self.clone())).options(options);
+        builder.clock(ManualClock::new()).build().into()
     }
 }
 

@@ -1,0 +1,152 @@
+//! The queue in the record, and what a waiter remembers.
+
+use std::time::{Duration, Instant};
+
+use pilotman_core::{Guard, Lock};
+use serde_json::{Value, json};
+use tokio::task::JoinHandle;
+
+use crate::memory::Memory;
+use crate::retries::until;
+use crate::{HOUR, LIMIT, leave_a_hold, requests};
+
+fn record(store: &Memory) -> Value {
+    serde_json::from_str(&store.server().objects["mutex/x"].body).unwrap()
+}
+
+fn waiters(store: &Memory) -> usize {
+    let record = record(store);
+    usize::from(record["next"].is_object()) + record["queue"].as_array().map_or(0, Vec::len)
+}
+
+/// Returns a guard of the mutex `x`, behind which `count` waiters have died.
+async fn hold_before_the_dead(store: &Memory, count: u64) -> Guard {
+    let guard = store.locks().mutex("x").lease(HOUR).acquire().await.unwrap();
+    let entry = |index: u64| {
+        json!({ "id": index.to_string(), "mode": "mutex", "owner": "", "lease_ms": 3_600_000, "renewal": "1",
+            "since": index, "token": 0, "limit": 1 })
+    };
+    let mut record = record(store);
+    (record["next"], record["queue"]) = (entry(0), (1..count).map(entry).collect());
+    store.server().write("mutex/x", &record.to_string(), None);
+    guard
+}
+
+fn start_waiter(store: &Memory) -> JoinHandle<Guard> {
+    let lock = Lock::clone(&store.locks().mutex("x").lease(HOUR));
+    tokio::spawn(async move { lock.acquire_timeout(LIMIT).await.unwrap() })
+}
+
+#[tokio::test]
+async fn waiters_keep_their_order_when_the_queue_is_dropped_in_real_time() {
+    let store = Memory::default();
+    let (guard, mut tasks) = (hold_before_the_dead(&store, 1).await, Vec::new());
+    for count in 2..=6 {
+        tasks.push(start_waiter(&store));
+        until(|| waiters(&store) == count).await;
+    }
+    // Only the first live waiter stays, as after a write of 0.1.2.
+    let mut old = record(&store);
+    old["next"] = old.as_object_mut().unwrap().remove("queue").unwrap()[0].take();
+    store.server().write("mutex/x", &old.to_string(), None);
+    until(|| waiters(&store) == 5).await;
+    drop(guard);
+    // A waiter that went out of turn would keep the lock.
+    for task in tasks {
+        drop(task.await.unwrap());
+    }
+}
+
+#[tokio::test]
+async fn dead_waiters_delay_a_single_attempt_but_never_refuse_it() {
+    let store = Memory::default();
+    let (guard, began) = (hold_before_the_dead(&store, 64).await, Instant::now());
+    guard.release().await.unwrap();
+    assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_some());
+    assert!(began.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn a_full_queue_takes_nobody_and_its_dead_expire_together() {
+    let store = Memory::default();
+    let guard = hold_before_the_dead(&store, 64).await;
+    requests(&store);
+    let waiter = start_waiter(&store);
+    until(|| store.server().requests.len() >= 2).await;
+    assert!(!requests(&store).contains(&"put"));
+    guard.release().await.unwrap();
+    // Two seconds for each would exceed the waiter's limit.
+    let _guard = waiter.await.unwrap();
+    assert_eq!(waiters(&store), 0);
+}
+
+#[tokio::test]
+async fn a_waiter_waits_out_the_hold_of_a_deleted_record() {
+    let (store, began) = (Memory::default(), Instant::now());
+    leave_a_hold(&store, 2000);
+    let waiter = start_waiter(&store);
+    until(|| store.server().requests.len() >= 2).await;
+    store.server().objects.clear();
+    let _guard = waiter.await.unwrap();
+    assert!(began.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn a_refused_attempt_writes_once_to_a_record_without_a_time() {
+    let store = Memory::default();
+    store.server().has_no_stamps = true;
+    leave_a_hold(&store, 30_000);
+    let locks = store.locks();
+    for expected in [&["get", "put"][..], &["get"]] {
+        assert!(locks.mutex("x").try_acquire().await.unwrap().is_none());
+        assert_eq!(requests(&store), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_newcomer_waits_while_renewals_alone_keep_the_record_busy() {
+    let store = Memory::default();
+    let hold = |id: u32| {
+        json!({ "id": id.to_string(), "mode": "read", "owner": id.to_string(), "lease_ms": 30_000, "renewal": "1",
+            "since": 1, "token": 1 })
+    };
+    let lock = store.locks_at(Duration::from_millis(50)).rw_lock("x");
+    let set_holders = |count| {
+        let record = json!({ "pilotman": 1, "holds": (0..count).map(hold).collect::<Value>() });
+        store.server().write("rw/x", &record.to_string(), None);
+    };
+    set_holders(100);
+    let others_leave = async {
+        until(|| store.server().requests.len() >= 3).await;
+        assert!(!requests(&store).contains(&"put"));
+        set_holders(3);
+    };
+    assert!(tokio::join!(lock.try_read(), others_leave).0.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_short_wait_for_a_free_lock_does_not_stand_back_in_real_time() {
+    let store = Memory::default();
+    let take = async |limit| {
+        store.server().write("mutex/x", r#"{"pilotman":1,"round":{"number":1,"since":1,"writes":99}}"#, None);
+        let began = Instant::now();
+        store.locks().mutex("x").acquire_timeout(limit).await.unwrap().release().await.unwrap();
+        began.elapsed()
+    };
+    assert!(take(LIMIT).await >= Duration::from_millis(250));
+    take(Duration::from_millis(200)).await;
+}
+
+#[tokio::test]
+async fn dead_waiters_keep_no_attempt_from_a_free_permit() {
+    let store = Memory::default();
+    let entry = |index: u64| {
+        json!({ "id": index.to_string(), "mode": "permit", "owner": "", "lease_ms": 30_000, "renewal": "1",
+            "since": index, "token": 0, "limit": 3 })
+    };
+    let record = json!({ "pilotman": 1, "queue": (0..9).map(entry).collect::<Value>() });
+    store.server().write("semaphore/x", &record.to_string(), None);
+    let attempt = async || store.locks().semaphore("x", 3).try_acquire().await.unwrap();
+    assert!(matches!(tokio::join!(attempt(), attempt(), attempt()), (Some(_), Some(_), Some(_))));
+    assert!(!store.server().objects["semaphore/x"].body.contains("next"));
+}
