@@ -31,8 +31,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`changed`](Self::changed).
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(20), Duration::from_secs(1)));
 
-    /// How long a process that keeps a lock busy leaves it free now and then, so that another can get a write in. It
-    /// should cover four round trips. If writes take longer, the pause grows.
+    /// The least time for which new attempts leave a busy lock alone now and then, so that distant processes can get a
+    /// write in. It should cover four round trips. The protocol raises it to 300 ms, or more if writes are slow.
     const TURN: Duration = Duration::from_millis(50);
 
     /// The lease of a lock whose options set none.
