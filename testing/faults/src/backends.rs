@@ -143,15 +143,13 @@ pub(crate) struct Backend {
     server_faults: &'static [(Fault, Loses)],
     /// Whether a proxy can stand between a worker and the servers.
     is_proxied: bool,
-    /// Whether the backend runs the protocol of `pilotman-store`.
-    pub(crate) is_store: bool,
 }
 
 type Start = fn(Fault) -> io::Result<Servers>;
 
 impl Backend {
     const fn local(name: &'static str, start: Start) -> Self {
-        Self { name, holds: Holds::Process, options: "", start, server_faults: &[], is_proxied: false, is_store: false }
+        Self { name, holds: Holds::Process, options: "", start, server_faults: &[], is_proxied: false }
     }
 
     const fn remote(
@@ -161,11 +159,11 @@ impl Backend {
         start: Start,
         server_faults: &'static [(Fault, Loses)],
     ) -> Self {
-        Self { name, holds, options, start, server_faults, is_proxied: true, is_store: false }
+        Self { name, holds, options, start, server_faults, is_proxied: true }
     }
 
     const fn store(name: &'static str, start: Start, server_faults: &'static [(Fault, Loses)]) -> Self {
-        Self { is_store: true, ..Self::remote(name, LEASE, "lease=3s", start, server_faults) }
+        Self::remote(name, LEASE, "lease=3s", start, server_faults)
     }
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = Fault> {

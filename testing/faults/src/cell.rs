@@ -47,7 +47,7 @@ fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
         recovery: linger + pause + cleanup,
         reaction,
         repair: linger,
-        has_races: backend.is_store,
+        is_overloaded: false,
     }
 }
 

@@ -18,18 +18,11 @@ pub struct KnownFailure {
 }
 
 /// All known failures.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        cause: "on a store, renewals wait behind the lost write of a job's start, whose timeout is most of a 3 s lease",
-        checker: Checker::Losses,
-        seeds: &[1837],
-    },
-    KnownFailure {
-        cause: "a rival's silent session keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
-        checker: Checker::Served,
-        seeds: &[4217],
-    },
-];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
+    cause: "a rival's silent session keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
+    checker: Checker::Served,
+    seeds: &[4217],
+}];
 
 impl KnownFailure {
     /// Returns whether this is all that went wrong in a run. No entry covers two holders, a wrong token, a false report

@@ -26,8 +26,7 @@ fn oldest_valid_refusal(calls: &Calls<'_>, call: &Call<'_>) -> Duration {
 
 /// A rival held the lock, was granted it in another process, or was queued ahead, at some time since `from`.
 fn is_rival(calls: &Calls<'_>, call: &Call<'_>, other: &Call<'_>, from: Duration) -> bool {
-    let may_lose_races = calls.guarantees.has_races && call.waits();
-    if other.id == call.id || ((other.mode, call.mode) == (Mode::Read, Mode::Read) && !may_lose_races) {
+    if other.id == call.id || (other.mode, call.mode) == (Mode::Read, Mode::Read) {
         return false;
     }
     if (other.is_acquired() || other.is_combined) && other.ended >= from {

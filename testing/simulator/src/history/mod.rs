@@ -41,8 +41,8 @@ pub struct Guarantees {
     pub reaction: Duration,
     /// How long a process may take to notice a bad reply, and to repeat or undo its request.
     pub repair: Duration,
-    /// Whether clients race to write one record, so that readers can keep a reader out until its timeout.
-    pub has_races: bool,
+    /// Whether a store's locks have more processes than their capacity. Lost races may then cost a hold.
+    pub is_overloaded: bool,
 }
 
 /// An event, with its time and process.

@@ -22,9 +22,8 @@ fn may_be_lost(calls: &Calls<'_>, call: &Call<'_>) -> bool {
         None => ((loss_notice - reaction) / 2, Duration::ZERO),
     };
     let faults = || calls.faults_during(call.process, from, call.ended);
-    let races = calls.lost_races(call, from);
+    let races = if calls.guarantees.is_overloaded { calls.lost_races(call, from) } else { 0 };
     let delay: Duration = faults().map(|fault| fault.to - fault.from + retry_time).sum();
-    // On a store, a lease of a few round trips has no room for a renewal that keeps losing races.
     races >= 3
         || faults().any(|fault| matches!(fault.kind, Fault::Revoked | Fault::Paused))
         || (!delay.is_zero() && delay + round_trip * (2 * races + 1) >= spare_time)
@@ -50,6 +49,11 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         let needed = if has_lost_a_race { cleanup } else { calls.few_round_trips(call.process) };
         !limit.is_zero() && limit < needed && call.answered - call.begun >= limit - drift(limit)
     });
+    // Beyond a lock's capacity, newcomers wait although it has room.
+    let is_crowded_out = calls.guarantees.is_overloaded
+        && matches!(call.mode, Mode::Read | Mode::Permit(_))
+        && call.limit.is_some()
+        && error.contains("too many processes");
     let needs_session_now = call.limit.is_some() || matches!(call.mode, Mode::Job { .. });
     let pool_before = calls
         .events(call.process, Duration::ZERO, call.begun)
@@ -63,6 +67,7 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
     });
     let affected_from = call.begun.saturating_sub(if may_be_refused { linger } else { repair });
     is_too_short
+        || is_crowded_out
         || (needs_session_now && is_pool_full)
         || events(call.begun).any(|event| matches!(event, Event::WaitRejected(message) if error.contains(message)))
         || calls.faults_during(call.process, affected_from, call.answered).next().is_some()

@@ -144,7 +144,7 @@ impl Service for LeaseService {
             recovery: linger + self.cleanup,
             reaction: ms(2),
             repair: LEASE_REPAIR,
-            has_races: false,
+            is_overloaded: false,
         }
     }
 

@@ -96,7 +96,7 @@ impl Service for SessionService {
             reaction: ms(2),
             // A statement may take a heartbeat, and a tenth more.
             repair: OPERATION_LIMIT.max(options.heartbeat) * 9 / 8,
-            has_races: false,
+            is_overloaded: false,
         }
     }
 

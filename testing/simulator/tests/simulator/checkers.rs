@@ -16,7 +16,7 @@ const GUARANTEES: Guarantees = Guarantees {
     recovery: ms(4000),
     reaction: ms(10),
     repair: ms(1000),
-    has_races: false,
+    is_overloaded: false,
 };
 const SESSIONS: Guarantees = Guarantees { lease: None, loss_notice: ms(2000), ..GUARANTEES };
 const JOB: Mode = Mode::Job { tick: 0, at_least: ms(5000) };
@@ -225,8 +225,10 @@ fn lease_survives_two_lost_messages_or_a_short_outage() {
     expect(losses, &[lost(5000), outage.clone()]);
     expect(None, &[lost(5000), outage, event(0, 0, Event::Lease(0, ms(2000)))]);
     let race = |process, at| event(process, at, Event::LostRace("x".to_owned()));
-    expect(losses, &[lost(5000), race(0, 100), race(1, 4100), race(0, 4300), race(0, 4600)]);
-    expect(None, &[lost(5000), race(0, 4100), race(0, 4300), race(0, 4600)]);
+    let overloaded = Guarantees { is_overloaded: true, ..GUARANTEES };
+    expect(losses, &[lost(5000), race(0, 4100), race(0, 4300), race(0, 4600)]);
+    expect_with(overloaded, losses, &[lost(5000), race(0, 100), race(1, 4100), race(0, 4300), race(0, 4600)]);
+    expect_with(overloaded, None, &[lost(5000), race(0, 4100), race(0, 4300), race(0, 4600)]);
 }
 
 #[test]

@@ -61,6 +61,10 @@ fn seeds_that_found_faults_pass() {
     assert_clean([1_798_299_212_800, 1_798_299_214_994, 1_798_299_223_429].map(Run::new));
     // A grant that had expired during a pause counted as a holder in this process.
     assert_clean([Run::new(1_798_299_227_049)]);
+    // A renewal on a store waited behind the lost write of a job's start.
+    assert_clean([1837, 101_977, 141_393].map(Run::new));
+    // The permits of a store were used up by this process and another, and neither counted as a rival.
+    assert_clean([Run::new(125_180)]);
     // An attempt on a store timed out behind the answered requests of its own process.
     assert_clean([Run::new(1589)]);
     // A probe met the grant of its own wait, whose session then ended.
