@@ -14,6 +14,7 @@
 //! | `network` | lost, late and repeated messages, and resets |
 //! | `services` | the simulated servers, and their backends |
 //! | `workload` | the programs that use the locks |
+//! | `crowd` | many processes on one lock of a store |
 //! | `defects` | deliberate defects, which test the checkers |
 //! | `known` | the seeds that are known to fail |
 //!
@@ -22,6 +23,7 @@
 
 #![forbid(unsafe_code)]
 
+mod crowd;
 mod defects;
 pub mod history;
 mod known;
@@ -49,6 +51,16 @@ use world::World;
 pub const DEFAULT_SEEDS: u64 = STORE_SEEDS.end;
 /// The default seeds that run the protocol of `pilotman-store`. So does every fourth thousand after them.
 const STORE_SEEDS: Range<u64> = 1000..1300;
+
+/// Returns whether this seed runs the protocol of `pilotman-store`.
+pub fn is_store(seed: u64) -> bool {
+    seed / 1000 % 4 == STORE_SEEDS.start / 1000
+}
+
+/// Returns whether this seed runs a crowd on a store. Few do, because one costs as much as a hundred other seeds.
+pub fn is_crowd(seed: u64) -> bool {
+    is_store(seed) && seed % 1000 >= 990
+}
 
 thread_local! {
     /// The last panic of this thread. The engine and Tokio catch panics, so only a hook sees them all.

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
-use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run};
+use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, is_crowd, is_store};
 
 const USAGE: &str = "\
 Usage: cargo xtask simulate [OPTIONS]
@@ -15,6 +15,7 @@ Usage: cargo xtask simulate [OPTIONS]
   --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
+  --only KIND     run only the seeds with `stores` but no crowd, or those with `crowds`
   --defect NAME   inject a deliberate defect";
 
 #[derive(Default)]
@@ -23,6 +24,7 @@ struct Options {
     seeds: Option<u64>,
     time: Option<Duration>,
     from: Option<u64>,
+    only: Option<fn(u64) -> bool>,
     defect: Option<Defect>,
 }
 
@@ -36,6 +38,9 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seeds" => options.seeds = Some(number()?),
             "--minutes" => options.time = Some(Duration::from_secs(number()?.saturating_mul(60))),
             "--from" => options.from = Some(number()?),
+            "--only" if value == "stores" => options.only = Some(|seed| is_store(seed) && !is_crowd(seed)),
+            "--only" if value == "crowds" => options.only = Some(is_crowd),
+            "--only" => return Err(format!("--only needs `stores` or `crowds`, not {value:?}")),
             "--defect" => {
                 let known: Vec<_> = Defect::ALL.iter().map(|(defect, _)| *defect).chain([Defect::None]).collect();
                 let defect = known.iter().find(|defect| format!("{defect:?}") == value);
@@ -58,8 +63,11 @@ fn run(options: &Options, output: &mut impl Write) -> io::Result<bool> {
     let first = options.from.or_else(|| options.time.map(|_| time_of_day())).unwrap_or(0);
     let count = options.seeds.unwrap_or(if options.time.is_some() { u64::MAX } else { DEFAULT_SEEDS });
     let (started, mut ran, mut failed, mut known) = (Instant::now(), 0, 0, 0);
-    while ran < count && options.time.is_none_or(|time| started.elapsed() < time) {
-        let report = Run { defect: options.defect, ..Run::new(first.wrapping_add(ran)) }.simulate();
+    for seed in (first..=u64::MAX).filter(|seed| options.only.is_none_or(|is_chosen| is_chosen(*seed))) {
+        if ran == count || options.time.is_some_and(|time| started.elapsed() >= time) {
+            break;
+        }
+        let report = Run { defect: options.defect, ..Run::new(seed) }.simulate();
         ran += 1;
         if report.known_failure().is_some() {
             known += 1;

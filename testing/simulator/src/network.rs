@@ -45,7 +45,11 @@ impl Network {
 
     pub(crate) fn link(self: &Arc<Self>, process: usize, clock: Arc<dyn Clock>) -> Arc<Link> {
         let latencies = [self.plan.latency, Duration::from_micros(400)];
-        let latency = if self.plan.is_quiet { latencies[process % 2] } else { self.world.pick(&latencies) };
+        let latency = match &self.plan.crowd {
+            Some(crowd) => crowd.round_trip(process) / 2,
+            None if self.plan.is_quiet => latencies[process % 2],
+            None => self.world.pick(&latencies),
+        };
         Arc::new(Link { world: self.world.clone(), network: self.clone(), process, clock, latency })
     }
 }

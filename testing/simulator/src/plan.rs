@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::crowd::Crowd;
 use crate::world::{World, ms};
 
 /// In most runs, pauses, crashes and outages begin before this time.
@@ -32,6 +33,7 @@ pub(crate) enum Workload {
     Jobs,
     /// A job that names its ticks, and has no interval.
     NamedTicks,
+    Crowd,
 }
 
 /// A fault that the simulator injects, or a clean exit.
@@ -59,6 +61,7 @@ pub(crate) struct Plan {
     /// slowest clock, and suffers all faults. Its rival is near, has the fastest clock, and outlives it. Mistakes in
     /// deadlines and renewals rarely show in other runs.
     pub(crate) is_quiet: bool,
+    pub(crate) crowd: Option<Crowd>,
     pub(crate) processes: usize,
     pub(crate) workloads: Vec<Workload>,
     /// The tasks of each process that use the same lock.
@@ -88,6 +91,7 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn choose(world: &World, seed: u64) -> Self {
         match seed % 20 {
+            _ if crate::is_crowd(seed) => Self::crowd(world),
             1..=7 => Self::quiet(world),
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
@@ -100,6 +104,7 @@ impl Plan {
     fn quiet(world: &World) -> Self {
         Self {
             is_quiet: true,
+            crowd: None,
             processes: 2,
             workloads: vec![Workload::Mutexes],
             tasks: 1,
@@ -121,6 +126,22 @@ impl Plan {
                 (ms(2600) + world.up_to(ms(300)), world.pick(&[Disruption::Cut, Disruption::Revoke])),
                 (FAULTS_END - ms(10), Disruption::Crash),
             ],
+        }
+    }
+
+    /// Processes may die or leave, which excuses none of the others.
+    fn crowd(world: &World) -> Self {
+        let crowd = Crowd::choose(world);
+        let departure = |_| (world.up_to(crowd.lease), world.pick(&[Disruption::Crash, Disruption::Exit]));
+        Self {
+            is_quiet: false,
+            processes: crowd.processes,
+            workloads: vec![Workload::Crowd],
+            latency: crowd.far / 2,
+            faults_end: crowd.lease,
+            disruptions: (0..world.pick(&[0, 0, 4])).map(departure).collect(),
+            crowd: Some(crowd),
+            ..Self::quiet(world)
         }
     }
 
@@ -175,6 +196,7 @@ impl Plan {
         let percent = || world.pick(&[0, 0, 0, 0, 2, 10]);
         Self {
             is_quiet: false,
+            crowd: None,
             processes: world.pick(&[2, 2, 3, 4]),
             workloads,
             tasks: world.pick(&[1, 1, 2, 3]),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::Locks;
 use pilotman_core::random::SeededRandom;
+use pilotman_core::{Labels, Locks};
 
 use crate::defects::{self, Defect};
 use crate::history::{Event, Fault, Guarantees};
@@ -114,7 +114,7 @@ impl Simulation {
             let (index, parts) = self.world.pick(&ready);
             self.step(index, parts);
             steps += 1;
-            if steps == MAX_STEPS {
+            if steps == MAX_STEPS * if self.plan.crowd.is_some() { 10 } else { 1 } {
                 return Err(format!("the processes are still busy after {steps} steps"));
             }
         }
@@ -172,11 +172,16 @@ impl Simulation {
             _ => (backend, clock),
         };
         let random = Arc::new(SeededRandom::new(world.below(u64::MAX)));
+        let mut builder = Locks::builder_shared(backend).clock(clock).random(random).runtime(process.handle());
+        if self.plan.crowd.is_some() {
+            // A store counts processes by their descriptions, and all of these have the same process id.
+            builder = builder.labels(Labels::of([("p", index.to_string())]).expect("the label is valid"));
+        }
         let program = Program {
             world: world.clone(),
             plan: self.plan.clone(),
             process: index,
-            locks: Locks::builder_shared(backend).clock(clock).random(random).runtime(process.handle()).build(),
+            locks: builder.build(),
             clock: ProcessClock::exact(world, index),
             last_round: self.last_round,
             resource: self.resource.clone(),

@@ -120,6 +120,7 @@ impl Program {
                         .into_iter()
                         .for_each(|name| tasks.push(Box::pin(self.clone().wait_once(name))));
                 }
+                Workload::Crowd => tasks.push(Box::pin(self.clone().join_crowd())),
                 Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
                 _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
             }
@@ -133,7 +134,7 @@ impl Program {
         self.world.record(Some(self.process), Event::Closed(self.world.now() - began));
     }
 
-    fn sleep(&self, time: Duration) -> Sleep {
+    pub(crate) fn sleep(&self, time: Duration) -> Sleep {
         Sleep::new(self.clock.clone(), time)
     }
 
@@ -190,6 +191,9 @@ impl Program {
     }
 
     fn hold_time(&self) -> Duration {
+        if let Some(crowd) = &self.plan.crowd {
+            return crowd.hold_time(&self.world, self.process);
+        }
         match self.is_working() && self.world.chance(self.plan.long_percent) {
             _ if self.is_long_holder() => LONG_HOLD,
             true => LONG_HOLD / 2 + self.world.up_to(LONG_HOLD / 2),
@@ -243,7 +247,7 @@ impl Program {
         self.acquire_and_hold(&self.locks.lock(name, Primitive::Mutex), Mode::Exclusive, Some(limit)).await;
     }
 
-    async fn acquire_and_hold(&self, lock: &Lock, mode: Mode, limit: Option<Duration>) {
+    pub(crate) async fn acquire_and_hold(&self, lock: &Lock, mode: Mode, limit: Option<Duration>) {
         let mut call = self.call(lock.name(), mode, limit);
         let result = self.unless_dropped(lock.try_acquire_for(limit.unwrap_or(Duration::MAX))).await;
         let Some(guard) = call.answer_with(result, Guard::token) else { return };

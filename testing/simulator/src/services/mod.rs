@@ -41,7 +41,7 @@ pub(crate) trait Service {
 }
 
 pub(crate) fn choose(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<Defect>) -> Box<dyn Service> {
-    if crate::STORE_SEEDS.start / 1000 == seed / 1000 % 4 {
+    if crate::is_store(seed) {
         return Box::new(store::StoreService::new(world, plan, defect));
     }
     match world.chance(60) {

@@ -18,6 +18,7 @@ use serde_json::Value;
 use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use super::{LEASE_REPAIR, Service};
 use crate::Defect;
+use crate::crowd::{LONGEST_ROUND_TRIP, ROUND_TRIPS_PER_PROCESS};
 use crate::history::{Claim, Event, Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::Plan;
@@ -29,7 +30,7 @@ mod protocol {
     include!(concat!(env!("OUT_DIR"), "/protocol.rs"));
 }
 
-/// The default and longest lease.
+/// The default lease. Only crowds have a longer one.
 const LEASE: Duration = ms(3000);
 const LONGEST_POLL: Duration = ms(400);
 /// Tokens rise over lost data only if the store's clock has ticked, and no late message has an older time.
@@ -87,14 +88,17 @@ impl Server {
         struct Record {
             holds: Vec<Entry>,
             next: Option<Entry>,
+            #[serde(default)]
+            queue: Vec<Entry>,
         }
         #[derive(Deserialize)]
         struct Entry {
             id: String,
         }
         let parse = |object: &Object<Version>| serde_json::from_str(&object.body).expect("a record is JSON");
-        let Record { holds, next } = self.objects.get(key).map(parse).unwrap_or_default();
-        let entries = holds.iter().map(|hold| (hold, true)).chain(next.iter().map(|claim| (claim, false)));
+        let Record { holds, next, queue } = self.objects.get(key).map(parse).unwrap_or_default();
+        let entries =
+            holds.iter().map(|hold| (hold, true)).chain(next.iter().chain(&queue).map(|claim| (claim, false)));
         let claims = entries.map(|(entry, is_hold)| Claim { process: self.attempts[&entry.id], is_hold });
         self.world.record_claims(key, claims.collect());
     }
@@ -135,6 +139,8 @@ pub(super) struct StoreService {
     watches: bool,
     commit: Duration,
     cleanup: Duration,
+    lease: Duration,
+    is_overloaded: bool,
 }
 
 impl StoreService {
@@ -146,26 +152,34 @@ impl StoreService {
         let (objects, backup, writes, attempts, watchers, down_until) = Default::default();
         let server =
             Server { world: world.clone(), resolution, objects, backup, writes, attempts, watchers, down_until };
-        let commit = if plan.is_quiet { Duration::ZERO } else { world.pick(&[Duration::ZERO, ms(120), ms(120)]) };
-        // A change can lose a few races.
-        let cleanup = plan.cleanup() * 2 + commit * 8;
-        Self { world: world.clone(), server: Arc::new(Mutex::new(server)), watches, commit, cleanup }
+        let commit = if plan.is_quiet || plan.crowd.is_some() {
+            Duration::ZERO
+        } else {
+            world.pick(&[Duration::ZERO, ms(120), ms(120)])
+        };
+        let (lease, round_trip) = (plan.crowd.as_ref().map_or(LEASE, |crowd| crowd.lease), plan.latency * 2 + commit);
+        let is_overloaded = plan.crowd.is_some() && round_trip > LONGEST_ROUND_TRIP
+            || round_trip * ROUND_TRIPS_PER_PROCESS * plan.processes as u32 > lease;
+        // A change can lose a few races. In a crowd, a release has as much time as a renewal.
+        let cleanup = if plan.crowd.is_some() { lease * 2 / 3 } else { plan.cleanup() * 2 + commit * 8 };
+        let server = Arc::new(Mutex::new(server));
+        Self { world: world.clone(), server, watches, commit, cleanup, lease, is_overloaded }
     }
 }
 
 impl Service for StoreService {
     fn guarantees(&self) -> Guarantees {
         // A newcomer needs the margin to see that a lease is over. A dead waiter's claim can last 2 s longer.
-        let linger = LEASE + LEASE / 8 + lock(&self.server).resolution * 2 + ms(2000);
+        let linger = self.lease + self.lease / 8 + lock(&self.server).resolution * 2 + ms(2000);
         Guarantees {
-            lease: Some(LEASE),
-            loss_notice: LEASE / 3 + ms(20) + self.cleanup / 2,
+            lease: Some(self.lease),
+            loss_notice: self.lease / 3 + ms(20) + self.cleanup / 2,
             linger,
             cleanup: self.cleanup,
             recovery: linger + self.cleanup + ms(3000),
             reaction: ms(2),
             repair: LEASE_REPAIR,
-            has_races: true,
+            is_overloaded: self.is_overloaded,
         }
     }
 

@@ -1,6 +1,7 @@
 //! The simulator's seeds, and the tests of the simulator and its checkers.
 
 mod checkers;
+mod crowds;
 mod defects;
 mod determinism;
 mod seeds;
