@@ -1,5 +1,7 @@
 //! Tests the command on kube-apiserver and MinIO.
 
+#[cfg(feature = "postgres")]
+mod crowds;
 mod faults;
 mod gateway;
 

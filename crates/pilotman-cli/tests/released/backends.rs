@@ -22,7 +22,11 @@ fn on_store(server: &str, kind: &str, url: impl FnOnce(&Shared) -> String) {
     if !is_released(kind) {
         return skip("the release has no stores");
     }
-    on_server(server, kind, InspectionSupport::All, |server| format!("{}&lease=5m", url(server)));
+    on_server(server, kind, InspectionSupport::All, |server| {
+        let url = url(server);
+        crate::crowd::check(&url);
+        format!("{url}&lease=5m")
+    });
 }
 
 /// `backends` doesn't list the table. It came with S3, and has all of its capabilities.

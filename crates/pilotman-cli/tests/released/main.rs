@@ -11,6 +11,7 @@ mod at_risk;
 mod backends;
 mod checks;
 mod command;
+mod crowd;
 mod jobs;
 mod records;
 mod tokens;
