@@ -45,6 +45,7 @@ impl<S: Store> Lock<S> {
         let longest = attempt.spec.options.retry.unwrap_or(longest);
         let (mut contender, mut pushed, mut pause) = (Contender::new(self, attempt, true), None, shortest);
         loop {
+            let was_pushed = pushed.is_some();
             let (version, until, interval) = match contender.look(pushed.take()).await? {
                 Look::Granted(grant) => return Ok(grant),
                 Look::Taken { version, until, interval } => (version, until, interval),
@@ -62,9 +63,10 @@ impl<S: Store> Lock<S> {
             contender.writes.clear();
             if let Some(version) = version.filter(|_| S::POLL.is_none()) {
                 let (changed, now) = (self.requests.store.changed(&self.key, &version), self.requests.now());
+                let is_prompt = || self.requests.now().since(now) < self.requests.round_trip() * 3;
                 match within(&environment.clock, until.since(now), changed).await {
                     // A watch delivers one change at a time, and would fall behind a busy record.
-                    Some(Ok(Some(_))) if self.requests.now().since(now) < self.requests.round_trip() * 3 => continue,
+                    Some(Ok(Some(_))) if (was_pushed || interval.is_some()) && is_prompt() => continue,
                     Some(Ok(Some(object))) => pushed = Some(object),
                     Some(Err(error)) => tracing::debug!(%error, key = self.key, "can't watch the lock; polling it"),
                     Some(Ok(None)) | None => {}
