@@ -58,10 +58,10 @@ impl KeyFormat {
     /// The key of the lock itself.
     pub(crate) fn lock(&self, name: &str) -> String {
         let Self { prefix, suffix } = self;
-        match format!("{name}{suffix}") {
+        match [name, suffix].concat() {
             // Escape a name that would otherwise collide with internal keys.
             rest if rest.starts_with(INTERNAL) => format!("{prefix}{INTERNAL}name:{rest}"),
-            rest => format!("{prefix}{rest}"),
+            rest => [prefix, rest.as_str()].concat(),
         }
     }
 
@@ -72,7 +72,7 @@ impl KeyFormat {
 
     /// Returns the full prefix of internal keys and channels.
     pub(crate) fn internal_prefix(&self) -> String {
-        format!("{}{INTERNAL}", self.prefix)
+        [&self.prefix, INTERNAL].concat()
     }
 
     /// A pattern that matches the keys of all locks, for `SCAN`.
@@ -193,13 +193,13 @@ impl Keys {
                 let tagged = |purpose: &str| format!("{internal}{purpose}:{{{tag}}}");
                 (tagged("token"), format!("{internal}push:{{{tag}}}:"), tagged("quorum"))
             }
-            false => (format!("{internal}token"), format!("{internal}push:"), format!("{internal}quorum")),
+            false => ["token", "push:", "quorum"].map(|purpose| [&internal, purpose].concat()).into(),
         };
         Self {
             membership,
-            details: format!("{internal}{details}:{tagged}"),
-            queue: format!("{internal}queue:{kind}:{tagged}"),
-            waiters: format!("{internal}waiters:{kind}:{tagged}"),
+            details: [&internal, details, ":", &tagged].concat(),
+            queue: [&internal, "queue:", kind, ":", &tagged].concat(),
+            waiters: [&internal, "waiters:", kind, ":", &tagged].concat(),
             lock,
             counter,
             channels,

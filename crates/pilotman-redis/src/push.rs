@@ -110,12 +110,19 @@ impl Pushes {
 
 /// Formats an attempt id for the scripts.
 pub(crate) fn format_id(id: AttemptId) -> String {
-    format!("pm:{id}")
+    with_prefix("pm:", id)
 }
 
 /// Formats an attempt id for the quorum scripts. Single-node clients treat it as another program's id.
 pub(crate) fn format_quorum_id(id: AttemptId) -> String {
-    format!("pq:{id}")
+    with_prefix("pq:", id)
+}
+
+/// Equals `format!("{prefix}{id}")`, which would be a twentieth of the work of a request.
+fn with_prefix(prefix: &str, id: AttemptId) -> String {
+    let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
+    let digits = id.0.to_be_bytes().map(|byte| [digit(byte >> 4), digit(byte & 15)]);
+    [prefix, str::from_utf8(digits.as_flattened()).expect("hex digits are ASCII")].concat()
 }
 
 /// Parses an attempt id from a script.
@@ -168,6 +175,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn ids_have_32_hex_digits(bits in any::<u128>(), shift in 0..128u32) {
+            prop_assert_eq!(format_id(AttemptId(bits >> shift)), format!("pm:{:032x}", bits >> shift));
+        }
+
         #[test]
         fn arbitrary_messages_are_harmless(text in prop_oneof![any::<Vec<u8>>(), "(granted|free|lost) (pm:[0-9a-f]{31,33}|x) [0-9 -]{0,25}".prop_map(String::into_bytes)]) {
             let pushes = Pushes::default();
