@@ -224,7 +224,8 @@ impl RedisLock {
         // This needs no transaction. `EXISTS` sees any waiter that queued before the `SET` and is still waiting.
         exists.arg("EXISTS").arg(queue).arg(free_turn);
         commands.add_command(set).add_command(exists);
-        match node.pipeline(&live, &commands, attempt).await.as_deref() {
+        // Boxed, because the driver's future is large, and every acquire's future would contain it.
+        match Box::pin(node.pipeline(&live, &commands, attempt)).await.as_deref() {
             Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
             replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),

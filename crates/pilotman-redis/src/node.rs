@@ -19,9 +19,10 @@ use crate::failure;
 use crate::incident::IncidentKind;
 use crate::options::RedisNode;
 use crate::push::Pushes;
-use crate::scripts::{BatchScript, Script};
+use crate::scripts::Script;
 
 mod batch;
+mod batcher;
 mod call;
 mod cluster;
 mod confirm;
@@ -164,10 +165,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Live {
-    async fn send(&self, slot: u16, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
+    async fn send(&self, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
         match &self.conn {
             Conn::SingleServer(dispatcher) => {
-                let answer = dispatcher.send(cmd, batch).await;
+                let answer = dispatcher.send(cmd).await;
                 self.silence.record_reply();
                 answer
             }
@@ -366,20 +367,14 @@ impl Node {
     }
 
     /// Sends one request, and watches the connection for silence.
-    async fn send(
-        self: &Arc<Self>,
-        live: &Arc<Live>,
-        slot: u16,
-        cmd: &Cmd,
-        batch: Option<&'static BatchScript>,
-    ) -> RedisResult<Value> {
+    async fn send(self: &Arc<Self>, live: &Arc<Live>, slot: u16, cmd: &Cmd) -> RedisResult<Value> {
         if self.spec.is_clustered() {
             return Box::pin(self.send_to_cluster(live, slot, cmd)).await;
         }
         if self.watch_silence(live) {
-            return Box::pin(self.until_replaced(live, live.send(slot, cmd, batch))).await;
+            return Box::pin(self.until_replaced(live, live.send(slot, cmd))).await;
         }
-        live.send(slot, cmd, batch).await
+        live.send(slot, cmd).await
     }
 
     /// Sends an acquire as a pipeline to a single server, without retries. Server errors are returned as reply values.
@@ -393,12 +388,8 @@ impl Node {
             return Err(Error::unsupported("a cluster takes no pipelines"));
         };
         let guard = AcquireGuard::new(self, live, Some(acquirer));
-        let replies = match self.watch_silence(live) {
-            true => Box::pin(self.until_replaced(live, dispatcher.pipeline(commands))).await,
-            false => dispatcher.pipeline(commands).await,
-        };
+        let replies = self.watched(live, dispatcher.pipeline(commands)).await;
         guard.end(&replies);
-        live.silence.record_reply();
         replies.map_err(|error| {
             self.drop_connection(live, &error);
             failure::failed(error)
@@ -417,7 +408,7 @@ impl Node {
     /// Sends a plain command.
     pub(crate) async fn command(self: &Arc<Self>, cmd: &Cmd) -> Result<Value> {
         let live = self.live().await?;
-        match self.send(&live, 0, cmd, None).await {
+        match self.send(&live, 0, cmd).await {
             Ok(value) => Ok(value),
             Err(error) => {
                 if failure::is_broken(&error) {

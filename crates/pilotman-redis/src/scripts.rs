@@ -21,6 +21,8 @@ pub(crate) struct Script {
 #[derive(Debug)]
 pub(crate) struct BatchScript {
     pub(crate) script: Script,
+    /// The hash of the script for a single request.
+    pub(crate) single_hash: String,
     /// The number of keys in one request.
     pub(crate) key_count: usize,
     /// One letter for each key and argument; see [`Script::with_batch`].
@@ -60,7 +62,12 @@ impl Script {
              local function run_all()\n{run_all}end\n"
         );
         let script = Self::new(self.name, &[&definitions, include_str!("scripts/batch.lua")]);
-        let batch = BatchScript { script, key_count: keys.len(), columns: [keys, arguments].concat() };
+        let batch = BatchScript {
+            script,
+            single_hash: self.hash.clone(),
+            key_count: keys.len(),
+            columns: [keys, arguments].concat(),
+        };
         // Scripts are statics, so this happens once.
         Self { batch: Some(Box::leak(Box::new(batch))), ..self }
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, Budget, before_timeout};
-use redis::{Cmd, Value};
+use redis::{Cmd, RedisResult, Value};
 
 use super::unanswered::AcquireGuard;
-use super::{Conn, Live, Node, batch, existing};
+use super::{Conn, Live, Node, batcher, existing};
 use crate::failure;
 use crate::scripts::{BatchScript, Script};
 
@@ -29,6 +29,17 @@ pub(crate) struct ScriptCall<'a> {
 impl<'a> ScriptCall<'a> {
     pub(crate) fn new(script: &'a Script, slot: u16, keys: &'a [&'a str], arguments: &'a [&'a str]) -> Self {
         Self { script, batch: script.batch, slot, keys, arguments }
+    }
+
+    /// Returns the keys and then the arguments.
+    pub(super) fn words(&self) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter().chain(self.arguments).map(|word| word.as_bytes())
+    }
+
+    fn command(&self, name: &str, script: &str, live: &Live) -> Cmd {
+        let mut cmd = Cmd::with_capacity(4 + self.keys.len() + self.arguments.len(), 512);
+        cmd.arg(name).arg(script).arg(self.keys.len()).arg(self.keys).arg(self.arguments).arg(live.expected_server());
+        cmd
     }
 }
 
@@ -56,20 +67,7 @@ impl Node {
     /// Runs a script, which may grant a lock to `acquirer`. A repeatable script is retried once if the connection
     /// breaks.
     pub(crate) async fn call(self: &Arc<Self>, call: ScriptCall<'_>, acquirer: Option<&Attempt>) -> Result<Answer> {
-        let ScriptCall { script, batch, slot, keys, arguments } = call;
-        let script = self.variant_of(script);
-        let build = |name: &str, script: &str, live: &Live| {
-            let mut cmd = Cmd::with_capacity(3 + keys.len() + arguments.len(), 512);
-            cmd.arg(name).arg(script).arg(keys.len());
-            for key in keys {
-                cmd.arg(*key);
-            }
-            for argument in arguments {
-                cmd.arg(*argument);
-            }
-            cmd.arg(live.expected_server());
-            cmd
-        };
+        let script = self.variant_of(call.script);
         let mut repeated = false;
         let mut retries_left = 1;
         // Stop retrying before the timeout, so that the caller learns why a cluster refuses the request.
@@ -78,17 +76,13 @@ impl Node {
             // If this is a retry, the earlier request may have been executed.
             let live =
                 self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
-            let cmd = build("EVALSHA", &script.hash, &live);
             let guard = AcquireGuard::new(self, &live, acquirer);
-            let mut result = self.send(&live, slot, &cmd, batch).await;
-            if result.as_ref().is_err_and(batch::is_refusal) {
-                result = Box::pin(self.send(&live, slot, &cmd, None)).await;
-            }
+            let mut result = self.send_by_hash(&live, &script.hash, &call).await;
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {
                 tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send(&live, slot, &build("EVAL", &script.body, &live), None)).await;
+                result = Box::pin(self.send(&live, call.slot, &call.command("EVAL", &script.body, &live))).await;
             }
             guard.end(&result);
             let error = match result {
@@ -128,6 +122,21 @@ impl Node {
             let error = failure::failed(error);
             return Err(if repeated { error.may_have_taken_effect() } else { error });
         }
+    }
+
+    /// Sends a call once: in a batch if many are pending, or else as a command of its own.
+    async fn send_by_hash(self: &Arc<Self>, live: &Arc<Live>, hash: &str, call: &ScriptCall<'_>) -> RedisResult<Value> {
+        let _pending;
+        if let (Conn::SingleServer(dispatcher), Some(script)) = (&live.conn, call.batch) {
+            _pending = dispatcher.count_pending();
+            if dispatcher.is_batching() {
+                let reply = self.watched(live, dispatcher.batcher.merge(script, call)).await;
+                if !reply.as_ref().is_err_and(batcher::is_refusal) {
+                    return reply;
+                }
+            }
+        }
+        self.send(live, call.slot, &call.command("EVALSHA", hash, live)).await
     }
 
     /// Returns the form of a script that this node runs.

@@ -175,7 +175,7 @@ impl Node {
         cmd: &Cmd,
     ) -> RedisResult<Value> {
         let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
-        let answer = live.send(slot, cmd, None).await;
+        let answer = live.send(slot, cmd).await;
         guard.is_answered = !answer.as_ref().is_err_and(is_unanswered);
         drop(guard);
         answer
@@ -193,7 +193,7 @@ impl Node {
             sleep(PROBE_TIMEOUT).await;
             let primaries = lock(&old.primaries).clone();
             let new = self.open_cluster(primaries).await?;
-            new.send(slot, &probe, None).await.map_err(failed)?;
+            new.send(slot, &probe).await.map_err(failed)?;
             Ok(new)
         });
         let new = tokio::select! {

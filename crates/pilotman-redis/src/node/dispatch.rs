@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisResult, Value};
 
-use super::batch::Batcher;
+use super::batcher::Batcher;
 use super::exchange;
-use crate::scripts::BatchScript;
 
 /// The number of pending requests at which batching starts.
 const BATCH_THRESHOLD: usize = 4;
@@ -15,13 +14,13 @@ const BATCH_THRESHOLD: usize = 4;
 /// The connection to a single server.
 pub(super) struct Dispatcher {
     pub(super) connection: MultiplexedConnection,
-    batcher: Batcher,
+    pub(super) batcher: Batcher,
     /// The number of requests that could be batched, and whose replies haven't been read.
     pending: AtomicUsize,
 }
 
 /// Counts a request as pending until this guard is dropped.
-struct PendingGuard<'a>(&'a AtomicUsize);
+pub(super) struct PendingGuard<'a>(&'a AtomicUsize);
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
@@ -34,15 +33,16 @@ impl Dispatcher {
         Self { batcher: Batcher::start(connection.clone()), connection, pending: AtomicUsize::new(0) }
     }
 
-    fn is_batching(&self) -> bool {
-        self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD
+    /// Returns whether a request that can be merged should join a batch.
+    pub(super) fn is_batching(&self) -> bool {
+        (self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD || !self.batcher.is_empty())
+            && self.batcher.can_merge()
     }
 
     /// Sends a command. It never overtakes an earlier command for the same lock.
-    pub(super) async fn send(&self, cmd: &Cmd, batch: Option<&'static BatchScript>) -> RedisResult<Value> {
-        let _pending = batch.map(|_| self.count_pending());
-        if !self.batcher.is_empty() || batch.is_some() && self.is_batching() {
-            return self.batcher.send(cmd.clone(), batch).await;
+    pub(super) async fn send(&self, cmd: &Cmd) -> RedisResult<Value> {
+        if !self.batcher.is_empty() {
+            return self.batcher.send(cmd.clone()).await;
         }
         // Boxed, because the driver's future is large, and every request's future would contain it.
         Box::pin(exchange(&self.connection, cmd)).await
@@ -53,7 +53,7 @@ impl Dispatcher {
         self.connection.clone().send_packed_commands(commands, 0, commands.len()).await
     }
 
-    fn count_pending(&self) -> PendingGuard<'_> {
+    pub(super) fn count_pending(&self) -> PendingGuard<'_> {
         self.pending.fetch_add(1, Ordering::Relaxed);
         PendingGuard(&self.pending)
     }

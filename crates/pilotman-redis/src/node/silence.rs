@@ -82,6 +82,20 @@ impl Node {
         is_silent
     }
 
+    /// Runs a request to a single server, and watches the connection for silence.
+    pub(super) async fn watched<T>(
+        self: &Arc<Self>,
+        live: &Arc<Live>,
+        request: impl Future<Output = RedisResult<T>>,
+    ) -> RedisResult<T> {
+        let reply = match self.watch_silence(live) {
+            true => Box::pin(self.until_replaced(live, request)).await,
+            false => request.await,
+        };
+        live.silence.record_reply();
+        reply
+    }
+
     /// Runs a request on a connection that is in doubt. Fails like a broken connection once a new one has replaced it.
     pub(super) async fn until_replaced<T>(
         self: &Arc<Self>,
@@ -109,7 +123,7 @@ impl Node {
             let timeout = node.operation_timeout();
             let limit =
                 (timeout / 4).clamp(PROBE_TIMEOUT / 3, PROBE_TIMEOUT).max(timeout / 8) + 2 * live.silence.round_trip;
-            match tokio::time::timeout(limit, live.send(0, &ping, None)).await {
+            match tokio::time::timeout(limit, live.send(0, &ping)).await {
                 Ok(Ok(_)) => live.silence.record_reply(),
                 Ok(Err(error)) if !error.is_timeout() => {
                     tracing::debug!(%error, server = live.server, "a silent connection has ended")

@@ -111,7 +111,7 @@ impl Node {
         };
         let mut cmd = redis::cmd("CLUSTER");
         cmd.arg("SLOTS");
-        let answer = live.send(0, &cmd, None).await.map_err(failed)?;
+        let answer = live.send(0, &cmd).await.map_err(failed)?;
         let found = parse_slots(&answer, &self.spec).ok_or_else(|| unexpected_reply("CLUSTER SLOTS", &answer))?;
         let is_user_supplied = matches!(self.spec.topology, Topology::ClusterClient(_));
         let login = Login { user: self.spec.username.clone(), password: self.spec.password.is_some() };

@@ -4,10 +4,11 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, Guard, Locks, Release, Result};
 use pilotman_redis::{RedisBackend, RedlockBackend};
+use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use tokio::runtime::Handle;
 
-use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks_at, waiter};
 use crate::redlock::quorum::{redlock, scripts_run};
 
 const LOCK_COUNT: usize = 20;
@@ -194,4 +195,31 @@ async fn requests_without_tokens_are_not_batched() {
     assert_eq!(scripts_run(&node), 0);
     assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
     assert_eq!(scripts_run(&node), LOCK_COUNT as u64);
+}
+
+#[tokio::test]
+async fn next_batch_goes_out_when_the_caller_is_idle_or_a_reply_arrives() {
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
+    let locks = &locks_at(proxy.port());
+    locks.check().await.unwrap();
+    let start = |prefix: &'static str| {
+        let attempt = |nth| async move { locks.mutex(format!("{prefix}:{nth}")).try_acquire().await };
+        let mut attempts = Box::pin(join_all((0..LOCK_COUNT).map(attempt)));
+        assert!(attempts.as_mut().now_or_never().is_none());
+        attempts
+    };
+    let has_arrived = |pattern| keys_matching(&node, pattern).len() == LOCK_COUNT;
+    proxy.replies(Flow::Hold);
+    let first = start("first");
+    eventually("the first batch", LONG, || has_arrived("first:*")).await;
+    let second = start("second");
+    eventually("a batch behind an unanswered one", LONG, || has_arrived("second:*")).await;
+
+    let third = start("third");
+    proxy.pass().unwrap();
+    pilotman_testkit::wait::eventually("the batch of a blocked thread", || has_arrived("third:*"));
+    for attempts in [first, second, third] {
+        assert_eq!(release_all(guards(attempts.await)).await, [true; LOCK_COUNT]);
+    }
 }
