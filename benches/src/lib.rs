@@ -7,6 +7,7 @@
 
 mod backends;
 mod comparison;
+mod counts;
 mod figure;
 mod rows;
 mod scale;
@@ -41,6 +42,10 @@ struct Options {
 ///
 /// Fails if an argument is unknown or a row fails. The other rows still run.
 pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
+    let mut arguments = arguments.peekable();
+    if arguments.next_if(|first| first == counts::CLIENT_FLAG).is_some() {
+        return counts::client(&arguments.collect::<Vec<_>>());
+    }
     let (flags, patterns): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
     let (rows, mut options) = (rows::select(&patterns)?, Options::default());
     for flag in &flags {
@@ -71,7 +76,8 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
 fn measure(row: &Row, options: Options) -> Result<()> {
     let server =
         row.server.map(|name| servers::find(name).ok_or("the test kit doesn't know the server")).transpose()?;
-    if let Some(program) = server.and_then(|server| servers::missing(server, &servers::search()).pop()) {
+    let mut programs = server.iter().flat_map(|server| server.programs).chain(row.tools);
+    if let Some(program) = programs.find(|program| servers::program(program).is_err()) {
         let reason = format!("the package {} is not installed", program.package);
         match options.is_json {
             true => println!("{}", json!({ "name": row.name, "skipped": reason })),

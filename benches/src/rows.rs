@@ -1,24 +1,27 @@
 //! The list of rows. Each row is one measurement, which yields one or more figures.
 
 use futures_util::future::LocalBoxFuture;
+use pilotman_testkit::needs::Program;
 
 use crate::backends::{azure, kubernetes, local, mariadb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
 use crate::service::{self, FAR};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, scale};
+use crate::{Options, Result, counts, scale};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     /// The test kit's name for the server that the row starts.
     pub(crate) server: Option<&'static str>,
+    /// The other programs that it needs.
+    pub(crate) tools: &'static [Program],
     pub(crate) measure: Measure,
 }
 
 type Measure = fn(Options) -> LocalBoxFuture<'static, Result<Vec<Figure>>>;
 
 const fn row(name: &'static str, server: Option<&'static str>, measure: Measure) -> Row {
-    Row { name, server, measure }
+    Row { name, server, tools: &[], measure }
 }
 
 const REDIS: Option<&str> = Some("redis");
@@ -50,6 +53,8 @@ const ROWS: &[Row] = &[
     row("tasks-quorum-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, ""))),
     row("tasks-quorum-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, NO_TOKENS))),
     row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
+    Row { tools: counts::TOOLS, ..row("counts-redis-one", REDIS, |o| Box::pin(counts::on_redis(o, 1))) },
+    Row { tools: counts::TOOLS, ..row("counts-redis-many", REDIS, |o| Box::pin(counts::on_redis(o, 64))) },
     row("contention-file", None, |o| Box::pin(local::file(o, Contention(16)))),
     row("contention-os", None, |o| Box::pin(local::os(o, Contention(16)))),
     row("contention-redis", REDIS, |o| Box::pin(redis::compare(o, Contention(16), 1, ""))),

@@ -54,3 +54,15 @@ pub(crate) fn resident_bytes() -> Result<f64> {
     let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
     Ok(kibibytes.ok_or("/proc/self/status lacks RssAnon")?.parse::<f64>()? * 1024.0)
 }
+
+/// Returns the context switches of this process's running threads.
+pub(crate) fn context_switches() -> Result<u64> {
+    let mut switches = 0;
+    for thread in fs::read_dir("/proc/self/task")? {
+        let status = fs::read_to_string(thread?.path().join("status"))?;
+        for (_, count) in status.lines().filter_map(|line| line.split_once("voluntary_ctxt_switches:")) {
+            switches += count.trim().parse::<u64>()?;
+        }
+    }
+    Ok(switches)
+}

@@ -67,7 +67,7 @@ impl Client for ListLock {
     }
 }
 
-struct Rslock(LockManager, String);
+pub(crate) struct Rslock(pub(crate) LockManager, pub(crate) String);
 
 impl Client for Rslock {
     async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
