@@ -214,16 +214,16 @@ impl SendTask {
     /// Handles the failure of a whole batch, and returns the error for its callers.
     fn on_error(&self, error: RedisError) -> RedisError {
         match failure::code(&error) {
+            // The server may still have the script for single requests, and the user may lack `EVAL`.
             Some("NOSCRIPT") => lock(&self.loaded).clear(),
             // The script didn't run. Send the requests separately, so that one forbidden key doesn't fail them all.
             Some("NOPERM" | "CROSSSLOT" | "NOCOMMAND") => {
                 tracing::debug!(%error, "the server refused a batch; sending requests separately");
                 self.shared.is_disabled.store(true, Ordering::Relaxed);
-                return refusal();
             }
-            _ => {}
+            _ => return error,
         }
-        error
+        refusal()
     }
 }
 

@@ -179,7 +179,10 @@ async fn batch_checks_the_membership_record() {
 async fn concurrent_requests_work_without_eval() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();
-        assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; LOCK_COUNT]);
+        // So many that a second batch is in flight when the server refuses the first.
+        let attempts = (0..100).map(async |nth| ours.mutex(format!("m{nth}")).try_acquire().await);
+        let held = guards(tokio::task::unconstrained(join_all(attempts)).await);
+        assert_eq!(release_all(held).await, [true; 100]);
     })
     .await;
 }
