@@ -155,10 +155,8 @@ impl RedisLock {
         [lock, queue, waiters, counter, details]
     }
 
-    /// Returns a call that can be batched only if this lock needs tokens. Without tokens, the server isn't the
-    /// bottleneck, and batching lowers the throughput.
     fn call<'a>(&self, script: &'a Script, keys: &'a [&'a str], arguments: &'a [&'a str]) -> ScriptCall<'a> {
-        ScriptCall { script, batch: script.batch.filter(|_| self.needs_token), slot: self.keys.slot, keys, arguments }
+        ScriptCall::new(script, self.keys.slot, keys, arguments)
     }
 
     /// Runs a script on the keys of this lock.
@@ -208,7 +206,8 @@ impl RedisLock {
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
         // Renewals and the release need scripts. If the server refuses those, the acquire must fail too.
-        if !live.accepts_scripts {
+        // A place in a batch is cheaper still than the plain commands.
+        if !live.accepts_scripts || live.is_batching() {
             return Ok(None);
         }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
@@ -224,7 +223,8 @@ impl RedisLock {
         // This needs no transaction. `EXISTS` sees any waiter that queued before the `SET` and is still waiting.
         exists.arg("EXISTS").arg(queue).arg(free_turn);
         commands.add_command(set).add_command(exists);
-        match node.pipeline(&live, &commands, attempt).await.as_deref() {
+        // Boxed, because the driver's future is large, and every acquire's future would contain it.
+        match Box::pin(node.pipeline(&live, &commands, attempt)).await.as_deref() {
             Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
             replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),

@@ -4,10 +4,11 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, Guard, Locks, Release, Result};
 use pilotman_redis::{RedisBackend, RedlockBackend};
+use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use tokio::runtime::Handle;
 
-use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks_at, waiter};
 use crate::redlock::quorum::{redlock, scripts_run};
 
 const LOCK_COUNT: usize = 20;
@@ -178,20 +179,52 @@ async fn batch_checks_the_membership_record() {
 async fn concurrent_requests_work_without_eval() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();
-        assert_eq!(release_all(guards(try_all(&ours).await)).await, [true; LOCK_COUNT]);
+        // So many that a second batch is in flight when the server refuses the first.
+        let attempts = (0..100).map(async |nth| ours.mutex(format!("m{nth}")).try_acquire().await);
+        let held = guards(tokio::task::unconstrained(join_all(attempts)).await);
+        assert_eq!(release_all(held).await, [true; 100]);
     })
     .await;
 }
 
 #[tokio::test]
 #[ignore = "long: it starts a server"]
-async fn requests_without_tokens_are_not_batched() {
+async fn requests_without_tokens_are_batched_once_several_are_pending() {
     let node = Node::start(&[]).unwrap();
     let locks = Locks::builder(RedisBackend::new(at(node.port())).unwrap()).runtime(Handle::current()).build();
     locks.check().await.unwrap();
     let attempts = (0..LOCK_COUNT).map(async |nth| locks.mutex(format!("m{nth}")).without_token().try_acquire().await);
     let held = guards(join_all(attempts).await);
-    assert_eq!(scripts_run(&node), 0);
+    assert!(held.iter().all(|guard| guard.token().is_none()));
+    assert!(get(&node, "m0").unwrap().contains(":0:0:"), "the first acquire needs no script");
+    assert_eq!(scripts_run(&node), 1);
     assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
-    assert_eq!(scripts_run(&node), LOCK_COUNT as u64);
+    assert!(scripts_run(&node) < 10, "{} scripts", scripts_run(&node));
+}
+
+#[tokio::test]
+async fn next_batch_goes_out_when_the_caller_is_idle_or_a_reply_arrives() {
+    let node = Node::start(&[]).unwrap();
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
+    let locks = &locks_at(proxy.port());
+    locks.check().await.unwrap();
+    let start = |prefix: &'static str| {
+        let attempt = |nth| async move { locks.mutex(format!("{prefix}:{nth}")).try_acquire().await };
+        let mut attempts = Box::pin(join_all((0..LOCK_COUNT).map(attempt)));
+        assert!(attempts.as_mut().now_or_never().is_none());
+        attempts
+    };
+    let has_arrived = |pattern| keys_matching(&node, pattern).len() == LOCK_COUNT;
+    proxy.replies(Flow::Hold);
+    let first = start("first");
+    eventually("the first batch", LONG, || has_arrived("first:*")).await;
+    let second = start("second");
+    eventually("a batch behind an unanswered one", LONG, || has_arrived("second:*")).await;
+
+    let third = start("third");
+    proxy.pass().unwrap();
+    pilotman_testkit::wait::eventually("the batch of a blocked thread", || has_arrived("third:*"));
+    for attempts in [first, second, third] {
+        assert_eq!(release_all(guards(attempts.await)).await, [true; LOCK_COUNT]);
+    }
 }
