@@ -16,6 +16,8 @@ pub(super) struct Budgets(pub(super) BTreeMap<String, Vec<Budget>>);
 pub(super) struct Budget {
     /// The first cell of its line in the table.
     pub(super) label: String,
+    /// Its heading, in a table that has several figures in each line.
+    pub(super) column: Option<String>,
     /// Its label in the README, if it is shown there.
     pub(super) headline: Option<String>,
     /// The name of the row, a space, and the name of the figure.

@@ -6,6 +6,7 @@ use super::budgets::{Budget, Budgets};
 use super::figures::{BARE, Figure, Figures, PILOTMAN, Row};
 
 const HEADER: [&str; 6] = ["", PILOTMAN, BARE, "other", "ratio", "goal"];
+const MISSED: &str = ", **missed**";
 
 /// Returns a table for each group of budgets, with the rows that have run.
 pub(super) fn all(budgets: &Budgets, figures: &Figures) -> String {
@@ -34,14 +35,18 @@ pub(super) fn block(name: &str, budgets: &Budgets, figures: &Figures) -> Result<
             }
             Ok(table(["", PILOTMAN, "other"], &lines))
         }
-        (_, Some(budgets)) => Ok(table(HEADER, &budgets.iter().map(recorded).collect::<Result<Vec<_>>>()?)),
+        (_, Some(budgets)) => {
+            let lines = budgets.iter().map(recorded).collect::<Result<Vec<_>>>()?;
+            Ok(grid(budgets, &lines).unwrap_or_else(|| table(HEADER, &lines)))
+        }
         _ => bail!("budgets.toml has no table {name}"),
     }
 }
 
 fn line(budget: &Budget, row: &Row) -> [String; 6] {
     let mut cells = <[String; 6]>::default();
-    cells[0].clone_from(&budget.label);
+    cells[0] =
+        budget.column.as_ref().map_or_else(|| budget.label.clone(), |column| format!("{}: {column}", budget.label));
     let Some((figure, score)) = budget.find(row) else {
         cells[1] = row.skipped.as_ref().map_or_else(|| "not measured".to_owned(), |why| format!("skipped: {why}"));
         return cells;
@@ -59,7 +64,7 @@ fn line(budget: &Budget, row: &Row) -> [String; 6] {
         goal = format!("{}× {}", budget.goal, side.name);
     }
     let (sign, missed) = (if budget.floor.is_some() { '≥' } else { '≤' }, !budget.meets_goal(score));
-    cells[5] = format!("{sign}{goal}{}", if missed { ", **missed**" } else { "" });
+    cells[5] = format!("{sign}{goal}{}", if missed { MISSED } else { "" });
     cells
 }
 
@@ -70,7 +75,26 @@ fn quantity(value: f64, figure: &Figure) -> String {
         unit => (value, unit),
     };
     let rounded = format!("{value:.2e}").parse().unwrap_or(value);
-    format!("{rounded}{}{unit}", if matches!(unit, "/s" | "×") { "" } else { " " })
+    format!("{rounded}{}{unit}", if matches!(unit, "" | "/s" | "×") { "" } else { " " })
+}
+
+/// Puts the figures of one label into one line. Returns `None` unless all labels have the same columns.
+fn grid(budgets: &[Budget], lines: &[[String; 6]]) -> Option<String> {
+    let (mut lines, mut header, mut body) = (lines.iter(), None, String::new());
+    for group in budgets.chunk_by(|a, b| a.label == b.label) {
+        let columns: Vec<_> = group.iter().map(|budget| budget.column.as_deref()).collect::<Option<_>>()?;
+        if *header.get_or_insert(columns.clone()) != columns {
+            return None;
+        }
+        body += &format!("| {} |", group[0].label);
+        for [_, ours, _, _, ratio, goal] in lines.by_ref().take(group.len()) {
+            let ratio = if ratio.is_empty() { String::new() } else { format!(" ({}×)", ratio.replace("±0.00", "")) };
+            let missed = if goal.ends_with(MISSED) { MISSED } else { "" };
+            body += &format!(" {ours}{ratio}{missed} |");
+        }
+        body.push('\n');
+    }
+    header.map(|header| format!("|  | {} |\n|{}\n{body}", header.join(" | "), "---|".repeat(header.len() + 1)))
 }
 
 /// Leaves out the columns that are empty.
@@ -102,6 +126,16 @@ mod tests {
                         | file | 1.8 µs | 1.2 µs | 1.50±0.10 | ≤2× bare |\n";
         assert_eq!(block("pair", &budgets(), &figures(pair(1.5))).unwrap(), expected);
         assert_eq!(last_line("headlines", pair(1.5)), "| a pair | 1.8 µs |");
+    }
+
+    #[test]
+    fn figures_with_columns_share_a_line() {
+        let text = "pair = [
+            { label = 'file', column = 'a', figure = 'pair-file time', against = 'bare', goal = 1, ceiling = 3 },
+            { label = 'file', column = 'b', figure = 'pair-file time', goal = 2, ceiling = 3 },
+        ]";
+        let expected = "|  | a | b |\n|---|---|---|\n| file | 1.8 µs (1.50±0.10×), **missed** | 1.8 µs |\n";
+        assert_eq!(block("pair", &Budgets::parse(text).unwrap(), &figures(pair(1.5))).unwrap(), expected);
     }
 
     #[test]
