@@ -1,4 +1,4 @@
-//! Counts the work of a pair on Redis. Unlike times, these counts repeat on a noisy machine.
+//! Counts the work of a pair on Redis. Unlike times, instructions repeat on a noisy machine.
 //!
 //! Each count runs a client process twice, with and without the pairs. The difference leaves out the setup.
 
