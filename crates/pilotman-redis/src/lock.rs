@@ -155,8 +155,10 @@ impl RedisLock {
         [lock, queue, waiters, counter, details]
     }
 
+    /// Returns a call that can be batched only if this lock needs tokens. Without tokens, the server isn't the
+    /// bottleneck, and batching lowers the throughput.
     fn call<'a>(&self, script: &'a Script, keys: &'a [&'a str], arguments: &'a [&'a str]) -> ScriptCall<'a> {
-        ScriptCall::new(script, self.keys.slot, keys, arguments)
+        ScriptCall { script, batch: script.batch.filter(|_| self.needs_token), slot: self.keys.slot, keys, arguments }
     }
 
     /// Runs a script on the keys of this lock.
@@ -206,8 +208,7 @@ impl RedisLock {
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
         // Renewals and the release need scripts. If the server refuses those, the acquire must fail too.
-        // A place in a batch is cheaper still than the plain commands.
-        if !live.accepts_scripts || live.is_batching() {
+        if !live.accepts_scripts {
             return Ok(None);
         }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;

@@ -185,10 +185,6 @@ impl Live {
         }
     }
 
-    pub(crate) fn is_batching(&self) -> bool {
-        matches!(&self.conn, Conn::SingleServer(dispatcher) if dispatcher.is_batching())
-    }
-
     fn expected_server(&self) -> Option<&str> {
         if let Conn::Existing { expected_server, .. } = &self.conn { expected_server.as_deref() } else { None }
     }

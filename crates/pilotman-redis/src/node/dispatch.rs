@@ -50,7 +50,6 @@ impl Dispatcher {
 
     /// Sends a pipeline. It can overtake queued requests, so it must be the first request of its attempt.
     pub(super) async fn pipeline(&self, commands: &Pipeline) -> RedisResult<Vec<Value>> {
-        let _pending = self.count_pending();
         self.connection.clone().send_packed_commands(commands, 0, commands.len()).await
     }
 

@@ -189,17 +189,15 @@ async fn concurrent_requests_work_without_eval() {
 
 #[tokio::test]
 #[ignore = "long: it starts a server"]
-async fn requests_without_tokens_are_batched_once_several_are_pending() {
+async fn requests_without_tokens_are_not_batched() {
     let node = Node::start(&[]).unwrap();
     let locks = Locks::builder(RedisBackend::new(at(node.port())).unwrap()).runtime(Handle::current()).build();
     locks.check().await.unwrap();
     let attempts = (0..LOCK_COUNT).map(async |nth| locks.mutex(format!("m{nth}")).without_token().try_acquire().await);
     let held = guards(join_all(attempts).await);
-    assert!(held.iter().all(|guard| guard.token().is_none()));
-    assert!(get(&node, "m0").unwrap().contains(":0:0:"), "the first acquire needs no script");
-    assert_eq!(scripts_run(&node), 1);
+    assert_eq!(scripts_run(&node), 0);
     assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
-    assert!(scripts_run(&node) < 10, "{} scripts", scripts_run(&node));
+    assert_eq!(scripts_run(&node), LOCK_COUNT as u64);
 }
 
 #[tokio::test]
