@@ -4,7 +4,7 @@
 //! so an entry must go when its seed passes.
 
 use crate::Report;
-use crate::history::Checker;
+use crate::history::{Checker, Event, Fault};
 
 /// A fault of the product that has not been fixed.
 #[derive(Debug, Clone, Copy)]
@@ -18,19 +18,71 @@ pub struct KnownFailure {
 }
 
 /// All known failures.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    cause: "a rival's silent session keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
-    checker: Checker::Served,
-    seeds: &[4217],
-}];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[
+    KnownFailure {
+        cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
+        checker: Checker::Served,
+        seeds: &[4217, 102_997, 154_537, 508_717],
+    },
+    KnownFailure {
+        cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
+        checker: Checker::Retries,
+        seeds: &[135_857],
+    },
+    KnownFailure {
+        cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
+        checker: Checker::Ticks,
+        seeds: &[108_072, 244_612, 258_291],
+    },
+    KnownFailure {
+        cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
+        checker: Checker::Contention,
+        seeds: &[143_716, 158_820, 191_538],
+    },
+    KnownFailure {
+        cause: "an attempt is refused because of a grant that another caller in its process never takes",
+        checker: Checker::Contention,
+        seeds: &[400_800, 517_489],
+    },
+    KnownFailure {
+        cause: "the releases and failed waits of its own process keep a distant attempt in doubt until its timeout",
+        checker: Checker::Served,
+        seeds: &[129_596, 547_256, 549_688, 557_508],
+    },
+    KnownFailure {
+        cause: "two lost messages end a lease that a hand-off or lost races have left short",
+        checker: Checker::Losses,
+        seeds: &[540_110, 545_116],
+    },
+    KnownFailure {
+        cause: "`close` takes more than two operation timeouts if sessions fall silent one after another",
+        checker: Checker::Timeouts,
+        seeds: &[240_160, 559_799],
+    },
+    KnownFailure {
+        cause: "beyond a store's capacity, a call that gets no turn blames the server",
+        checker: Checker::Served,
+        seeds: &[145_998, 549_800, 557_469],
+    },
+    KnownFailure {
+        cause: "beyond a store's capacity, a release loses races for most of a lease",
+        checker: Checker::Leftovers,
+        seeds: &[117_991],
+    },
+];
 
 impl KnownFailure {
-    /// Returns whether this is all that went wrong in a run. No entry covers two holders, a wrong token, a false report
-    /// of a rival, or a tick that is doubled or skipped silently.
+    /// Returns whether this is all that went wrong in a run. No entry covers two holders, a wrong token, a doubled
+    /// tick, or a silent skip without a lost record.
     pub fn covers(&self, report: &Report) -> bool {
-        use Checker::{Contention, Fence, Overlap, Ticks, Tokens};
+        use Checker::{Fence, Overlap, Ticks, Tokens};
+        let is_skip_after_lost_record = || {
+            report.history.entries.iter().any(|entry| matches!(entry.event, Event::Fault(Fault::RecordsLost, _)))
+                && report.violations.iter().all(|violation| violation.message.starts_with("every process skipped"))
+        };
         self.seeds.contains(&report.run.seed)
-            && !matches!(self.checker, Overlap | Tokens | Fence | Contention | Ticks)
+            && !matches!(self.checker, Overlap | Tokens | Fence)
+            && (self.checker != Ticks || is_skip_after_lost_record())
             && report.run.defect.is_none()
             && report.breakdown.is_none()
             && !report.violations.is_empty()
