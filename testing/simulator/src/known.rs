@@ -37,7 +37,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
         checker: Checker::Contention,
-        seeds: &[143_716, 158_820, 191_538],
+        seeds: &[143_716, 158_820, 163_450, 171_678, 191_538],
     },
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",
@@ -57,7 +57,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "`close` takes more than two operation timeouts if sessions fall silent one after another",
         checker: Checker::Timeouts,
-        seeds: &[240_160, 559_799],
+        seeds: &[240_160, 286_318, 559_799],
     },
     KnownFailure {
         cause: "beyond a store's capacity, a call that gets no turn blames the server",

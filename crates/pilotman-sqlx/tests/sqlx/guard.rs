@@ -160,6 +160,7 @@ impl<A: Adapter> Fixture<A> {
 
     /// Cancels `work` at every point, and then lets it panic. It must lock in a transaction on the connection, and call
     /// the function before it commits.
+    #[allow(clippy::future_not_send, reason = "a test runs on one thread")]
     pub(crate) async fn assert_transaction_leaves_no_lock<F: Future<Output = ()> + Send + 'static>(
         self,
         work: impl Fn(A::Connection, AdvisoryLock<'static>, fn()) -> F,
