@@ -207,6 +207,8 @@ impl Service for StoreService {
             let kept: Vec<_> = holds(&record).iter().filter(|hold| server.holder(hold).0 != process).cloned().collect();
             if kept.len() < holds(&record).len() {
                 (record["holds"], record["nonce"]) = (kept.into(), self.world.new_id().to_string().into());
+                // Otherwise a feature of serde_json decides the order of the keys, and with it the rest of the run.
+                record.sort_all_objects();
                 server.write(&key, record.to_string().into());
                 self.world.fault(Some(process), Fault::Revoked, Duration::ZERO);
             }
