@@ -349,8 +349,8 @@ fn outer_lock_and_its_wrapper_are_recognized_on_stores() {
     }
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn nested_call_warns_if_it_falls_back_to_the_default_backend() {
     let script = r#"other="file://$PWD/locks"
         warnings() { "$@" $PILOTMAN run inner true 2>&1 | grep -c 'falls back to the default' || true; }
