@@ -20,6 +20,8 @@ use crate::sync::lock;
 
 /// How long a stray is remembered after it has lapsed. It outlasts the retries of a job.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
+/// The number of sets in the index.
+const SHARDS: usize = 128;
 
 #[derive(Default)]
 pub(crate) struct Ledger {
@@ -30,13 +32,19 @@ pub(crate) struct Ledger {
     pub(super) changed: Notify,
 }
 
-#[derive(Default)]
 struct Entries {
     by_id: HashMap<AttemptId, (Name, Entry)>,
-    /// Sorted by the name's hash, the kind and the age, so that a crowd on one lock needs no search.
-    index: BTreeSet<(u64, Kind, u64, AttemptId)>,
+    /// Sorted by the name's hash, the kind and the age, so that a crowd on one lock needs no search. The hash also
+    /// selects the set, because small sets are cheaper to change.
+    index: [BTreeSet<(u64, Kind, u64, AttemptId)>; SHARDS],
     /// Orders requests and replies.
     sequence: u64,
+}
+
+impl Default for Entries {
+    fn default() -> Self {
+        Self { by_id: HashMap::default(), index: [const { BTreeSet::new() }; SHARDS], sequence: 0 }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,17 +109,20 @@ impl Entries {
             (hash, Entry::Stray(stray)) => (hash, Kind::Stray, stray.since.as_nanos(), id),
         };
         if let Some((name, entry)) = old {
-            self.index.remove(&key(&name, entry));
+            let key = key(&name, entry);
+            self.index[key.0 as usize % SHARDS].remove(&key);
         }
         if let Some((name, entry)) = new {
-            self.index.insert(key(name, entry));
+            let key = key(name, entry);
+            self.index[key.0 as usize % SHARDS].insert(key);
             self.by_id.insert(id, (name.clone(), entry));
         }
     }
 
     fn oldest_first(&self, name: &Name, kind: Kind) -> impl Iterator<Item = (u64, AttemptId)> {
         let hash = self.by_id.hasher().hash_one(name);
-        self.index.range((hash, kind, 0, AttemptId(0))..(hash, kind, u64::MAX, AttemptId(0))).map(|key| (key.2, key.3))
+        let keys = (hash, kind, 0, AttemptId(0))..(hash, kind, u64::MAX, AttemptId(0));
+        self.index[hash as usize % SHARDS].range(keys).map(|key| (key.2, key.3))
     }
 
     fn request(&mut self, id: AttemptId) -> Option<&mut Request> {
@@ -191,7 +202,7 @@ impl Ledger {
             if entries.by_id.len() == entries.by_id.capacity() {
                 let is_over = |stray: &Stray| now >= stray.lapses.after(REMEMBERED_FOR).max(stray.reported_until);
                 entries.by_id.retain(|_, (_, entry)| !matches!(entry, Entry::Stray(stray) if is_over(stray)));
-                entries.index.retain(|(.., id)| entries.by_id.contains_key(id));
+                entries.index.iter_mut().for_each(|shard| shard.retain(|(.., id)| entries.by_id.contains_key(id)));
                 entries.by_id.reserve(entries.by_id.len());
             }
             self.unanswered.fetch_add((stray.counts(true, now) && stray.since == Time::ZERO).into(), Ordering::Relaxed);
