@@ -41,8 +41,10 @@ const RETRIES: usize = 2;
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
-    let packages = ["--package", "pilotman-bench", "--package", "pilotman-cli"];
-    shell::run(shell::cargo().args(["build", "--release", "--bins"]).args(packages))?;
+    // Both profiles build into `target/release`. The command gets the profile and the features of an installation.
+    for (profile, package) in [("bench", "pilotman-bench"), ("release", "pilotman-cli")] {
+        shell::run(shell::cargo().args(["build", "--bins", "--profile", profile, "--package", package]))?;
+    }
     if options.no_run {
         return Ok(());
     }
