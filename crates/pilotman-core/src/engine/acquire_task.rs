@@ -134,6 +134,9 @@ impl AcquireTask {
     async fn poll(&self, period: Duration, retry_until: &mut Time) {
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
         let (began, mut pause) = (clock.now(), self.min_poll_interval());
+        // A failed probe doesn't end the wait, and can hold the lock while it fails. So one probe after another could
+        // keep these attempts from ever meeting the error.
+        let mut may_probe = true;
         loop {
             pause = self.next_pause(pause);
             either(pin!(Sleep::new(clock.clone(), pause)), pin!(lock_queue.changed.notified())).await;
@@ -142,7 +145,9 @@ impl AcquireTask {
             }
             match lock_queue.ask(AttemptGuard::new(lock_queue, false), None).await {
                 Ok(Step::Refused(attempt)) => {
-                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true) {
+                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true)
+                        && std::mem::take(&mut may_probe)
+                    {
                         lock_queue.probe_in_background();
                     }
                     if clock.now() >= began.after(period) && lock_queue.was_contended_since(began) {
@@ -151,7 +156,7 @@ impl AcquireTask {
                 }
                 // A grant that no waiter took is dropped, which releases it.
                 Ok(_) => return,
-                Err(error) if self.outlasts(&error, retry_until) => {}
+                Err(error) if self.outlasts(&error, retry_until) => may_probe = true,
                 Err(error) => return lock_queue.fail_all_waiters(&error),
             }
         }
