@@ -120,6 +120,7 @@ fn run_tests(
         // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
         concurrency: if options.full { 2 } else { 3 },
         real_time_concurrency: if options.full { 1 } else { 3 },
+        tests_per_call: if options.full { 1000 } else { usize::MAX },
         arguments: if options.full { &["--include-ignored"] } else { &[] },
         includes: &|test| !options.rest || selection::rest_includes(test, &completed),
         may_lack: &|name| options.may_lack(&backends, name),

@@ -46,6 +46,8 @@ pub(super) struct Settings<'a> {
     pub(super) concurrency: usize,
     /// How many tests that assert a latency run at once. They mostly wait.
     pub(super) real_time_concurrency: usize,
+    /// A program with more tests runs in several calls, so that none takes as long as a hung one.
+    pub(super) tests_per_call: usize,
     pub(super) arguments: &'a [&'a str],
     /// Returns whether to run the test `PROGRAM TEST`. A conformance suite must be included whole or not at all.
     pub(super) includes: &'a (dyn Fn(&str) -> bool + Sync),
@@ -69,9 +71,10 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
         let (timed, tests): (BTreeSet<_>, BTreeSet<_>) =
             included.cloned().partition(|test| test.contains(REAL_TIME_SUFFIX));
         let is_whole = timed.len() + tests.len() == all.len();
-        let batch = Batch { program: program.clone(), tests: timed, is_whole, is_real_time: true };
+        let batch = Batch { program: program.clone(), tests: timed, others: Vec::new(), is_whole, is_real_time: true };
         postponed.lock().expect("a worker thread panicked").push(batch);
-        run_batch(&Batch { program, tests, is_whole, is_real_time: false }, settings)
+        let batch = Batch { program, tests, others: Vec::new(), is_whole, is_real_time: false };
+        in_parallel(batch.split(&all, settings.tests_per_call).iter(), 1, |part| run_batch(part, settings))
     })?;
     let mut postponed = postponed.into_inner().expect("a worker thread panicked");
     postponed.sort_by_key(|batch| std::cmp::Reverse(batch.tests.len()));
@@ -103,15 +106,31 @@ fn in_parallel<T>(
 struct Batch {
     program: Program,
     tests: BTreeSet<String>,
+    /// The program's other tests, if this is a part of a batch.
+    others: Vec<String>,
     /// Whether the run includes all tests of the program.
     is_whole: bool,
     is_real_time: bool,
 }
 
 impl Batch {
+    fn split(self, all: &BTreeSet<String>, size: usize) -> Vec<Self> {
+        if self.tests.len() <= size {
+            return vec![self];
+        }
+        let part = |tests: &[String]| {
+            let tests = tests.iter().cloned().collect();
+            Self { program: self.program.clone(), others: all.difference(&tests).cloned().collect(), tests, ..self }
+        };
+        Vec::from_iter(self.tests.clone()).chunks(size).map(part).collect()
+    }
+
     fn arguments(&self) -> Vec<&str> {
         // The conformance suite takes only one filter.
         let mut arguments = match (self.is_whole, self.is_real_time) {
+            _ if !self.others.is_empty() => {
+                ["--exact"].into_iter().chain(self.others.iter().flat_map(|test| ["--skip", test.as_str()])).collect()
+            }
             (true, false) => vec!["--skip", REAL_TIME_SUFFIX],
             (true, true) => vec![REAL_TIME_SUFFIX],
             (false, _) => ["--exact"].into_iter().chain(self.tests.iter().map(String::as_str)).collect(),
@@ -258,6 +277,7 @@ mod tests {
         let settings = Settings {
             concurrency: 2,
             real_time_concurrency: 2,
+            tests_per_call: 2,
             arguments,
             includes: &|test| !test.contains("omitted"),
             may_lack: &|name| name == "optional",
@@ -302,6 +322,13 @@ mod tests {
                       echo \"$*\" >> calls";
         let (_, calls) = run_scripts(&[("partly", script), ("omitted", script)], &[]);
         assert_eq!(calls, "--exact a\n--exact b_in_real_time --test-threads=1\n");
+    }
+
+    #[test]
+    fn large_program_runs_each_test_in_one_of_several_calls() {
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a b c omitted && exit\necho \"$*\" >> calls";
+        let (_, calls) = run_scripts(&[("large", script)], &[]);
+        assert_eq!(calls, "--exact --skip c --skip omitted\n--exact --skip a --skip b --skip omitted\n");
     }
 
     #[test]
