@@ -16,6 +16,8 @@ use crate::process::Process;
 use crate::servers::{Scratch, Started, port};
 use crate::{servers, user};
 
+const USERS_FILE: &str = "users.txt";
+
 /// How long a client keeps a server connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pooling {
@@ -48,17 +50,19 @@ impl PgBouncer {
     pub fn start(pooling: Pooling, server: &Postgres) -> io::Result<Self> {
         let temp_dir = servers::temp_dir("pgbouncer")?;
         let program = servers::program(&PGBOUNCER)?;
-        Self::launch(program, pooling, server.port(), temp_dir.path(), Some(temp_dir.clone()))
+        Self::launch(program, pooling, server.port(), PASSWORD, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     fn launch(
         program: PathBuf,
         pooling: Pooling,
         server_port: u16,
+        secret: &str,
         directory: &Path,
         temp_dir: Option<Arc<TempDir>>,
     ) -> io::Result<Self> {
         user::make_directory(directory)?;
+        user::write_secret(&directory.join(USERS_FILE), &format!("\"{LOCKER}\" \"{secret}\"\n"))?;
         let (process, port) =
             port::start_on_free(|port| spawn_pgbouncer(&program, pooling, server_port, directory, port))?;
         Ok(Self { process, program, directory: directory.to_owned(), pooling, server_port, port, _temp_dir: temp_dir })
@@ -137,7 +141,9 @@ pub(super) fn start(scratch: &Scratch) -> io::Result<Started> {
     let server = Postgres::launch(installation, Encryption::Off, &[], &scratch.path().join("postgres"), None)?;
     let program = scratch.program(&PGBOUNCER)?;
     let directory = scratch.path().join("pgbouncer");
-    let pool = PgBouncer::launch(program, Pooling::Transaction, server.port(), &directory, None)?;
+    // All tests share this pooler's one thread. With a plain password, it would derive SCRAM keys for every login.
+    let secret = server.sql(&format!("select rolpassword from pg_authid where rolname='{LOCKER}'"))?;
+    let pool = PgBouncer::launch(program, Pooling::Transaction, server.port(), secret.trim(), &directory, None)?;
     Ok(Started { urls: vec![pool.url(), server.url()], processes: vec![pool.process, server.into_process()] })
 }
 
@@ -148,8 +154,6 @@ fn spawn_pgbouncer(
     directory: &Path,
     port: u16,
 ) -> io::Result<Process> {
-    let users = directory.join("users.txt");
-    user::write_secret(&users, &format!("\"{LOCKER}\" \"{PASSWORD}\"\n"))?;
     let mode = match pooling {
         Pooling::Session => "session",
         Pooling::Transaction => "transaction",
@@ -169,7 +173,7 @@ fn spawn_pgbouncer(
          max_client_conn = 1500\n\
          default_pool_size = 1000\n\
          ignore_startup_parameters = extra_float_digits\n",
-        users.display()
+        directory.join(USERS_FILE).display()
     );
     fs::write(&configuration, text)?;
     let mut command = Command::new(program);
