@@ -65,6 +65,8 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) connect_gate: ConnectGate,
     /// How long the server took to answer the latest attempt, in nanoseconds.
     round_trip: AtomicU64,
+    /// Whether an attempt has hung and then been refused, since the last one that got a token.
+    pub(crate) has_hung_token: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Runs the sessions' tasks. Callers may use other runtimes, or none.
     runtime: OnceLock<Handle>,
@@ -112,6 +114,7 @@ impl<D: Driver> Pool<D> {
             driver,
             options,
             environment: EnvironmentCell::default(),
+            has_hung_token: AtomicBool::new(false),
             connect_gate: ConnectGate::default(),
             round_trip: AtomicU64::new(0),
             closed: AtomicBool::new(false),

@@ -16,11 +16,11 @@ use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
 
 use crate::SessionOptions;
-use crate::driver::{Attempted, Driver, Granted, Session};
+use crate::driver::{Attempted, Driver, Granted, Request, Session};
 use crate::pool::Pool;
 use crate::registry::{AttemptDropGuard, SentAttempt};
 use crate::session_handle::{Command, SessionHandle};
-use crate::task::session_ended_error;
+use crate::task::{hung_token_error, session_ended_error};
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
@@ -187,9 +187,20 @@ impl<D: Driver> Sessions<D> {
             let is_last_try = timeouts >= 2 || tried.len() >= max_tries;
             match self.try_on(&handle, attempt, request).await {
                 SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
+                    if granted.token.is_some() {
+                        self.0.has_hung_token.store(false, Ordering::Relaxed);
+                    }
                     return Ok(Outcome::Granted(grant(&handle, granted)));
                 }
-                SessionReply::Answer(Ok(Attempted::Contended)) => return Ok(Outcome::Contended { retry_after: None }),
+                SessionReply::Answer(Ok(Attempted::Contended)) => {
+                    // The session that hung may still have the lock, so refusals can hide a server that makes no
+                    // tokens for ever. The first time, the connection may only have been silent.
+                    let has_hung = timeouts > 0 && request.needs_token() && !attempt.waits;
+                    if has_hung && self.0.has_hung_token.swap(true, Ordering::Relaxed) {
+                        return Err(hung_token_error());
+                    }
+                    return Ok(Outcome::Contended { retry_after: None });
+                }
                 // The session may have broken while it was idle, so its failure normally leads to another try. Give up
                 // after any other error, after repeated timeouts, or after too many sessions.
                 SessionReply::Answer(Err(error)) if is_last_try || !is_session_failure(&error, &handle) => {

@@ -490,7 +490,7 @@ impl std::fmt::Display for HungToken {
 
 impl std::error::Error for HungToken {}
 
-fn hung_token_error() -> Error {
+pub(crate) fn hung_token_error() -> Error {
     Error::unavailable("can't create the lock's fencing token")
         .with_source(HungToken)
         .with_advice("check whether the token table or sequence is locked, and whether the server can commit writes")
