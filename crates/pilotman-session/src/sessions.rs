@@ -187,10 +187,7 @@ impl<D: Driver> Sessions<D> {
             let is_last_try = timeouts >= 2 || tried.len() >= max_tries;
             match self.try_on(&handle, attempt, request).await {
                 SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
-                    if granted.token.is_some() {
-                        self.0.has_hung_token.store(false, Ordering::Relaxed);
-                    }
-                    return Ok(Outcome::Granted(grant(&handle, granted)));
+                    return Ok(Outcome::Granted(self.grant(&handle, granted)));
                 }
                 SessionReply::Answer(Ok(Attempted::Contended)) => {
                     // The session that hung may still have the lock, so refusals can hide a server that makes no
@@ -230,6 +227,18 @@ impl<D: Driver> Sessions<D> {
             }
             tried.push(handle);
         }
+    }
+
+    pub(crate) fn grant(
+        &self,
+        handle: &Arc<SessionHandle<D::Session>>,
+        granted: Granted<<D::Session as Session>::Cookie>,
+    ) -> Grant {
+        if granted.token.is_some() {
+            self.0.has_hung_token.store(false, Ordering::Relaxed);
+        }
+        let hold = SessionHold { handle: handle.clone(), cookie: granted.cookie };
+        Grant { token: granted.token, state: Some(Box::new(hold)), ..Grant::default() }
     }
 
     pub(crate) async fn try_on(
@@ -501,7 +510,7 @@ impl<D: Driver> DirectBackend for Sessions<D> {
             let Some(handle) = self.0.choose(request, &[]) else { return Ok(None) };
             match self.try_on(&handle, attempt, request).await {
                 SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
-                    Ok(Some(Outcome::Granted(grant(&handle, granted))))
+                    Ok(Some(Outcome::Granted(self.grant(&handle, granted))))
                 }
                 SessionReply::Answer(Ok(Attempted::Contended)) => Ok(Some(Outcome::Contended { retry_after: None })),
                 SessionReply::Answer(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
@@ -518,11 +527,6 @@ impl<D: Driver> DirectBackend for Sessions<D> {
             released.unwrap_or_else(|| Err(Error::unavailable("the session hasn't answered the release")))
         })
     }
-}
-
-pub(crate) fn grant<S: Session>(handle: &Arc<SessionHandle<S>>, granted: Granted<S::Cookie>) -> Grant {
-    let hold = SessionHold { handle: handle.clone(), cookie: granted.cookie };
-    Grant { token: granted.token, state: Some(Box::new(hold)), ..Grant::default() }
 }
 
 #[allow(dead_code, reason = "a compile-time check")]

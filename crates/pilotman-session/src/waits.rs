@@ -10,7 +10,7 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use crate::driver::{Driver, Session};
 use crate::pool::{RETRY_INTERVAL, is_full_error};
 use crate::session_handle::Command;
-use crate::sessions::{SessionReply, Sessions, grant, is_session_failure};
+use crate::sessions::{SessionReply, Sessions, is_session_failure};
 use crate::task::HungToken;
 
 /// A wait fails once this many of its token requests have hung. The first one may only have had a silent connection.
@@ -162,7 +162,7 @@ impl<D: Driver> Sessions<D> {
                 })
                 .await;
             match reply {
-                SessionReply::Answer(Ok(granted)) => return Ok(grant(&handle, granted)),
+                SessionReply::Answer(Ok(granted)) => return Ok(self.grant(&handle, granted)),
                 SessionReply::Answer(Err(error)) => {
                     self.0.registry.attempts().remove(&id);
                     self.0.environment.get()?.events.request_failed(id);

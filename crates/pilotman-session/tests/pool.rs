@@ -27,11 +27,15 @@ impl Request for Name {
     fn can_join(&self, _: &Self) -> bool {
         false
     }
+
+    fn needs_token(&self) -> bool {
+        self.0.starts_with("fenced")
+    }
 }
 
 /// Grants every attempt, except on the names `elsewhere` and `hangs`. Answers a name that starts with `slow` only
 /// when the test adds a permit to `slow_answers`. Grants `reply-lost` once, without a reply, and keeps its waiters
-/// waiting. Refuses every other wait.
+/// waiting. Refuses `fenced-hangs` after two attempts that hang. Refuses every other wait.
 #[derive(Debug)]
 struct Database {
     logins: AtomicUsize,
@@ -74,11 +78,12 @@ impl Session for Client {
         match name.0.as_str() {
             "elsewhere" => Ok(Attempted::Elsewhere),
             "reply-lost" if self.0.hung_statements.load(Ordering::SeqCst) > 0 => Ok(Attempted::Contended),
-            "hangs" | "reply-lost" => {
+            "fenced-hangs" if self.0.hung_statements.load(Ordering::SeqCst) > 1 => Ok(Attempted::Contended),
+            "hangs" | "reply-lost" | "fenced-hangs" => {
                 self.0.hung_statements.fetch_add(1, Ordering::SeqCst);
                 pending().await
             }
-            _ => Ok(Attempted::Granted(Granted { cookie: (), token: None })),
+            _ => Ok(Attempted::Granted(Granted { cookie: (), token: name.needs_token().then_some(1) })),
         }
     }
 
@@ -231,6 +236,27 @@ async fn own_grant_without_a_reply_is_not_contention() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+#[tokio::test]
+async fn token_table_is_blamed_only_if_no_token_came_since_the_last_hung_attempt() {
+    let (locks, database, clock) = simulate();
+    let hang_then_refuse = async || {
+        database.hung_statements.store(0, Ordering::SeqCst);
+        let mutex = locks.mutex("fenced-hangs");
+        let call = tokio::spawn(async move { mutex.try_acquire().await });
+        for _ in 0..310 {
+            settle().await;
+            clock.advance(Duration::from_millis(10));
+        }
+        tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap()
+    };
+    assert!(hang_then_refuse().await.unwrap().is_none());
+    // With an open session, this attempt runs in the caller's task.
+    locks.mutex("fenced").try_acquire().await.unwrap().unwrap().release().await.unwrap();
+    assert!(hang_then_refuse().await.unwrap().is_none());
+    let error = hang_then_refuse().await.unwrap_err();
+    assert!(error.to_string().contains("token table"), "{error}");
 }
 
 #[tokio::test]
