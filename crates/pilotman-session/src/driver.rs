@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::hash::Hash;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
@@ -321,6 +322,10 @@ pub trait Session: Send + 'static {
 /// A signal to cancel a wait because its caller no longer wants the lock.
 #[derive(Debug, Clone)]
 pub struct Stop(watch::Receiver<bool>);
+
+// The receiver lacks these traits if any crate in the program turns on tokio's feature `parking_lot`.
+impl UnwindSafe for Stop {}
+impl RefUnwindSafe for Stop {}
 
 impl Stop {
     pub(crate) fn new() -> (watch::Sender<bool>, Self) {
