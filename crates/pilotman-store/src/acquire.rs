@@ -8,10 +8,14 @@ use pilotman_core::{Error, Result};
 
 use crate::contender::{Contender, Look};
 use crate::lock::{Change, Lock, MAX_TIMEOUTS};
+use crate::queue::GRACE_MS;
 use crate::{Object, Store, locked};
 
 /// The pauses of a waiter whose watch has ended without a change.
 const WATCH_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// A watch delivers one change at a time, so one that comes this soon may have others behind it. The limit can't follow
+/// the round trip, because a store under load takes many times as long to start a watch.
+const BACKLOG_TIME: Duration = Duration::from_millis(GRACE_MS / 2);
 
 impl<S: Store> Lock<S> {
     pub(crate) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
@@ -44,8 +48,9 @@ impl<S: Store> Lock<S> {
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);
         let (mut contender, mut pushed, mut pause) = (Contender::new(self, attempt, true), None, shortest);
+        let mut watched_for = Duration::ZERO;
         loop {
-            let was_pushed = pushed.is_some();
+            let may_be_behind = pushed.is_some() && watched_for < BACKLOG_TIME;
             let (version, until, interval) = match contender.look(pushed.take()).await? {
                 Look::Granted(grant) => return Ok(grant),
                 Look::Taken { version, until, interval } => (version, until, interval),
@@ -61,15 +66,16 @@ impl<S: Store> Lock<S> {
                 }
             };
             contender.writes.clear();
-            if let Some(version) = version.filter(|_| S::POLL.is_none()) {
+            // A waiter that fell behind would miss its turn, so it reads. In a queue it pauses first, as if it polled.
+            if may_be_behind && interval.is_none() {
+                continue;
+            }
+            if let Some(version) = version.filter(|_| S::POLL.is_none() && !may_be_behind) {
                 let (changed, now) = (self.requests.store.changed(&self.key, &version), self.requests.now());
-                let is_prompt = || self.requests.now().since(now) < self.requests.round_trip() * 3;
                 match within(&environment.clock, until.since(now), changed).await {
-                    // A watch delivers one change at a time, and would fall behind a busy record.
-                    Some(Ok(Some(_))) if (was_pushed || interval.is_some()) && is_prompt() => continue,
-                    Some(Ok(Some(object))) => pushed = Some(object),
+                    Some(Ok(object)) => (pushed, watched_for) = (object, self.requests.now().since(now)),
                     Some(Err(error)) => tracing::debug!(%error, key = self.key, "can't watch the lock; polling it"),
-                    Some(Ok(None)) | None => {}
+                    None => {}
                 }
             }
             if pushed.is_none() {

@@ -29,8 +29,10 @@ pub(crate) struct Contender<'a, S: Store> {
     last_holds: Vec<Entry>,
     /// Holds that were deleted with their record. Their holders work until they notice that.
     deleted_holds: Vec<Entry>,
-    /// When the attempt last wrote its entry in the queue.
+    /// When the attempt's entry in the queue was last renewed, at the earliest.
     pub(crate) queued: Time,
+    /// That entry's renewal at the last look, and the time of that look.
+    last_renewal: Option<(String, Time)>,
     /// Whether the attempt is part of a round, and so may write after that round's end.
     is_admitted: bool,
     /// The round after which the attempt began to stand back, and when.
@@ -76,6 +78,7 @@ impl<'a, S: Store> Contender<'a, S> {
             last_holds: Vec::new(),
             deleted_holds: Vec::new(),
             queued: Time::ZERO,
+            last_renewal: None,
             is_admitted: false,
             standing_back: None,
             behind_queue: None,
@@ -190,7 +193,13 @@ impl<'a, S: Store> Contender<'a, S> {
 
     fn wait_in_line(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
         self.lock.requests.environment().events.contended(self.attempt.id);
-        if draft.record.queue.iter().any(|waiter| waiter.id == self.claim.id) {
+        if let Some(entry) = draft.record.queue.iter().find(|waiter| waiter.id == self.claim.id) {
+            // Each hand-off renews all entries. Writers that did so as well would keep the record busy.
+            if let Some((renewal, seen)) = self.last_renewal.replace((entry.renewal.clone(), draft.now))
+                && renewal != entry.renewal
+            {
+                self.queued = self.queued.max(seen);
+            }
             (self.is_admitted, self.standing_back) = (false, None);
             if self.claim.mode != Mode::Write || draft.now < self.queued.after(self.lease / 3) {
                 return Decision::Keep(self.taken(draft));

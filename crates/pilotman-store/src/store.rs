@@ -82,8 +82,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         async { Ok(Page::new(self.list().await?, None)) }
     }
 
-    /// Waits until a key no longer has the version `seen`, and returns its new state. It may also return early, with
-    /// `None`; the protocol then reads the key.
+    /// Waits until a key no longer has the version `seen`, and returns its next state or a later one. It may also
+    /// return early, with `None`; the protocol then reads the key.
     fn changed(
         &self,
         key: &str,

@@ -11,6 +11,8 @@ use pilotman_store::{Family, ForeignHold, Object, Put, PutOutcome, Snapshot, Sto
 #[derive(Debug, Default)]
 pub(crate) struct Server {
     pub(crate) objects: BTreeMap<String, Object<u64>>,
+    /// Every version of every key, in order.
+    history: Vec<(String, Object<u64>)>,
     /// The clock moves only when a test moves it.
     pub(crate) time: Duration,
     /// Makes the clock run by itself, from this moment.
@@ -42,6 +44,7 @@ impl Server {
         self.last_version += 1;
         let mut object = Object::new(body.to_owned(), self.last_version, (!self.has_no_stamps).then(|| self.now()));
         object.foreign = foreign;
+        self.history.push((key.to_owned(), object.clone()));
         self.objects.insert(key.to_owned(), object);
         self.last_version
     }
@@ -144,5 +147,42 @@ impl Store for Memory {
                 && server.objects.remove(key).is_some()
         };
         Ok(self.request("delete", delete).await)
+    }
+}
+
+/// Has watches like those of a busy API server: they start slowly, and deliver one change at a time.
+#[derive(Debug)]
+pub(crate) struct Watched(pub(crate) Memory);
+
+impl Store for Watched {
+    type Version = u64;
+    const KIND: &'static str = "test";
+    const POLL: Option<(Duration, Duration)> = None;
+
+    fn key(&self, name: &Name, family: Family) -> Result<String> {
+        self.0.key(name, family)
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
+        self.0.get(key).await
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+        self.0.put(key, put).await
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+        self.0.list().await
+    }
+
+    async fn changed(&self, key: &str, seen: &u64) -> Result<Option<Object<u64>>> {
+        self.0.server().requests.push("watch");
+        loop {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let server = self.0.server();
+            if let Some((_, next)) = server.history.iter().find(|(of, next)| of == key && next.version > *seen) {
+                return Ok(Some(next.clone()));
+            }
+        }
     }
 }

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{Guard, Lock};
+use pilotman_core::clock::ManualClock;
+use pilotman_core::{Guard, Lock, LockOptions, Locks};
+use pilotman_store::StoreBackend;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use crate::memory::Memory;
+use crate::memory::{Memory, Watched};
 use crate::retries::until;
 use crate::{HOUR, LIMIT, leave_a_hold, requests};
 
@@ -78,6 +80,69 @@ async fn a_full_queue_takes_nobody_and_its_dead_expire_together() {
     // Two seconds for each would exceed the waiter's limit.
     let _guard = waiter.await.unwrap();
     assert_eq!(waiters(&store), 0);
+}
+
+#[tokio::test]
+async fn a_waiter_does_not_replay_the_changes_that_its_watch_has_missed() {
+    for dead_waiters in [None, Some(1)] {
+        let store = Memory::default();
+        let guard = match dead_waiters {
+            Some(count) => hold_before_the_dead(&store, count).await,
+            None => store.locks().mutex("x").lease(HOUR).acquire().await.unwrap(),
+        };
+        let locks = Locks::builder(StoreBackend::new(Watched(store.clone()))).build();
+        let holder = async {
+            until(|| requests(&store).contains(&"watch")).await;
+            let text = record(&store).to_string();
+            for _ in 0..100 {
+                store.server().write("mutex/x", &text, None);
+            }
+            guard.release().await.unwrap();
+        };
+        let mutex = locks.mutex("x").lease(HOUR);
+        let _guard = tokio::join!(mutex.acquire_timeout(LIMIT), holder).0.unwrap();
+        let watches = requests(&store).iter().filter(|request| **request == "watch").count();
+        assert!(watches < 10, "{watches} watches behind {dead_waiters:?} dead waiters");
+    }
+}
+
+#[tokio::test]
+async fn a_writer_renews_its_place_only_if_no_hand_off_has() {
+    let (store, clock) = (Memory::default(), ManualClock::new());
+    let _reader = store.locks().rw_lock("x").lease(HOUR * 24).read().await.unwrap();
+    let options = LockOptions::default().operation_timeout(HOUR * 10);
+    let locks = Locks::builder(StoreBackend::new(store.clone())).clock(clock.clone()).options(options).build();
+    let record = || serde_json::from_str::<Value>(&store.server().objects["rw/x"].body).unwrap();
+    // Returns the writer's requests over half a lease.
+    let pass_time = async |has_hand_offs| {
+        let mut requests_so_far = Vec::new();
+        for step in 0..10 {
+            if has_hand_offs {
+                let mut record = record();
+                record["next"]["renewal"] = step.to_string().into();
+                store.server().write("rw/x", &record.to_string(), None);
+            }
+            requests_so_far.extend(requests(&store));
+            clock.advance(HOUR / 20);
+            until(|| {
+                clock.advance(Duration::from_millis(10));
+                store.server().requests.contains(&"get")
+            })
+            .await;
+        }
+        requests_so_far
+    };
+    let observer = async {
+        until(|| record()["next"].is_object()).await;
+        requests(&store);
+        assert!(!pass_time(true).await.contains(&"put"));
+        assert!(pass_time(false).await.contains(&"put"));
+    };
+    let lock = locks.rw_lock("x").lease(HOUR);
+    tokio::select! {
+        outcome = lock.write() => panic!("the reader should keep the writer out: {outcome:?}"),
+        () = observer => {}
+    }
 }
 
 #[tokio::test]

@@ -53,6 +53,8 @@ struct Server {
     objects: BTreeMap<String, Object<Version>>,
     /// An earlier version of each key, in which the lock was free.
     backup: BTreeMap<String, Object<Version>>,
+    /// What replaced each version. A watch delivers that, as on Kubernetes, however old it is.
+    successors: BTreeMap<Version, Object<Version>>,
     /// The process and the time of each write, by nonce.
     writes: BTreeMap<String, (usize, Duration)>,
     /// The process of each attempt, by id.
@@ -79,7 +81,9 @@ impl Server {
                 link.push(move || changed.put(object));
             }
         }
-        self.objects.insert(key.to_owned(), object);
+        if let Some(replaced) = self.objects.insert(key.to_owned(), object.clone()) {
+            self.successors.insert(replaced.version, object);
+        }
         self.record_claims(key);
     }
 
@@ -149,9 +153,18 @@ impl StoreService {
         let watches = world.chance(50);
         world.note(None, format_args!("store: watches = {watches}"));
         let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
-        let (objects, backup, writes, attempts, watchers, down_until) = Default::default();
-        let server =
-            Server { world: world.clone(), resolution, objects, backup, writes, attempts, watchers, down_until };
+        let (objects, backup, successors, writes, attempts, watchers, down_until) = Default::default();
+        let server = Server {
+            world: world.clone(),
+            resolution,
+            objects,
+            backup,
+            successors,
+            writes,
+            attempts,
+            watchers,
+            down_until,
+        };
         let commit = if plan.is_quiet || plan.crowd.is_some() {
             Duration::ZERO
         } else {
@@ -222,6 +235,7 @@ impl Service for StoreService {
             let restored = if self.world.chance(50) { server.backup.clone() } else { BTreeMap::new() };
             let lost = std::mem::replace(&mut server.objects, restored);
             lost.keys().chain(server.objects.keys()).for_each(|key| server.record_claims(key));
+            server.successors.clear();
             server.down_until = self.world.now() + RESTORE_TIME;
             self.world.fault(None, Fault::Unreachable, RESTORE_TIME);
             self.world.fault(None, Fault::Revoked, Duration::ZERO);
@@ -304,11 +318,11 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
                 server.watchers.push(watcher.clone());
                 None
             }
-            current => Some(current.cloned()),
+            current => Some(server.successors.get(&seen).or(current).cloned()),
         };
         match self.call(("watch", key.to_owned()), Duration::ZERO, watch).await? {
             _ if self.link.rejects_waits() => Err(self.link.rejection()),
-            Some(current) => Ok(current),
+            Some(next) => Ok(next),
             None => Ok(Some(changed.take().await)),
         }
     }
