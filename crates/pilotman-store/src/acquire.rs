@@ -51,9 +51,9 @@ impl<S: Store> Lock<S> {
         let mut watched_for = Duration::ZERO;
         loop {
             let may_be_behind = pushed.is_some() && watched_for < BACKLOG_TIME;
-            let (version, until, interval) = match contender.look(pushed.take()).await? {
+            let (version, until, interval, spare_time) = match contender.look(pushed.take()).await? {
                 Look::Granted(grant) => return Ok(grant),
-                Look::Taken { version, until, interval } => (version, until, interval),
+                Look::Taken { version, until, interval, spare_time } => (version, until, interval, spare_time),
                 Look::Queued => {
                     contender.queued = self.requests.now();
                     continue;
@@ -66,11 +66,13 @@ impl<S: Store> Lock<S> {
                 }
             };
             contender.writes.clear();
-            // A waiter that fell behind would miss its turn, so it reads. In a queue it pauses first, as if it polled.
-            if may_be_behind && interval.is_none() {
+            if may_be_behind {
+                // A waiter that fell behind would miss its turn, so it reads. Until then it spares the store.
+                let resumes = self.requests.now().after(spare_time.min(BACKLOG_TIME));
+                Sleep::until(environment.clock.clone(), until.min(resumes)).await;
                 continue;
             }
-            if let Some(version) = version.filter(|_| S::POLL.is_none() && !may_be_behind) {
+            if let Some(version) = version.filter(|_| S::POLL.is_none()) {
                 let (changed, now) = (self.requests.store.changed(&self.key, &version), self.requests.now());
                 match within(&environment.clock, until.since(now), changed).await {
                     Some(Ok(object)) => (pushed, watched_for) = (object, self.requests.now().since(now)),

@@ -53,6 +53,8 @@ pub(crate) enum Look<V> {
         until: Time,
         /// How often to poll, if the lock has a queue.
         interval: Option<Duration>,
+        /// About how long the earlier waiters take, if their holds are short.
+        spare_time: Duration,
     },
     /// The attempt has written its entry in the queue.
     Queued,
@@ -208,7 +210,8 @@ impl<'a, S: Store> Contender<'a, S> {
         } else if !self.should_join(draft) {
             return Decision::Keep(self.taken(draft));
         } else if let Some(until) = self.stands_back_until(draft) {
-            return Decision::Keep(Look::Taken { version: None, until, interval: Some(draft.traffic.pause) });
+            let pause = draft.traffic.pause;
+            return Decision::Keep(Look::Taken { version: None, until, interval: Some(pause), spare_time: pause });
         }
         let entry = self.entry(draft);
         draft.record.enqueue(&self.claim, entry);
@@ -249,13 +252,21 @@ impl<'a, S: Store> Contender<'a, S> {
         let turns = before.iter().filter(|waiter| waiter.mode != Mode::Read).count() as u32;
         let turns = if self.claim.mode == Mode::Permit { turns / self.claim.limit } else { turns };
         let interval = (!record.queue.is_empty()).then(|| self.poll_interval(now, turns));
-        Look::Taken { version: draft.version.cloned(), until, interval }
+        Look::Taken { version: draft.version.cloned(), until, interval, spare_time: self.time_for(turns) }
     }
 
     /// The lock is idle until the first waiter looks, so that one looks often, unless the holds are long.
     fn poll_interval(&self, now: Time, turns_before: u32) -> Duration {
         let held_for = self.last_token.map_or(Duration::ZERO, |(_, since)| now.since(since));
-        (self.lock.requests.round_trip().max(SHORTEST_POLL) * (1 + 4 * turns_before)).max(held_for / 32)
+        (self.shortest_poll() + self.time_for(turns_before)).max(held_for / 32)
+    }
+
+    fn time_for(&self, turns: u32) -> Duration {
+        self.shortest_poll() * 4 * turns
+    }
+
+    fn shortest_poll(&self) -> Duration {
+        self.lock.requests.round_trip().max(SHORTEST_POLL)
     }
 
     /// A waiter has no owner, whose labels could make a full queue too large.

@@ -42,7 +42,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",
         checker: Checker::Contention,
-        seeds: &[400_800, 517_489],
+        seeds: &[400_800],
     },
     KnownFailure {
         cause: "the releases and failed waits of its own process keep a distant attempt in doubt until its timeout",
@@ -62,7 +62,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "beyond a store's capacity, a call that gets no turn blames the server",
         checker: Checker::Served,
-        seeds: &[145_998, 549_800, 557_469],
+        seeds: &[145_998],
     },
     KnownFailure {
         cause: "beyond a store's capacity, a release loses races for most of a lease",

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{Guard, Lock, LockOptions, Locks};
+use pilotman_core::{Guard, Lock, LockOptions, Locks, Primitive};
 use pilotman_store::StoreBackend;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -82,27 +82,25 @@ async fn a_full_queue_takes_nobody_and_its_dead_expire_together() {
     assert_eq!(waiters(&store), 0);
 }
 
+/// Only the writer joins a queue. The waiter's clock stands still, so any pause would never end.
 #[tokio::test]
-async fn a_waiter_does_not_replay_the_changes_that_its_watch_has_missed() {
-    for dead_waiters in [None, Some(1)] {
+async fn the_first_waiter_neither_replays_a_backlog_of_changes_nor_pauses() {
+    for (primitive, key) in [(Primitive::Mutex, "mutex/x"), (Primitive::Write, "rw/x")] {
         let store = Memory::default();
-        let guard = match dead_waiters {
-            Some(count) => hold_before_the_dead(&store, count).await,
-            None => store.locks().mutex("x").lease(HOUR).acquire().await.unwrap(),
-        };
-        let locks = Locks::builder(StoreBackend::new(Watched(store.clone()))).build();
+        let guard = store.locks().lock("x", primitive).lease(HOUR).acquire().await.unwrap();
+        let locks = Locks::builder(StoreBackend::new(Watched(store.clone()))).clock(ManualClock::new()).build();
         let holder = async {
             until(|| requests(&store).contains(&"watch")).await;
-            let text = record(&store).to_string();
+            let text = store.server().objects[key].body.clone();
             for _ in 0..100 {
-                store.server().write("mutex/x", &text, None);
+                store.server().write(key, &text, None);
             }
             guard.release().await.unwrap();
         };
-        let mutex = locks.mutex("x").lease(HOUR);
-        let _guard = tokio::join!(mutex.acquire_timeout(LIMIT), holder).0.unwrap();
+        let lock = locks.lock("x", primitive).lease(HOUR);
+        let _guard = tokio::join!(tokio::time::timeout(LIMIT, lock.acquire()), holder).0.unwrap().unwrap();
         let watches = requests(&store).iter().filter(|request| **request == "watch").count();
-        assert!(watches < 10, "{watches} watches behind {dead_waiters:?} dead waiters");
+        assert!(watches < 10, "{watches} watches of {key}");
     }
 }
 
