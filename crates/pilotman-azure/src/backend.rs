@@ -135,6 +135,7 @@ impl Backend for AzureBackend {
         let default = self.store.options.lease;
         capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));
         capabilities.loss = true;
+        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         // After the lease has ended, a waiter polls within this time.
         capabilities.frees_dead_holder_within = Duration::from_secs(1);

@@ -352,6 +352,7 @@ pub struct Faulty {
     faults: Faults,
     waiting: Option<Waiting>,
     is_direct: bool,
+    bounds_attempts: bool,
 }
 
 impl Faulty {
@@ -369,7 +370,7 @@ impl Faulty {
             interruption: watch::Sender::new(None),
             environment: OnceLock::new(),
         }));
-        Self { inner, faults, waiting: None, is_direct: false }
+        Self { inner, faults, waiting: None, is_direct: false, bounds_attempts: false }
     }
 
     /// Overrides the inner backend's waiting strategy. If [`Waiting::Watch`] is chosen and the inner backend has no
@@ -386,6 +387,12 @@ impl Faulty {
     pub fn made_by_callers(mut self) -> Self {
         self.is_direct = true;
         self
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bounding_attempts(self) -> Self {
+        Self { bounds_attempts: true, ..self }
     }
 
     /// Returns the handle that sets faults and reads the call log.
@@ -429,6 +436,7 @@ impl Backend for Faulty {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
+        capabilities.bounds_attempts |= self.bounds_attempts;
         if let Some(waiting) = self.waiting.filter(|waiting| *waiting != capabilities.waiting) {
             capabilities.waiting = waiting;
             // FIFO order and writer preference need the inner backend's queue.

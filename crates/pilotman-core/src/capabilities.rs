@@ -133,6 +133,9 @@ pub struct Capabilities {
     /// Concurrent attempts share their round trips, so many of them take hardly longer than one.
     #[doc(hidden)]
     pub pipelines_attempts: bool,
+    /// New attempts reach the server in bounded numbers. A wait must then report each refusal, which frees its slot.
+    #[doc(hidden)]
+    pub bounds_attempts: bool,
     /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
     #[doc(hidden)]
     pub default_timeout: Option<Duration>,

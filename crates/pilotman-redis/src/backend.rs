@@ -204,6 +204,7 @@ impl Backend for RedisBackend {
         capabilities.lease =
             Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, Some(Self::DEFAULT_LEASE)));
         capabilities.loss = true;
+        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;

@@ -148,9 +148,10 @@ impl<D: Driver> Sessions<D> {
     pub async fn try_acquire(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Outcome> {
         let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
-        // If each hold needs its own session, a caller that waits for a lock also waits briefly for a free session.
+        // If each hold needs its own session, a caller that waits for a lock also waits for a free session, for as long
+        // as others get theirs.
         let patience = before_timeout(attempt.spec.operation_timeout());
-        let deadline = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { patience });
+        let mut deadline = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { patience });
         let (mut timeouts, mut opened, max_tries) = (0, 0, self.0.max_tries());
         loop {
             let freed = self.0.registry.freed.notified();
@@ -176,7 +177,7 @@ impl<D: Driver> Sessions<D> {
                     }
                     tokio::select! {
                         biased;
-                        () = freed => {}
+                        () = freed => deadline = clock.now().after(patience),
                         () = Sleep::until(clock.clone(), deadline) => {}
                     }
                 }

@@ -191,8 +191,10 @@ impl<S: Store> Lock<S> {
         mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
         let requests = &*self.requests;
-        let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);
         let (mut turn, mut slot) = (self.take_turn(kind).await?, requests.slot());
+        // A lease counts from the decision to write, so that must come after the wait for a slot.
+        slot.enter().await?;
+        let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);
         let mut first_view = self.first_view(pushed)?;
         // The results of the writes that may have been applied, by nonce.
         let mut unsettled: Vec<(String, T)> = Vec::new();
@@ -283,7 +285,8 @@ impl<S: Store> Lock<S> {
 
     /// Returns `None` if a renewal goes out of turn.
     async fn take_turn(&self, kind: Change) -> Result<Option<MutexGuard<'_, ()>>> {
-        let (requests, turn) = (&self.requests, self.requests.in_turn(self.turn.lock()));
+        let (requests, budget) = (&self.requests, Budget::current());
+        let turn = budget.wait_in_line(self.turn.lock());
         if kind != Change::Renewal {
             return turn.await.map(Some);
         }

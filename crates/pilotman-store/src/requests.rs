@@ -1,23 +1,19 @@
 //! Sends requests to the store: sets it up, limits their number and their time, and follows the store's clock.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use pilotman_core::backend::{Budget, Environment, within};
+use pilotman_core::backend::{Budget, Environment, SlotPermit, Slots};
 use pilotman_core::clock::Time;
 use pilotman_core::retry::repeat;
 use pilotman_core::{Error, Result};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::record::Stamp;
 use crate::{Put, PutOutcome, Snapshot, Store, locked};
 
 /// How long one reading of the store's clock is carried forward on this process's clock.
 const READING_LIFETIME: Duration = Duration::from_secs(60);
-/// How often a request that waits its turn checks whether the store answers others. The shortest lease allows 166 ms.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct Requests<S> {
@@ -26,8 +22,7 @@ pub(crate) struct Requests<S> {
     is_ready: AtomicBool,
     /// Locked during a setup. Contains the last one that failed.
     setup: tokio::sync::Mutex<Option<(Time, Error)>>,
-    slots: Semaphore,
-    last_answer: Mutex<Time>,
+    slots: Slots,
     shortest_request: Mutex<Option<Duration>>,
     last_write: Mutex<Option<Duration>>,
     /// A time that the store's clock had reached at a time of this process.
@@ -38,7 +33,9 @@ pub(crate) struct Requests<S> {
 /// read doesn't wait in line again, while the read goes stale.
 pub(crate) struct Slot<'a, S> {
     requests: &'a Requests<S>,
-    permit: Option<SemaphorePermit<'a>>,
+    permit: Option<SlotPermit<'a>>,
+    /// What [`Store::expect_requests`] has returned.
+    announcement: Option<Box<dyn Send + Sync>>,
     /// How long the last answer took.
     took: Duration,
 }
@@ -54,12 +51,11 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 impl<S: Store> Requests<S> {
     pub(crate) fn new(store: S) -> Self {
         Self {
-            slots: Semaphore::new(store.max_requests().clamp(1, Semaphore::MAX_PERMITS)),
+            slots: Slots::new(store.max_requests().max(1)),
             store,
             environment: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             setup: tokio::sync::Mutex::default(),
-            last_answer: Mutex::new(Time::ZERO),
             shortest_request: Mutex::default(),
             last_write: Mutex::default(),
             reading: Mutex::default(),
@@ -127,31 +123,8 @@ impl<S: Store> Requests<S> {
         Ok(())
     }
 
-    /// Waits behind other requests of this process. While the store answers those, the wait is no outage.
-    pub(crate) async fn in_turn<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
-        let (mut turn, mut since, limit) = (pin!(turn), self.now(), self.environment().operation_timeout());
-        loop {
-            let outcome = within(&self.environment().clock, PROGRESS_INTERVAL, turn.as_mut()).await;
-            let last_answer = *locked(&self.last_answer);
-            if last_answer > since {
-                since = last_answer;
-                Budget::current().restart();
-            }
-            match outcome {
-                Some(turn) => return Ok(turn),
-                // Each request ends within its limit, but a long queue of them would take many times as long.
-                None if self.now().since(since) > limit => {
-                    return Err(
-                        Error::unavailable(format!("the store gave no answer within {limit:?}")).no_effect(true)
-                    );
-                }
-                None => {}
-            }
-        }
-    }
-
     pub(crate) fn slot(&self) -> Slot<'_, S> {
-        Slot { requests: self, permit: None, took: Duration::ZERO }
+        Slot { requests: self, permit: None, announcement: None, took: Duration::ZERO }
     }
 
     /// Reads a key. Repeats the request after a transient error.
@@ -181,19 +154,35 @@ impl<S: Store> Requests<S> {
 }
 
 impl<S: Store> Slot<'_, S> {
-    async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+    /// Waits until a request can be sent at once.
+    pub(crate) async fn enter(&mut self) -> Result<()> {
         let requests = self.requests;
         if self.permit.is_none() {
             requests.ready().await?;
-            // The semaphore is never closed.
-            self.permit = requests.in_turn(requests.slots.acquire()).await?.ok();
+            self.announcement = requests.store.expect_requests();
+            let turn = async {
+                let permit = requests.slots.acquire(requests.now()).await?;
+                requests.store.has_connection().await.map(|()| permit)
+            };
+            self.permit = Some(Budget::current().wait_in_line(turn).await??);
         }
-        let sent = requests.now();
-        let answer = Budget::current().request(request).await?;
-        self.took = requests.now().since(sent);
+        Ok(())
+    }
+
+    async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.enter().await?;
+        let (requests, sent) = (self.requests, self.requests.now());
+        let answer = Budget::current().request(request).await;
+        let (now, timeout) = (requests.now(), requests.environment().operation_timeout());
+        self.took = now.since(sent);
+        self.permit.iter_mut().for_each(|permit| permit.answered = answer.is_ok().then_some(now));
+        if answer.is_err() && self.took >= timeout / 2 {
+            // A store may answer reads while its writes hang, and each of those reads looks like progress.
+            requests.slots.turn_away(now, timeout);
+        }
+        let answer = answer?;
         let mut shortest = locked(&requests.shortest_request);
         *shortest = Some(shortest.map_or(self.took, |shortest| shortest.min(self.took)));
-        *locked(&requests.last_answer) = requests.now();
         Ok(answer)
     }
 

@@ -111,6 +111,18 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         64
     }
 
+    /// Announces that the current call is about to send requests, until the returned value is dropped.
+    #[doc(hidden)]
+    fn expect_requests(&self) -> Option<Box<dyn Send + Sync>> {
+        None
+    }
+
+    /// Waits until the program's pool has lent a connection for the [expected](Self::expect_requests) requests.
+    #[doc(hidden)]
+    fn has_connection(&self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
     /// Returns a text that is equal for two stores exactly if they hold the same keys, such as the endpoint and the
     /// bucket. It must contain no secret. Nested calls of the command use it to recognize their locks.
     fn identity(&self) -> Option<String> {

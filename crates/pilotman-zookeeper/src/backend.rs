@@ -88,6 +88,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;
+        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         capabilities.slow_close = true;
         capabilities.pipelines_attempts = true;

@@ -2,6 +2,7 @@
 //! remote, and each test drives the clock and the runtime. Everything is deterministic, so the tests check exact times
 //! and counts.
 
+mod busy;
 mod closing;
 mod direct;
 mod leases;

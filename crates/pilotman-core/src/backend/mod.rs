@@ -45,6 +45,8 @@ mod text;
 mod timing;
 pub use crate::engine::Budget;
 pub use crate::engine::select::within;
+#[doc(hidden)]
+pub use crate::engine::{SlotPermit, Slots};
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;
 pub(crate) use events::{Report, Sink};

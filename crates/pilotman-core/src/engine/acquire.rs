@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use super::adapter::{Route, catch_panic};
+use super::admission::Slot;
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind, no_answer};
 use super::lock_queue::Waiter;
@@ -62,15 +63,16 @@ const UNDECIDED: FirstAttempt = FirstAttempt::Missed(None, Evidence::Nothing);
 type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
 
 impl LockQueue {
-    /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
-    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended. A single attempt that `is_brief`
+    /// doesn't wait for the program's pool.
+    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, is_brief: bool) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        let answer = self.acquire_without_metrics(wait).await;
+        let answer = self.acquire_without_metrics(wait, is_brief).await;
         call.ended_with(&answer);
         answer
     }
 
-    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait) -> Result<Option<Ownership>> {
+    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait, is_brief: bool) -> Result<Option<Ownership>> {
         let engine = &*self.engine;
         engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
@@ -78,10 +80,17 @@ impl LockQueue {
         // Reading the clock would be much of the cost of an acquire on a local backend.
         let is_timed = matches!(wait, Wait::For(_)) || engine.adapter.has_outages;
         let started = if is_timed { engine.clock.now() } else { Time::ZERO };
+        let mut slot = self.try_admit(started);
+        // A caller that finds other tasks ahead of it sends no request.
+        if slot.is_none() && engine.admission.is_some() && self.queue().can_reserve() {
+            engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
+            slot = Box::pin(self.admit(started, wait, is_brief)).await?;
+        }
+        let had_slot = slot.is_some();
         // Box the optional paths to keep this future small: it is moved several times.
         let first = match engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
-            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started)).await?,
+            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started, &mut slot)).await?,
             Route::IoThread => {
                 engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
                 UNDECIDED
@@ -133,10 +142,15 @@ impl LockQueue {
         );
         let waited = async {
             let started = if is_timed { started } else { engine.clock.now() };
+            let slot = if had_slot && slot.is_none() && step.is_none() { self.readmit(started) } else { slot };
             let mut acquired = match wait {
-                Wait::No => self.attempt_on_io_thread(step, started).await?,
+                Wait::No => self.attempt_on_io_thread(step, started, slot, is_brief).await?,
                 Wait::For(_) | Wait::Forever => {
-                    QueuedWait::new(self, wait, started, reserved_ticket, evidence)?.await?
+                    // After an attempt that has timed out, the first probe is due at once.
+                    let admitted = slot.as_ref().filter(|_| evidence == Evidence::Nothing);
+                    let admitted = admitted.map_or(started, |slot| slot.admitted);
+                    let limit = TimeLimit::new(self, wait, started, admitted, evidence);
+                    QueuedWait::new(self, limit, started, reserved_ticket, evidence, slot)?.await?
                 }
             };
             acquired.iter_mut().for_each(Ownership::mark_received);
@@ -204,6 +218,7 @@ impl LockQueue {
         direct: &dyn DirectBackend,
         wait: Wait,
         started: Time,
+        slot: &mut Option<Slot>,
     ) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
@@ -225,7 +240,9 @@ impl LockQueue {
                 Wait::No => direct.try_acquire(&attempt),
                 Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
             };
+            let _slot = call.occupy(slot.take());
             let answer = engine.request(attempt.id, &call, attempt_guard, reply).await;
+            call.free_slot(matches!(answer, Answer::Received(_, Ok(Some(_)))));
             return match answer {
                 Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
                     call.measure();
@@ -269,6 +286,8 @@ impl LockQueue {
         self: &Arc<Self>,
         step: Option<Box<Step>>,
         started: Time,
+        slot: Option<Slot>,
+        is_brief: bool,
     ) -> Result<Option<Ownership>> {
         let step = match step.map(|step| *step).or_else(|| AttemptGuard::reserve(self).map(Step::Ask)) {
             Some(step) => step,
@@ -277,9 +296,9 @@ impl LockQueue {
             None => Step::Ask(AttemptGuard::new(self, false)),
         };
         let (answer, receiver) = oneshot::channel();
-        let (lock_queue, mut waiter) = (self.clone(), Waiter::new(answer, started));
+        let (lock_queue, mut waiter) = (self.clone(), Waiter { is_brief, ..Waiter::new(answer, started) });
         self.engine.spawn(async move {
-            let answer = lock_queue.conclude(step, Some(&mut waiter)).await;
+            let answer = lock_queue.conclude(step, Some(&mut waiter), slot).await;
             waiter.send(answer);
         })?;
         receiver.await.unwrap_or_else(|_| Err(self.add_context(runtime_ended())))
@@ -335,14 +354,14 @@ struct QueuedWait {
 impl QueuedWait {
     fn new(
         lock_queue: &Arc<LockQueue>,
-        wait: Wait,
+        limit: TimeLimit,
         started: Time,
         reserved_ticket: Option<u64>,
         evidence: Evidence,
+        slot: Option<Slot>,
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
         engine.check_timer_and_io().map_err(|error| lock_queue.add_context(error))?;
-        let limit = TimeLimit::new(lock_queue, wait, started, evidence);
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { ends: limit.ends, ..Waiter::new(answer, started) };
@@ -367,7 +386,7 @@ impl QueuedWait {
         if let Err(closed) = engine.check_open() {
             lock_queue.fail_all_waiters(&closed);
         }
-        lock_queue.apply(task);
+        lock_queue.apply_with_slot(task, slot);
         Ok(Self { lock_queue: lock_queue.clone(), ticket: Some(ticket), receiver, limit, since })
     }
 

@@ -1,20 +1,22 @@
 //! The task that acquires a lock for the first waiter in its queue. Each queue has at most one such task, and only
 //! while it has waiters.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::admission::Slot;
 use super::attempt::AttemptGuard;
-use super::budget::{Call, CallKind};
+use super::budget::{Call, CallKind, Queueing};
 use super::contention::WaitState;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::queue::{Queue, TaskAction, Ticketed};
-use super::select::{Either, either, within};
+use super::select::{Either, either, until};
 use super::single_attempt::Step;
 use super::wait_group::Pending;
-use super::{LockQueue, closed_during_wait};
+use super::{LockQueue, Wait, closed_during_wait};
 use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
 use crate::clock::{Sleep, Time};
 use crate::{Error, ErrorKind, Result, Waiting};
@@ -33,9 +35,14 @@ impl LockQueue {
 
     /// Performs the action returned by a queue update. The caller must not hold the queue's mutex.
     pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
+        self.apply_with_slot(action, None);
+    }
+
+    /// Like [`Self::apply`]. A new task uses `slot` for its first request.
+    pub(super) fn apply_with_slot(self: &Arc<Self>, action: TaskAction, slot: Option<Slot>) {
         if action == TaskAction::Start {
             let task = AcquireTask { _pending: self.engine.releaser.begin(), lock_queue: self.clone(), ended: false };
-            if let Err(error) = self.engine.spawn(task.run()) {
+            if let Err(error) = self.engine.spawn(task.run(slot)) {
                 self.queue().task_died();
                 self.fail_all_waiters(&error);
             }
@@ -74,7 +81,8 @@ enum Round {
 }
 
 impl AcquireTask {
-    async fn run(mut self) {
+    /// The rare paths are boxed, because each waiting lock keeps one of these futures.
+    async fn run(mut self, mut slot: Option<Slot>) {
         let clock = self.lock_queue.engine.clock.clone();
         let (mut retry_until, mut resumed) = (Time::ZERO, None);
         loop {
@@ -83,22 +91,28 @@ impl AcquireTask {
                 return self.lock_queue.engine.ledger.changed.notify_waiters();
             }
             if let Some(until) = self.lock_queue.yields_until(&*clock) {
+                slot = None;
                 // The waiters may leave during the pause, so check again whether the task is needed.
                 either(pin!(Sleep::until(clock.clone(), until)), pin!(self.lock_queue.changed.notified())).await;
                 continue;
             }
             let round_began = clock.now();
+            slot = slot.or_else(|| self.lock_queue.try_admit(round_began));
+            if slot.is_none() && self.lock_queue.engine.admission.is_some() {
+                slot = Box::pin(self.wait_for_slot(&mut retry_until)).await;
+                continue;
+            }
             // Unless the round ends in a grant, the `AttemptGuard` abandons the attempt. That removes whatever the
             // attempt has left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
-                Waiting::Queue => self.enqueue(attempt.get()).await.inspect_err(|error| {
+                Waiting::Queue => self.enqueue(attempt.get(), slot.take()).await.inspect_err(|error| {
                     attempt.restart_timeout();
                     if !error.has_no_effect() {
                         attempt.begin_request(true);
                     }
                 }),
-                Waiting::Watch | Waiting::Poll => self.watch_or_poll(&mut attempt).await,
+                Waiting::Watch | Waiting::Poll => Box::pin(self.watch_or_poll(&mut attempt, slot.take())).await,
             };
             match round {
                 Ok(Round::Granted(grant, sent)) => self.deliver(attempt.granted(), grant, sent),
@@ -106,17 +120,29 @@ impl AcquireTask {
                 Ok(Round::Suspected) => {
                     attempt.begin_request(true);
                     drop(attempt);
-                    self.poll(Duration::ZERO, &mut retry_until).await;
+                    Box::pin(self.poll(Duration::ZERO, &mut retry_until)).await;
                 }
                 Err(error) if self.outlasts(&error, &mut retry_until) => {
                     let is_rejected = resumed.is_some_and(|resumed| clock.now().since(resumed) < REJECTED_WITHIN);
                     attempt.abandon_in_background(&error);
-                    self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut retry_until).await;
+                    Box::pin(self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut retry_until))
+                        .await;
                     resumed = Some(clock.now());
                 }
-                Err(error) => self.fail(attempt, &error, round_began).await,
+                Err(error) => Box::pin(self.fail(attempt, &error, round_began)).await,
             }
         }
+    }
+
+    /// Waits in the first waiter's place. Returns `None` if the waiters have left or failed, or the server is silent.
+    async fn wait_for_slot(&self, retry_until: &mut Time) -> Option<Slot> {
+        let since = self.lock_queue.queue().first_waiter()?.since;
+        self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await?.unwrap_or_else(|error| {
+            if !self.outlasts(&error, retry_until) {
+                self.lock_queue.fail_all_waiters(&error);
+            }
+            None
+        })
     }
 
     /// Records an error, and returns whether the wait goes on. A wait that has seen a rival survives a short outage.
@@ -143,7 +169,7 @@ impl AcquireTask {
             if !self.needs_grant() {
                 return;
             }
-            match lock_queue.ask(AttemptGuard::new(lock_queue, false), None).await {
+            match lock_queue.ask(AttemptGuard::new(lock_queue, false), None, None).await {
                 Ok(Step::Refused(attempt)) => {
                     if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true)
                         && std::mem::take(&mut may_probe)
@@ -166,6 +192,7 @@ impl AcquireTask {
     /// failing stay queued and get a new attempt.
     async fn fail(&self, attempt: AttemptGuard, error: &Error, round_began: Time) {
         let engine = &self.lock_queue.engine;
+        self.lock_queue.report_silence(error);
         // Assume that the failing request was sent one request timeout ago, but not before the round began.
         let failing_since = engine.clock.now().before(self.lock_queue.spec.operation_timeout()).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
@@ -192,20 +219,35 @@ impl AcquireTask {
         self.lock_queue.queue().needs_grant()
     }
 
-    async fn enqueue(&self, attempt: &Attempt) -> Result<Round> {
+    async fn enqueue(&self, attempt: &Attempt, slot: Option<Slot>) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
-        let call = Call::new(&engine.pace, CallKind::Unlimited, attempt.spec.operation_timeout());
+        let queueing = Queueing::in_order(lock_queue.patience());
+        let call = Call::queueing(&engine.pace, CallKind::Unlimited, attempt.spec.operation_timeout(), queueing);
+        // A backend can go on waiting without a report, as for a free session or the end of a quarantine.
+        let mut slot_lapses = if slot.is_some() { call.deadline() } else { Time::NEVER };
+        let _slot = call.occupy(slot);
         let _reports = engine.report_contention_to(lock_queue, attempt.id, &call);
         let sent = engine.clock.now();
         let mut granted = pin!(self.while_needed(call.scope(engine.backend.enqueue(attempt))));
         let interval = engine.capabilities.wait_probe_interval.unwrap_or(Duration::MAX);
+        let mut next_probe = sent.after(interval);
         let granted = loop {
-            match within(&engine.clock, interval, granted.as_mut()).await {
-                Some(granted) => break granted,
-                None => lock_queue.probe_in_background(),
+            if let Some(granted) = until(&engine.clock, || next_probe.min(slot_lapses), granted.as_mut()).await {
+                break granted;
+            }
+            let now = engine.clock.now();
+            if now >= next_probe {
+                lock_queue.probe_in_background();
+                next_probe = now.after(interval);
+            } else if now < call.deadline() && call.has_slot() {
+                slot_lapses = call.deadline();
+            } else {
+                call.free_slot(false);
+                slot_lapses = Time::NEVER;
             }
         };
+        call.free_slot(matches!(granted, Some(Ok(_))));
         let Some(grant) = granted.transpose()? else {
             return Ok(if self.is_suspected() { Round::Suspected } else { Round::Unwanted });
         };
@@ -232,7 +274,7 @@ impl AcquireTask {
     }
 
     /// Repeats the attempt each time the watch fires or the poll interval elapses.
-    async fn watch_or_poll(&self, attempt: &mut AttemptGuard) -> Result<Round> {
+    async fn watch_or_poll(&self, attempt: &mut AttemptGuard, mut slot: Option<Slot>) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
         // With a local backend, the caller has just tried and failed, so watch right away. With a remote backend, try
@@ -241,7 +283,7 @@ impl AcquireTask {
         let can_watch = engine.capabilities.waiting == Waiting::Watch;
         let mut pause = self.min_poll_interval();
         loop {
-            let retry_after = match attempt.try_once(None).await? {
+            let retry_after = match attempt.try_once(None, slot.take()).await? {
                 None => return Ok(Round::Unwanted),
                 Some(Outcome::Granted(grant)) => return Ok(Round::Granted(grant, attempt.sent())),
                 Some(Outcome::Contended { retry_after }) => retry_after,
@@ -263,7 +305,7 @@ impl AcquireTask {
             let changed = async {
                 match &mut watch {
                     Some(watch) => watch.changed().await,
-                    None => std::future::pending().await,
+                    None => pending().await,
                 }
             };
             let timer = Sleep::until(engine.clock.clone(), until);

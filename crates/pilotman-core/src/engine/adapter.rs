@@ -1,9 +1,11 @@
 //! Routes each call to the backend's local, direct or I/O-thread interface.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::Engine;
-use super::budget::{Call, CallKind};
+use super::admission::Slot;
+use super::budget::{Call, CallKind, Queueing};
 use crate::backend::{Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec};
 use crate::{Error, ErrorKind, Result};
 
@@ -56,12 +58,20 @@ impl Engine {
     }
 
     /// Makes one attempt. The caller is a task on the I/O thread.
-    pub(super) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
+    pub(super) async fn try_acquire(
+        &self,
+        attempt: &Attempt,
+        slot: Option<Slot>,
+        patience: Duration,
+    ) -> Result<Outcome> {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
             None => {
-                let call = Call::new(&self.pace, CallKind::Limited, attempt.spec.operation_timeout());
+                let (timeout, queueing) = (attempt.spec.operation_timeout(), Queueing::in_order(patience));
+                let call = Call::queueing(&self.pace, CallKind::Limited, timeout, queueing);
+                let _slot = call.occupy(slot);
                 let outcome = call.answer(self.backend.try_acquire(attempt)).await;
+                call.free_slot(outcome.is_ok());
                 // A backend may know of contention without asking its server.
                 if let Ok(Outcome::Granted(_)) = outcome {
                     call.measure();
@@ -97,7 +107,8 @@ impl Engine {
         &self,
         call: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let budget = Call::new(&self.pace, CallKind::Unlimited, self.operation_timeout());
+        let queueing = Queueing::in_order(self.patience(None));
+        let budget = Call::queueing(&self.pace, CallKind::Unlimited, self.operation_timeout(), queueing);
         // Box the call, because each wrapper would double the size of the future.
         let call = Box::pin(call);
         let call = async move { budget.scope(call).await };
@@ -105,13 +116,14 @@ impl Engine {
         answer.map_err(|error| error.with_backend(self.kind))
     }
 
-    /// Runs a request with the operation timeout.
+    /// Runs a request with the operation timeout. It continues a hold or a wait, so it goes before new attempts.
     pub(super) async fn with_timeout<T>(
         &self,
         spec: &Spec,
         request: impl Future<Output = Result<T>> + Send,
     ) -> Result<T> {
-        Call::new(&self.pace, CallKind::Limited, spec.operation_timeout()).answer(request).await
+        let queueing = Queueing::urgent(self.patience(spec.lease));
+        Call::queueing(&self.pace, CallKind::Limited, spec.operation_timeout(), queueing).answer(request).await
     }
 }
 

@@ -5,12 +5,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::LockQueue;
-use super::budget::{Call, CallKind};
+use super::admission::Slot;
+use super::budget::{Call, CallKind, Queueing};
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::select::{Either, either};
 use super::wait_group::Pending;
+use super::{LockQueue, Wait};
 use crate::backend::{Attempt, AttemptId, Outcome};
 use crate::clock::Time;
 use crate::{Error, Result};
@@ -115,11 +116,25 @@ impl AttemptGuard {
     /// Returns `None` as soon as they have left, so that the attempt is abandoned without waiting for its reply: a
     /// program may exit before that arrives. Connecting is never interrupted, because later callers need the
     /// connection.
-    pub(super) async fn try_once(&mut self, caller: Option<&mut Waiter>) -> Result<Option<Outcome>> {
+    pub(super) async fn try_once(
+        &mut self,
+        mut caller: Option<&mut Waiter>,
+        slot: Option<Slot>,
+    ) -> Result<Option<Outcome>> {
         let lock_queue = self.lock_queue.clone();
-        let engine = &lock_queue.engine;
+        let (engine, is_brief) = (&lock_queue.engine, caller.as_ref().is_some_and(|caller| caller.is_brief));
+        let mut slot = slot.or_else(|| lock_queue.try_admit(engine.clock.now()));
+        if slot.is_none() && engine.admission.is_some() {
+            let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
+            let admitted = Box::pin(lock_queue.admit(since, Wait::No, is_brief));
+            if let Either::First(admitted) = either(pin!(admitted), pin!(lock_queue.left(caller.as_deref_mut()))).await
+            {
+                slot = admitted.map_err(|error| error.no_effect(true))?;
+            }
+        }
         if let Some(ready) = engine.backend.ready() {
-            ready.await.map_err(|error| lock_queue.add_context(error).no_effect(true))?;
+            let ready = ready.await.inspect_err(|error| lock_queue.report_silence(error));
+            ready.map_err(|error| lock_queue.add_context(error).no_effect(true))?;
         }
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
             // Only an attempt that waits can have sent an earlier request.
@@ -128,13 +143,9 @@ impl AttemptGuard {
         }
         self.sent = engine.clock.now();
         self.begin_request(caller.is_none());
-        let left = async {
-            match caller {
-                Some(caller) => caller.answer.closed().await,
-                None => lock_queue.all_waiters_left().await,
-            }
-        };
-        let Either::First(outcome) = either(pin!(engine.try_acquire(self.get())), pin!(left)).await else {
+        let patience = if is_brief { Duration::ZERO } else { lock_queue.patience() };
+        let asked = engine.try_acquire(self.get(), slot, patience);
+        let Either::First(outcome) = either(pin!(asked), pin!(lock_queue.left(caller))).await else {
             return Ok(None);
         };
         if let Ok(Outcome::Contended { .. }) = outcome {
@@ -156,8 +167,8 @@ impl AttemptGuard {
         if time_left > Duration::ZERO {
             let _exit_delay = engine.delay_exit_for_cleanup();
             let attempts = std::slice::from_ref(self.get());
-            let abandoned =
-                Call::new(&engine.pace, CallKind::Cleanup, time_left).run(engine.backend.abandon(attempts)).await;
+            let call = Call::queueing(&engine.pace, CallKind::Cleanup, time_left, Queueing::urgent(Duration::ZERO));
+            let abandoned = call.run(engine.backend.abandon(attempts)).await;
             if abandoned.is_some_and(|answers| answers.first().is_some_and(Result::is_ok)) {
                 self.disarm();
             }

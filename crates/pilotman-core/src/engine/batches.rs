@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Engine;
-use super::budget::{Call, CallKind, no_answer};
+use super::budget::{Call, CallKind, Queueing, no_answer};
 use crate::backend::BoxFuture;
 use crate::{Error, Result};
 
@@ -15,14 +15,16 @@ pub(super) struct Batches<'a, J> {
     engine: &'a Engine,
     kind: CallKind,
     timeout: Duration,
+    /// How long a batch waits for the program's pool.
+    patience: Duration,
     jobs: std::vec::IntoIter<J>,
     /// The error of a batch that found the backend down. Later batches fail with it, so that timeouts don't add up.
     outage: Option<Error>,
 }
 
 impl<'a, J> Batches<'a, J> {
-    pub(super) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, jobs: Vec<J>) -> Self {
-        Self { engine, kind, timeout, jobs: jobs.into_iter(), outage: None }
+    pub(super) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, jobs: Vec<J>) -> Self {
+        Self { engine, kind, timeout, patience, jobs: jobs.into_iter(), outage: None }
     }
 
     pub(super) fn next_batch(&mut self) -> Option<Vec<J>> {
@@ -38,7 +40,7 @@ impl<'a, J> Batches<'a, J> {
         is_from_server: fn(&T) -> bool,
         request: impl FnOnce() -> BoxFuture<'b, Vec<Result<T>>>,
     ) -> Vec<Result<T>> {
-        let call = Call::new(&self.engine.pace, self.kind, self.timeout);
+        let call = Call::queueing(&self.engine.pace, self.kind, self.timeout, Queueing::urgent(self.patience));
         let mut answers = match self.outage {
             Some(_) => Vec::new(),
             None => call.run(call.enter(request)).await.unwrap_or_default(),

@@ -1,19 +1,25 @@
 //! The time limit of a call to the backend. It applies to one request, and starts again with each answer.
 
+mod queueing;
+
 use std::cell::Cell;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(crate) use queueing::Queueing;
+use queueing::{Latest, Progress, Waits};
+
+use super::admission::Slot;
 use super::select::{until, within};
 use crate::clock::{Clock, Time};
 use crate::{Error, Result};
 
 /// A call ends after this many timeouts even if answers keep arriving, so that a backend can't retry forever.
-const MAX_TIMEOUTS: u32 = 16;
+pub(super) const MAX_TIMEOUTS: u32 = 16;
 /// A cleanup counts as stuck only after this many round trips without an answer.
 const SILENT_ROUND_TRIPS: u32 = 4;
 
@@ -25,7 +31,8 @@ thread_local! {
 ///
 /// The engine drops a call that gets no answer within the [operation timeout](crate::LockOptions::operation_timeout).
 /// A backend whose calls send one request needs nothing more. If a call sends a chain or a batch of requests, use the
-/// budget to give each of them a whole timeout. No call lasts longer than 16 timeouts.
+/// budget to give each of them a whole timeout. No call lasts longer than 16 timeouts, apart from its
+/// waits inside this process.
 ///
 /// ```
 /// # use pilotman_core::{Result, backend::Budget};
@@ -69,9 +76,14 @@ impl Budget {
     /// and even a `close` in a hurry allows it for each further answer.
     #[doc(hidden)]
     pub fn allow_pause(&self, pause: Duration) {
-        let Some(call) = self.0.as_ref().filter(|call| call.kind != CallKind::Unlimited) else { return };
-        let resumes = call.pace.clock.now().after(pause);
-        call.restarted.fetch_max(resumes.as_nanos(), Ordering::Relaxed);
+        let Some(call) = &self.0 else { return };
+        if !pause.is_zero() {
+            call.free_slot(true);
+        }
+        if call.kind == CallKind::Unlimited {
+            return;
+        }
+        call.restarted.advance(call.pace.clock.now().after(pause));
         call.is_busy.store(true, Ordering::Relaxed);
         call.restart();
     }
@@ -80,7 +92,9 @@ impl Budget {
     /// [round trip](crate::Locks::round_trip).
     pub fn answered(&self, sent: Time) {
         if let Some(call) = &self.0 {
-            call.shortest.fetch_min(call.restart().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+            let now = call.restart();
+            call.pace.progress.last_answer.advance(now);
+            call.shortest.fetch_min(now.as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
         }
     }
 
@@ -95,9 +109,9 @@ impl Budget {
         let Some(call) = &self.0 else { return request.await };
         call.has_requests.store(true, Ordering::Relaxed);
         let sent = call.pace.clock.now();
-        let deadline = || if call.kind == CallKind::Unlimited { sent.after(call.timeout) } else { call.deadline() };
+        let deadline = || if call.kind == CallKind::Unlimited { call.timeout_ends(sent) } else { call.deadline() };
         let answer = if sent < deadline() { until(&call.pace.clock, deadline, request).await } else { None };
-        let answer = answer.unwrap_or_else(|| Err(no_answer(call.timeout)));
+        let answer = answer.unwrap_or_else(|| Err(call.timeout_error()));
         if !answer.as_ref().is_err_and(Error::is_outage) {
             self.answered(sent);
         }
@@ -127,16 +141,17 @@ pub(crate) struct Pace {
     clock: Arc<dyn Clock>,
     /// In nanoseconds. Zero until the first measurement.
     round_trip: AtomicU64,
-    /// The [`Time`] of the last answer to a cleanup.
-    last_cleanup: AtomicU64,
-    /// The [`Time`] until which silence is no sign of a stuck cleanup.
-    busy_until: AtomicU64,
+    /// The last answer to a cleanup.
+    last_cleanup: Latest,
+    /// Until when silence is no sign of a stuck cleanup.
+    busy_until: Latest,
+    progress: Progress,
 }
 
 impl Pace {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (round_trip, last_cleanup, busy_until) = Default::default();
-        Arc::new(Self { clock, round_trip, last_cleanup, busy_until })
+        let (round_trip, last_cleanup, busy_until, progress) = Default::default();
+        Arc::new(Self { clock, round_trip, last_cleanup, busy_until, progress })
     }
 
     pub(crate) fn round_trip(&self) -> Duration {
@@ -147,9 +162,9 @@ impl Pace {
     /// trips if that is longer.
     pub(super) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
         let began = self.clock.now();
-        let last_answer = || began.max(Time::from_nanos(self.last_cleanup.load(Ordering::Relaxed)));
+        let last_answer = || began.max(self.last_cleanup.get());
         let silence_ends = || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS));
-        until(&self.clock, || silence_ends().max(Time::from_nanos(self.busy_until.load(Ordering::Relaxed))), work).await
+        until(&self.clock, || silence_ends().max(self.busy_until.get()), work).await
     }
 }
 
@@ -168,10 +183,13 @@ pub(crate) struct Call {
     kind: CallKind,
     pub(super) timeout: Duration,
     began: Time,
-    /// No answer extends the call beyond this time.
+    /// The caller's own deadline.
     ends: Time,
-    /// The [`Time`] from which the timeout counts.
-    restarted: AtomicU64,
+    /// The time of the last answer, from which the timeout counts.
+    restarted: Latest,
+    waits: Waits,
+    /// What [admission](super::admission) has given to an attempt.
+    slot: Mutex<Option<Slot>>,
     /// The shortest round trip that the backend has reported, in nanoseconds.
     shortest: AtomicU64,
     /// Whether the backend uses [`Budget::request`], and so ends the call by itself.
@@ -182,19 +200,29 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// Starts a call that is [brief](Queueing::patience).
     pub(crate) fn new(pace: &Arc<Pace>, kind: CallKind, timeout: Duration) -> Arc<Self> {
-        Self::ending_by(pace, kind, timeout, Time::NEVER)
+        Self::with(pace, kind, timeout, Queueing::default(), Time::NEVER)
     }
 
     pub(crate) fn ending_by(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, ends: Time) -> Arc<Self> {
-        let began = pace.clock.now();
+        Self::with(pace, kind, timeout, Queueing::default(), ends)
+    }
+
+    pub(crate) fn queueing(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, queueing: Queueing) -> Arc<Self> {
+        Self::with(pace, kind, timeout, queueing, Time::NEVER)
+    }
+
+    fn with(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, queueing: Queueing, ends: Time) -> Arc<Self> {
         Arc::new(Self {
             pace: pace.clone(),
             kind,
             timeout,
-            began,
-            ends: ends.min(began.after(timeout.saturating_mul(MAX_TIMEOUTS))),
-            restarted: AtomicU64::new(began.as_nanos()),
+            began: pace.clock.now(),
+            ends,
+            restarted: Latest::default(),
+            waits: Waits::new(queueing),
+            slot: Mutex::default(),
             shortest: AtomicU64::new(u64::MAX),
             has_requests: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
@@ -205,11 +233,11 @@ impl Call {
     /// Starts the timeout again, and returns the current time.
     pub(super) fn restart(&self) -> Time {
         let now = self.pace.clock.now();
-        self.restarted.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        self.restarted.advance(now);
         if self.kind == CallKind::Cleanup {
-            self.pace.last_cleanup.fetch_max(now.as_nanos(), Ordering::Relaxed);
+            self.pace.last_cleanup.advance(now);
             if self.is_busy.load(Ordering::Relaxed) {
-                self.pace.busy_until.fetch_max(self.deadline().as_nanos(), Ordering::Relaxed);
+                self.pace.busy_until.advance(self.deadline());
             }
         }
         now
@@ -217,11 +245,22 @@ impl Call {
 
     /// Returns whether the backend has reported an answer after `time`.
     pub(super) fn is_answered_since(&self, time: Time) -> bool {
-        Time::from_nanos(self.restarted.load(Ordering::Relaxed)) > time.max(self.began)
+        self.restarted.get() > time.max(self.began)
     }
 
-    fn deadline(&self) -> Time {
-        Time::from_nanos(self.restarted.load(Ordering::Relaxed)).after(self.timeout).min(self.ends)
+    pub(super) fn deadline(&self) -> Time {
+        self.timeout_ends(self.restarted.get().max(self.began)).min(self.latest_end())
+    }
+
+    /// No answer extends the call beyond this time.
+    fn latest_end(&self) -> Time {
+        self.ends.min(self.began.after(self.timeout.saturating_mul(MAX_TIMEOUTS)).after(self.time_in_line()))
+    }
+
+    /// Returns the error for running out of time now.
+    fn timeout_error(&self) -> Error {
+        // An earlier request of the call may have been sent.
+        self.queue_error().map_or_else(|| no_answer(self.timeout), Error::may_have_taken_effect)
     }
 
     /// Returns the time that a backend gets to return its answers, after its own requests have timed out.
@@ -231,7 +270,7 @@ impl Call {
 
     /// Returns when to drop a call that doesn't use [`Self::run`].
     pub(super) fn expiry(&self) -> Time {
-        self.deadline().after(self.grace()).min(self.ends)
+        self.deadline().after(self.grace()).min(self.latest_end())
     }
 
     /// Updates the engine's round trip. Call it when the server has answered; only the first time counts.
@@ -276,6 +315,6 @@ impl Call {
 
     /// Like [`Self::run`], but a timeout is an error.
     pub(crate) async fn answer<T>(self: &Arc<Self>, work: impl Future<Output = Result<T>>) -> Result<T> {
-        self.run(work).await.unwrap_or_else(|| Err(no_answer(self.timeout)))
+        self.run(work).await.unwrap_or_else(|| Err(self.timeout_error()))
     }
 }

@@ -33,6 +33,7 @@ impl Engine {
             for lock_queue in self.registry.in_use_sorted() {
                 lock_queue.fail_all_waiters(&closed_during_wait());
             }
+            self.admission.iter().for_each(|admission| admission.close());
             self.request_deadlines.expire_all();
         }
         let engine = self.clone();

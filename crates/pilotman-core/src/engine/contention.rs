@@ -169,10 +169,11 @@ impl LockQueue {
     }
 
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
-    /// A probe would only be one more rival.
+    /// A probe would only be one more rival. Nor would it overtake an attempt that waits inside this process.
     pub(super) fn is_racing_since(&self, since: Time) -> bool {
         lock(&self.contention.enqueued).as_ref().is_some_and(|Enqueued { id, call, state }| {
-            *state == WaitState::Unreported && call.is_answered_since(since) && self.engine.ledger.is_asking(*id)
+            call.is_in_line()
+                || *state == WaitState::Unreported && call.is_answered_since(since) && self.engine.ledger.is_asking(*id)
         })
     }
 
@@ -206,13 +207,13 @@ impl LockQueue {
 
     /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
-        match &*lock(&self.contention.failure) {
-            Some((failed_at, error)) if *failed_at >= since => error.clone(),
-            _ => self.add_context(
-                Error::unavailable(format!("the backend gave no answer within {limit:?}"))
-                    .with_advice("check that it is running and reachable, or use a longer timeout"),
-            ),
-        }
+        let failure = lock(&self.contention.failure).clone().filter(|(failed_at, _)| *failed_at >= since);
+        let bottleneck = || lock(&self.contention.enqueued).as_ref()?.call.queue_error();
+        let error = failure.map(|(_, error)| error).or_else(|| bottleneck().map(Error::may_have_taken_effect));
+        self.add_context(error.unwrap_or_else(|| {
+            Error::unavailable(format!("the backend gave no answer within {limit:?}"))
+                .with_advice("check that it is running and reachable, or use a longer timeout")
+        }))
     }
 }
 
@@ -245,6 +246,10 @@ impl Engine {
     /// Handles a backend's report about a request of an attempt.
     pub(super) fn request_reported(&self, id: AttemptId, report: Report) {
         let enqueued = lock(&self.enqueued).get(&id).and_then(|(queue, call)| Some((queue.upgrade()?, call.clone())));
+        if let Some((_, call)) = enqueued.as_ref().filter(|_| !matches!(report, Report::Asking)) {
+            // What follows is a wait for a rival, or a pause.
+            call.free_slot(!matches!(report, Report::Failed));
+        }
         match (report, enqueued) {
             (Report::RivalShown, None) => self.ledger.show_rival(id),
             (_, None) => {}

@@ -21,6 +21,9 @@ pub(super) trait Timed: Send + Sync {
     fn is_stalled(&self) -> bool {
         false
     }
+
+    /// Lets another attempt go, because this one's caller is slow to take its reply.
+    fn free_slot(&self) {}
 }
 
 /// A set of deadlines. An alarm is set for the earliest one.
@@ -70,10 +73,11 @@ impl Deadlines {
         by_time.into_values().filter_map(|timed| timed.upgrade()).for_each(Timed::expire);
     }
 
-    /// Calls `expire` on the stalled requests now.
-    pub(super) fn expire_stalled(&self) {
-        let all: Vec<_> = lock(&self.entries).by_time.values().filter_map(Weak::upgrade).collect();
-        all.into_iter().filter(|timed| timed.is_stalled()).for_each(Timed::expire);
+    /// Returns the requests that have been woken, but not polled since.
+    pub(super) fn stalled(&self) -> Vec<Arc<dyn Timed>> {
+        let mut all: Vec<_> = lock(&self.entries).by_time.values().filter_map(Weak::upgrade).collect();
+        all.retain(|timed| timed.is_stalled());
+        all
     }
 
     fn arm(self: &Arc<Self>, at: Option<Time>) {

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::Engine;
+use super::deadlines::Timed;
 use super::io::{self, IoThread};
 use crate::backend::OPERATION_LIMIT;
 use crate::sync::lock;
@@ -122,7 +123,7 @@ impl ExitDelays {
         let mut engines: Vec<_> = lock(&self.state).engines.values().filter_map(Weak::upgrade).collect();
         engines.sort_unstable_by_key(Arc::as_ptr);
         engines.dedup_by_key(|engine| Arc::as_ptr(engine));
-        engines.iter().for_each(|engine| engine.request_deadlines.expire_stalled());
+        engines.iter().flat_map(|engine| engine.request_deadlines.stalled()).for_each(Timed::expire);
     }
 }
 

@@ -26,11 +26,13 @@ pub(super) struct Waiter {
     pub(super) is_logged: Cell<bool>,
     /// Whether a grant for this waiter has expired before it arrived.
     pub(super) had_late_grant: bool,
+    /// Whether this is a single attempt that doesn't wait for the program's pool.
+    pub(super) is_brief: bool,
 }
 
 impl Waiter {
     pub(super) fn new(answer: oneshot::Sender<Result<Option<Ownership>>>, since: Time) -> Self {
-        Self { answer, since, ends: Time::NEVER, is_logged: Cell::new(false), had_late_grant: false }
+        Self { answer, since, ends: Time::NEVER, is_logged: Cell::new(false), had_late_grant: false, is_brief: false }
     }
 
     /// Sends the result. If the waiter has left, the result is dropped, which releases any hold in it.
@@ -120,8 +122,19 @@ impl LockQueue {
         error.with_lock(self.spec.target.name.as_str()).with_backend(self.engine.kind)
     }
 
-    /// Completes once no waiter is left.
-    pub(super) async fn all_waiters_left(&self) {
+    /// Returns how long an attempt waits for the program's pool: until the first waiter's timeout, or for a lease.
+    pub(super) fn patience(&self) -> Duration {
+        let ends = self.queue().first_waiter().map(|waiter| waiter.ends).filter(|ends| *ends != Time::NEVER);
+        // The timeout itself ends that waiter's wait, and must not end that of the others.
+        let time_left = ends.map(|ends| ends.since(self.engine.clock.now()) + self.spec.operation_timeout());
+        self.engine.patience(self.spec.lease).max(time_left.unwrap_or_default())
+    }
+
+    /// Completes once `caller` has left, or without one, once no waiter is left.
+    pub(super) async fn left(&self, caller: Option<&mut Waiter>) {
+        if let Some(caller) = caller {
+            return caller.answer.closed().await;
+        }
         loop {
             let emptied = self.emptied.notified();
             if self.queue().len() == 0 {

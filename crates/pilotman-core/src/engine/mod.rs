@@ -7,8 +7,8 @@
 //! # An acquire
 //!
 //! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry].
-//! 2. [`LockQueue::acquire`] reserves the right to ask the backend, if no other task is ahead
-//!    ([`queue::Queue::reserve`]).
+//! 2. [`LockQueue::acquire`] takes a slot from the [admission], and reserves the right to ask the backend if no other
+//!    task is ahead ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
 //!    [request] that the caller's future polls (`attempt_directly`), or a task on the [I/O thread](io)
 //!    (`attempt_on_io_thread`).
@@ -66,6 +66,7 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Nam
 mod acquire;
 mod acquire_task;
 mod adapter;
+mod admission;
 mod attempt;
 mod batches;
 mod budget;
@@ -89,18 +90,20 @@ mod renewer;
 mod request;
 pub(crate) mod select;
 mod single_attempt;
+mod slots;
 mod spec_key;
 mod time_limit;
 mod wait_group;
 
 pub(crate) use acquire::Wait;
 pub use budget::Budget;
-pub(crate) use budget::{Call, CallKind, no_answer};
+pub(crate) use budget::{Call, CallKind, Queueing, no_answer};
 pub(crate) use exit::ExitDelay;
 pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
 pub(crate) use ownership::Ownership;
 pub(crate) use releaser::Gathering;
+pub use slots::{SlotPermit, Slots};
 pub(crate) use time_limit::GRACE;
 
 /// The lock queue of a waiting attempt, and the call that waits.
@@ -126,6 +129,7 @@ pub(crate) struct Engine {
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
     request_deadlines: Arc<deadlines::Deadlines>,
+    admission: Option<Arc<admission::Admission>>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
     pub(crate) ledger: ledger::Ledger,
@@ -154,13 +158,15 @@ impl Engine {
     ) -> Arc<Self> {
         crate::fork::start_counting();
         crate::metrics::describe();
+        let (capabilities, request_deadlines) = (backend.capabilities(), deadlines::Deadlines::new(clock.clone()));
         let engine = Arc::new_cyclic(|this: &Weak<Self>| Self {
             kind: backend.kind(),
-            capabilities: backend.capabilities(),
+            admission: admission::Admission::new(&capabilities, &clock, &request_deadlines),
+            capabilities,
             adapter: adapter::Adapter::new(&*backend),
             backend,
             deadlines: deadlines::Deadlines::new(clock.clone()),
-            request_deadlines: deadlines::Deadlines::new(clock.clone()),
+            request_deadlines,
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
@@ -192,6 +198,12 @@ impl Engine {
     /// Returns the time limit for a request that belongs to no hold.
     pub(crate) fn operation_timeout(&self) -> Duration {
         operation_timeout(self.operation_timeout.or(self.capabilities.default_timeout), None)
+    }
+
+    /// Returns how long a call without a deadline waits for the program's pool: one lease.
+    pub(crate) fn patience(&self, lease: Option<Duration>) -> Duration {
+        let lease = lease.or_else(|| self.capabilities.lease?.default);
+        lease.unwrap_or_else(|| self.operation_timeout())
     }
 
     /// Returns the lock queue for this target and these options, creating it if necessary.

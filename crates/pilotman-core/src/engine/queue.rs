@@ -73,8 +73,7 @@ impl<W> Queue<W> {
     /// Lets the caller bypass the acquire task if no task is waiting and there is room for another hold. Returns a
     /// ticket that keeps the caller's position in case it has to wait. Call [`Self::unreserve`] if the attempt fails.
     pub(crate) fn reserve(&mut self) -> Option<u64> {
-        // Ignore `has_task`: if there is no waiter, the acquire task is about to end.
-        if !self.waiting.is_empty() || self.hold_count >= self.limit {
+        if !self.can_reserve() {
             return None;
         }
         // While a hold remains, its turn continues: the new attempt may fail, and end in another hand-off.
@@ -84,6 +83,11 @@ impl<W> Queue<W> {
         self.hold_count += 1;
         self.next_ticket += 1;
         Some(self.next_ticket)
+    }
+
+    pub(crate) fn can_reserve(&self) -> bool {
+        // Ignore `has_task`: if there is no waiter, the acquire task is about to end.
+        self.waiting.is_empty() && self.hold_count < self.limit
     }
 
     /// Makes a reservation that overtakes the waiters. Non-waiting attempts use this while the waiters are leaving the

@@ -224,6 +224,10 @@ impl Limits {
         let retry_period = spec.lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD);
         Self { retry_period, timeout: spec.operation_timeout() }
     }
+
+    fn batches<J>(self, engine: &Engine, jobs: Vec<J>) -> Batches<'_, J> {
+        Batches::new(engine, CallKind::Cleanup, self.timeout, self.retry_period, jobs)
+    }
 }
 
 fn group_by_limits<T>(jobs: Vec<T>, spec: impl Fn(&T) -> &Spec) -> BTreeMap<Limits, Vec<T>> {
@@ -248,7 +252,7 @@ fn is_freed(released: &Released) -> bool {
 async fn release_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Box<dyn ReleaseJob>>) {
     let mut retries = Retries::new(&engine, limits);
     loop {
-        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut jobs));
+        let mut batches = limits.batches(&engine, std::mem::take(&mut jobs));
         while let Some(batch) = batches.next_batch() {
             let holdings: Vec<_> = batch.iter().map(|job| job.begin_request()).collect();
             let answers = batches.send(batch.len(), is_freed, || engine.backend.release(&holdings)).await;
@@ -280,7 +284,7 @@ async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
     };
     holds.retain(|hold| engine.release_if_local(hold).map(|reply| finish(hold, reply)).is_none());
     loop {
-        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut holds));
+        let mut batches = limits.batches(&engine, std::mem::take(&mut holds));
         while let Some(batch) = batches.next_batch() {
             let replies = batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
             for (hold, reply) in batch.into_iter().zip(replies) {
@@ -301,7 +305,7 @@ async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
 async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Abandon>) {
     let mut retries = Retries::new(&engine, limits);
     loop {
-        let mut batches = Batches::new(&engine, CallKind::Cleanup, limits.timeout, std::mem::take(&mut jobs));
+        let mut batches = limits.batches(&engine, std::mem::take(&mut jobs));
         while let Some(batch) = batches.next_batch() {
             let attempts: Vec<_> = batch.iter().map(|job| job.attempt.clone()).collect();
             let answers = batches.send(batch.len(), |()| false, || engine.backend.abandon(&attempts)).await;

@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use super::batches::{Batches, DEFAULT_BATCH_SIZE};
 use super::budget::CallKind;
-use super::select::either;
+use super::select::{either, within};
 use super::{Engine, Hold};
 use crate::Result;
 use crate::backend::{AttemptId, Renewal};
@@ -173,11 +173,20 @@ impl Drop for Engine {
 async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
     let timeout = holds.iter().map(|hold| hold.lock_queue().spec.renewal_timeout()).max().unwrap_or_default();
     let is_renewed = |renewal: &Renewal| matches!(renewal, Renewal::Renewed { .. });
-    let mut batches = Batches::new(&engine, CallKind::Limited, timeout, holds);
+    let time_left = holds.iter().filter_map(|hold| hold.remaining()).max().unwrap_or_default();
+    let mut batches = Batches::new(&engine, CallKind::Limited, timeout, time_left, holds);
     while let Some(batch) = batches.next_batch() {
         let holdings: Vec<_> = batch.iter().map(|hold| hold.holding().clone()).collect();
         let sent = engine.clock.now();
-        let answers = batches.send(batch.len(), is_renewed, || engine.backend.renew(&holdings)).await;
+        let mut renewed = pin!(batches.send(batch.len(), is_renewed, || engine.backend.renew(&holdings)));
+        let answers = loop {
+            match within(&engine.clock, lease / 6, renewed.as_mut()).await {
+                Some(answers) => break answers,
+                // The renewal keeps its place until the deadline, so no failure would warn the holders.
+                None if engine.pace.is_waiting_for_pool() => batch.iter().for_each(|hold| hold.set_at_risk(true)),
+                None => {}
+            }
+        };
         for (hold, answer) in batch.iter().zip(answers) {
             apply_renewal(&engine, lease, hold, sent, answer);
         }

@@ -36,6 +36,8 @@ struct Request<C> {
     task: Mutex<Option<Waker>>,
     /// Whether the backend has woken the request since the last poll.
     is_woken: AtomicBool,
+    /// The same, without the wakeups during that poll. With those, a future only yields.
+    has_reply: AtomicBool,
     /// Whether the request expired between a wakeup and the next poll.
     is_polled_late: AtomicBool,
 }
@@ -62,6 +64,7 @@ impl Engine {
             cleanup: Mutex::new(CleanupSlot { guard: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
             is_woken: AtomicBool::new(false),
+            has_reply: AtomicBool::new(false),
             is_polled_late: AtomicBool::new(false),
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
@@ -108,6 +111,7 @@ impl<C> Request<C> {
             return Some(guard);
         }
         cleanup.guard = Some(guard);
+        self.has_reply.store(false, Ordering::Release);
         None
     }
 
@@ -141,6 +145,7 @@ impl<C: Send + 'static> Wake for Request<C> {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.is_woken.store(true, Ordering::Release);
+        self.has_reply.store(true, Ordering::Release);
         self.wake_task();
     }
 }
@@ -153,11 +158,18 @@ impl<C: Send> Timed for Request<C> {
     fn expire(self: Arc<Self>) {
         self.is_polled_late.store(self.is_woken.load(Ordering::Acquire), Ordering::Release);
         self.give_up();
+        self.call.free_slot(false);
         self.wake_task();
     }
 
     fn is_stalled(&self) -> bool {
         self.is_woken.load(Ordering::Acquire)
+    }
+
+    fn free_slot(&self) {
+        if self.has_reply.load(Ordering::Acquire) {
+            self.call.free_slot(true);
+        }
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::admission::Slot;
 use super::attempt::AttemptGuard;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
@@ -30,6 +31,7 @@ impl LockQueue {
         self: &Arc<Self>,
         mut step: Step,
         mut caller: Option<&mut Waiter>,
+        mut slot: Option<Slot>,
     ) -> Result<Option<Ownership>> {
         let (engine, mut deadline) = (&self.engine, None);
         let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
@@ -38,7 +40,7 @@ impl LockQueue {
                 Step::Done(answer) => return Ok(answer),
                 Step::Refused(refused) => refused,
                 Step::Ask(attempt) => {
-                    step = self.ask(attempt, caller.as_deref_mut()).await?;
+                    step = self.ask(attempt, caller.as_deref_mut(), slot.take()).await?;
                     continue;
                 }
             };
@@ -74,8 +76,9 @@ impl LockQueue {
         self: &Arc<Self>,
         mut attempt: AttemptGuard,
         mut caller: Option<&mut Waiter>,
+        slot: Option<Slot>,
     ) -> Result<Step> {
-        let (grant, sent) = match attempt.try_once(caller.as_deref_mut()).await {
+        let (grant, sent) = match attempt.try_once(caller.as_deref_mut(), slot).await {
             Ok(None) => return Ok(Step::Done(None)),
             Ok(Some(Outcome::Granted(grant))) => (grant, attempt.sent()),
             Ok(Some(Outcome::Contended { .. })) => return Ok(Step::Refused(Some(attempt))),
@@ -117,7 +120,7 @@ impl LockQueue {
         let probe = ProbeGuard(self.clone());
         let spawned = self.engine.spawn(async move {
             // A grant that no waiter took is dropped, which releases it.
-            if let Err(error) = probe.0.conclude(Step::Ask(AttemptGuard::new(&probe.0, false)), None).await {
+            if let Err(error) = probe.0.conclude(Step::Ask(AttemptGuard::new(&probe.0, false)), None, None).await {
                 probe.0.note_failure(error);
             }
         });

@@ -43,15 +43,16 @@ pub(super) struct TimeLimit {
 
 impl TimeLimit {
     /// Creates a timer that counts from `started`. A wait without a timeout also sends probes, because it can outlast
-    /// an outage only if it has already found the lock to be held.
-    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, evidence: Evidence) -> Self {
+    /// an outage only if it has already found the lock to be held. The probes count from `admitted`.
+    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, admitted: Time, evidence: Evidence) -> Self {
         let clock = lock_queue.engine.clock.clone();
         let (limit, since) = match wait {
             Wait::For(limit) => (limit, started),
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
         };
         let (ends, probe_interval) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
-        let first_alarm = if evidence == Evidence::Contended { ends } else { since.after(probe_interval) };
+        let first_probe = since.max(admitted).after(probe_interval).min(ends);
+        let first_alarm = if evidence == Evidence::Contended { ends } else { first_probe };
         let timer = Sleep::until(clock, first_alarm);
         Self { limit, since, ends, grace_ends: ends.after(GRACE), timer, probe_interval, evidence }
     }

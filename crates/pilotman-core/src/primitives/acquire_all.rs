@@ -240,8 +240,9 @@ impl AcquireAll {
         self.forget_early_contention();
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
         {
-            let mut attempts: Vec<_> =
-                group.iter().map(|index| Box::pin(self.locks[*index].acquire_ownership(Wait::No))).collect();
+            let is_brief = self.wait == Wait::No;
+            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, is_brief).await;
+            let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
             let all = poll_fn(|cx| {
                 for (attempt, answer) in attempts.iter_mut().zip(&mut answers).filter(|(_, answer)| answer.is_none()) {
                     if let Poll::Ready(result) = attempt.as_mut().poll(cx) {

@@ -15,6 +15,7 @@ use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Held, Mutex};
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::clock::{Clock, Sleep};
+use crate::engine::Queueing;
 use crate::engine::select::{Either, either, within};
 use crate::{Error, ErrorKind, Result};
 
@@ -145,7 +146,13 @@ impl Election {
         value: impl Into<String> + Send,
         limit: Duration,
     ) -> Result<Option<Leadership>> {
-        let (value, records) = (value.into(), self.records()?);
+        self.campaign_within(value.into(), Some(limit)).await
+    }
+
+    /// Without a limit, makes one attempt that waits its turn behind the other work of this process.
+    async fn campaign_within(&self, value: String, limit: Option<Duration>) -> Result<Option<Leadership>> {
+        let (records, is_timed) = (self.records()?, limit.is_some_and(|limit| limit != Duration::MAX));
+        let (is_in_turn, limit) = (limit.is_none(), limit.unwrap_or_default());
         Self::check_value(&value).map_err(|error| records.add_context(error))?;
         let (fenced, deadline) = (self.mutex.fenced()?, self.clock().now().after(limit));
         let guard = loop {
@@ -162,7 +169,13 @@ impl Election {
                 // Zero would mean one attempt, which can take a whole operation timeout.
                 _ => deadline.since(self.clock().now()).max(Duration::from_micros(1)),
             };
-            match either(pin!(fenced.try_acquire_for(time_left)), pin!(self.until_unhealthy())).await {
+            let acquire = async {
+                match is_in_turn {
+                    true => Ok(fenced.0.attempt_in_turn().await?.map(FencedGuard)),
+                    false => fenced.try_acquire_for(time_left).await,
+                }
+            };
+            match either(pin!(acquire), pin!(self.until_unhealthy())).await {
                 Either::First(acquired) => match acquired? {
                     Some(guard) => break guard,
                     None => return Ok(None),
@@ -170,8 +183,9 @@ impl Election {
                 Either::Second(()) => {}
             }
         };
+        let patience = if is_timed { deadline.since(self.clock().now()) } else { records.queueing.patience };
         let deadline = deadline.max(self.clock().now().after(records.timeout));
-        match self.begin(&guard, records, value).await {
+        match self.begin(&guard, records, value, patience).await {
             Ok(term) => Ok(Some(Leadership::new(guard, term, self))),
             Err(error) => {
                 // Release before returning, because the caller might exit when it gets the error. No work ran, so a
@@ -203,7 +217,8 @@ impl Election {
         let (value, records) = (value.into(), self.records()?);
         Self::check_value(&value).map_err(|error| records.add_context(error))?;
         self.mutex.check_guard(guard)?;
-        self.begin(guard, records, value).await
+        let patience = records.queueing.patience;
+        self.begin(guard, records, value, patience).await
     }
 
     /// Checks that a leader can proclaim `value`. A candidate that uses [`lead`](Self::lead) can call this before it
@@ -227,10 +242,11 @@ impl Election {
         }
     }
 
-    async fn begin(&self, guard: &FencedGuard, records: Records, value: String) -> Result<Term> {
+    async fn begin(&self, guard: &FencedGuard, records: Records, value: String, patience: Duration) -> Result<Term> {
         guard.ensure_held()?;
-        let term = Term::new(guard, records, self.shutdown.clone());
-        if term.write(value).await? {
+        let first_write = Records { queueing: Queueing::urgent(patience), ..records.clone() };
+        let term = Term::new(guard, records.of_holder(), self.shutdown.clone());
+        if term.write_with(&first_write, value).await? {
             return Ok(term);
         }
         guard.ensure_held()?;

@@ -87,7 +87,7 @@ impl Fenced {
 /// A [`Guard`] that has a fencing token.
 #[derive(Debug)]
 #[must_use = "the lock is released as soon as the guard is dropped"]
-pub struct FencedGuard(Guard);
+pub struct FencedGuard(pub(super) Guard);
 
 impl FencedGuard {
     /// The fencing token.

@@ -291,7 +291,7 @@ impl Job {
             return wait.await;
         }
         loop {
-            match lock.try_acquire().await {
+            match lock.attempt_in_turn().await {
                 Err(error) if error.is_quarantine() => {}
                 Ok(None) if self.tick.is_some() => return claim.wait(wait).await,
                 // Only a wait retries an unreachable backend.

@@ -119,6 +119,11 @@ impl Lock {
         crate::backend::operation_timeout(Some(setting), None)
     }
 
+    /// Returns how long a call without a deadline waits for the program's pool.
+    pub(super) fn patience(&self) -> Duration {
+        self.engine.patience(self.options.lease)
+    }
+
     /// Returns the time limit for one request about this lock.
     pub(super) fn operation_timeout(&self) -> Duration {
         self.lock_queue().map_or_else(|_| self.engine.operation_timeout(), |queue| queue.spec.operation_timeout())
@@ -177,7 +182,12 @@ impl Lock {
 
     /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
-        self.lock_queue()?.acquire(wait).await
+        self.lock_queue()?.acquire(wait, wait == Wait::No).await
+    }
+
+    /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
+    pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
+        Ok(self.lock_queue()?.acquire(Wait::No, false).await?.map(Guard))
     }
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {
@@ -208,6 +218,9 @@ impl Lock {
     /// One round trip, which times out after 2 s or a sixth of the lease, whichever is shorter. On backends that create
     /// fencing tokens only on request, asking for a token adds one durable write. Local backends make a few system
     /// calls on this thread. A quorum repeats the round trip while its votes are split, within the same time limit.
+    ///
+    /// On a program's own pool, that limit includes the wait for a connection. If the pool can be busy, prefer
+    /// [`Self::try_acquire_for`].
     pub async fn try_acquire(&self) -> Result<Option<Guard>> {
         Ok(self.acquire_ownership(Wait::No).await?.map(Guard))
     }

@@ -8,7 +8,7 @@ use super::Lock;
 use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 use crate::clock::{Sleep, Time};
 use crate::engine::select::within;
-use crate::engine::{Call, CallKind, Engine};
+use crate::engine::{Call, CallKind, Engine, Queueing};
 use crate::{Error, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.
@@ -17,14 +17,21 @@ pub(super) struct Records {
     pub(super) engine: Arc<Engine>,
     pub(super) key: Arc<RecordKey>,
     pub(super) timeout: Duration,
+    pub(super) queueing: Queueing,
 }
 
 impl Records {
     pub(super) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
         let (engine, name) = (mutex.engine().clone(), mutex.target()?.name.clone());
-        let records = Self { engine, key: Arc::new(RecordKey { name, kind }), timeout: mutex.record_timeout() };
+        let (timeout, queueing) = (mutex.record_timeout(), Queueing::in_order(mutex.patience()));
+        let records = Self { engine, key: Arc::new(RecordKey { name, kind }), timeout, queueing };
         record_store(&records.engine).map_err(|error| records.add_context(error))?;
         Ok(records)
+    }
+
+    /// Makes the requests go before new attempts, because their caller holds the lock.
+    pub(super) fn of_holder(self) -> Self {
+        Self { queueing: Queueing::urgent(self.queueing.patience), ..self }
     }
 
     pub(super) async fn read(&self) -> Result<Option<Record>> {
@@ -58,7 +65,9 @@ impl Records {
         &self,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        call_with_timeout(&self.engine, self.timeout, request).await.map_err(|error| self.add_context(error))
+        call_with_timeout(&self.engine, self.timeout, self.queueing, request)
+            .await
+            .map_err(|error| self.add_context(error))
     }
 
     pub(super) fn add_context(&self, error: Error) -> Error {
@@ -83,7 +92,8 @@ pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
 pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
     let (engine, target) = (mutex.engine().clone(), mutex.target()?.clone());
     let inspect = async move { engine.backend.inspect(&target).await };
-    let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), inspect).await?.holders;
+    let queueing = Queueing::in_order(mutex.patience());
+    let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), queueing, inspect).await?.holders;
     holders.retain(|holder| holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str()));
     Ok(holders)
 }
@@ -92,6 +102,7 @@ pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
 async fn call_with_timeout<T: Send + 'static>(
     engine: &Arc<Engine>,
     timeout: Duration,
+    queueing: Queueing,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     let (backend, pace) = (engine.backend.clone(), engine.pace.clone());
@@ -99,7 +110,7 @@ async fn call_with_timeout<T: Send + 'static>(
         if let Some(ready) = backend.ready_to_read() {
             ready.await?;
         }
-        let call = Call::new(&pace, CallKind::Limited, timeout);
+        let call = Call::queueing(&pace, CallKind::Limited, timeout, queueing);
         call.answer(request).await.inspect(|_| call.measure())
     };
     engine.call_backend(timed_request).await

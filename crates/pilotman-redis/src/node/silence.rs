@@ -123,7 +123,10 @@ impl Node {
             let timeout = node.operation_timeout();
             let limit =
                 (timeout / 4).clamp(PROBE_TIMEOUT / 3, PROBE_TIMEOUT).max(timeout / 8) + 2 * live.silence.round_trip;
+            let silent_since = live.silence.since.load(Ordering::Relaxed);
             match tokio::time::timeout(limit, live.send(0, &ping)).await {
+                // Other replies have arrived, so the probe is only waiting behind our own requests.
+                Err(_) if live.silence.since.load(Ordering::Relaxed) != silent_since => {}
                 Ok(Ok(_)) => live.silence.record_reply(),
                 Ok(Err(error)) if !error.is_timeout() => {
                     tracing::debug!(%error, server = live.server, "a silent connection has ended")

@@ -137,6 +137,7 @@ impl Backend for RedlockBackend {
             Some(RedisBackend::DEFAULT_LEASE.min(longest)),
         ));
         capabilities.loss = true;
+        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;

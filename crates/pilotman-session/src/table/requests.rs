@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::{Environment, Finding};
-use pilotman_core::clock::Sleep;
+use pilotman_core::backend::{Budget, Environment, Finding};
+use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
-use tokio::sync::{OnceCell, Semaphore, oneshot};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::dialect::{Dialect, Refusal, check_state, refusal_error};
 use super::statements::Statements;
@@ -46,6 +46,17 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
         let _ = environment;
     }
 
+    /// Returns the runtime on which the statements run.
+    fn runtime(&self) -> Handle {
+        Handle::current()
+    }
+
+    /// Implements [`Store::expect_requests`](pilotman_store::Store::expect_requests).
+    fn expect_requests(&self, now: Time) -> Option<Box<dyn Send + Sync>> {
+        let _ = now;
+        None
+    }
+
     /// Returns a connection, or fails within a time limit of its own.
     fn take(&self, environment: &Environment) -> impl Future<Output = Result<Self::Connection>> + Send;
 
@@ -66,7 +77,6 @@ pub(super) struct Table<C> {
     pub(super) connections: Arc<C>,
     /// One for each request in flight, also after its caller has gone.
     permits: Arc<Semaphore>,
-    runtime: Option<Handle>,
     pub(super) environment: EnvironmentCell,
     /// Whether a statement has found the table locked since the last successful write.
     pub(super) is_locked: Arc<AtomicBool>,
@@ -77,6 +87,11 @@ pub(super) struct Table<C> {
 /// A request's error, and its meaning. `None` if there was no connection.
 pub(super) type RequestError = (Option<Refusal>, Error);
 
+pub(super) fn runtime_ended() -> Error {
+    Error::new(ErrorKind::Closed, "the runtime of the database's connections has ended")
+        .with_advice("close the locks before that runtime ends")
+}
+
 impl<C: Connections> Table<C> {
     pub(super) fn new(connections: C, table: &str) -> Self {
         let dialect = C::DIALECT;
@@ -84,53 +99,54 @@ impl<C: Connections> Table<C> {
             statements: Statements { dialect, table: dialect.names.quote(table) },
             permits: Arc::new(Semaphore::new(connections.limit())),
             connections: Arc::new(connections),
-            // A connection that sqlx opens from the I/O thread would move the program's own queries to that thread.
-            runtime: Handle::try_current().ok().filter(|_| C::NEEDS_RUNTIME),
             environment: EnvironmentCell::default(),
             is_locked: Arc::default(),
             namesake: OnceCell::new(),
         }
     }
 
-    /// Sends a request from a task of its own, so that dropping this future never interrupts a driver. Without `sql`,
-    /// only gets a connection.
-    pub(super) async fn request(&self, sql: Option<Request>) -> Result<Result<Rows, Failure>> {
-        let ended = || {
-            Error::new(ErrorKind::Closed, "the runtime of the database's connections has ended")
-                .with_advice("close the locks before that runtime ends")
-        };
-        let permit = self.permits.clone().acquire_owned().await.map_err(|_| ended())?;
+    pub(super) fn is_on_users_pool(&self) -> bool {
+        self.connections.max_shared() > 0
+    }
+
+    /// Waits until there is a connection.
+    pub(super) async fn connect(&self) -> Result<()> {
+        let (connection, _permit) = self.take().await?;
+        self.connections.put_back(self.environment.get()?, connection, true);
+        Ok(())
+    }
+
+    async fn take(&self) -> Result<(C::Connection, OwnedSemaphorePermit)> {
+        let permit = Budget::current().wait_in_line(self.permits.clone().acquire_owned()).await?;
+        let connection = self.connections.take(self.environment.get()?).await;
+        Ok((connection.map_err(|error| error.no_effect(true))?, permit.map_err(|_| runtime_ended())?))
+    }
+
+    /// Sends a request from a task of its own, so that dropping this future never interrupts a driver.
+    async fn request(&self, sql: Request) -> Result<Result<Rows, Failure>> {
         let (connections, environment) = (self.connections.clone(), self.environment.get()?.clone());
-        let is_locked = self.is_locked.clone();
+        let _announcement = connections.expect_requests(environment.clock.now());
+        let ((mut connection, permit), is_locked) = (self.take().await?, self.is_locked.clone());
         let (mut reply, receiver) = oneshot::channel();
-        self.runtime.clone().unwrap_or_else(Handle::current).spawn(async move {
-            let answer = match connections.take(&environment).await {
-                Ok(mut connection) => {
-                    let answer = match sql.filter(|_| !reply.is_closed()) {
-                        Some(sql) => tokio::select! {
-                            biased;
-                            answer = C::run(&mut connection, sql) => answer,
-                            () = async {
-                                reply.closed().await;
-                                Sleep::new(environment.clock.clone(), ABANDONED_TIMEOUT).await;
-                            } => Err(Failure::Broken(Error::unavailable("the server doesn't answer"))),
-                        },
-                        None => Ok(Vec::new()),
-                    };
-                    // With a short lease, the caller has gone by now.
-                    if answer.as_ref().is_err_and(|failure| C::DIALECT.classify(&failure.code()) == Refusal::Locked) {
-                        is_locked.store(true, Ordering::Relaxed);
-                    }
-                    connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
-                    Ok(answer)
-                }
-                Err(error) => Err(error.no_effect(true)),
+        self.connections.runtime().spawn(async move {
+            let answer = tokio::select! {
+                biased;
+                answer = C::run(&mut connection, sql) => answer,
+                () = async {
+                    reply.closed().await;
+                    Sleep::new(environment.clock.clone(), ABANDONED_TIMEOUT).await;
+                } => Err(Failure::Broken(Error::unavailable("the server doesn't answer"))),
             };
+            // With a short lease, the caller has gone by now.
+            if answer.as_ref().is_err_and(|failure| C::DIALECT.classify(&failure.code()) == Refusal::Locked) {
+                is_locked.store(true, Ordering::Relaxed);
+            }
+            connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
             drop(permit);
             // If the caller has gone, the protocol finds out what became of its write.
             let _ = reply.send(answer);
         });
-        receiver.await.unwrap_or_else(|_| Err(ended().may_have_taken_effect()))
+        receiver.await.map_err(|_| runtime_ended().may_have_taken_effect())
     }
 
     fn leaves_connection_usable(answer: &Result<Rows, Failure>) -> bool {
@@ -160,7 +176,7 @@ impl<C: Connections> Table<C> {
     }
 
     async fn run_once(&self, sql: Request) -> Result<Rows, RequestError> {
-        match self.request(Some(sql)).await.map_err(|error| (None, error))? {
+        match self.request(sql).await.map_err(|error| (None, error))? {
             Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
                 Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
                 _ => Ok(rows),

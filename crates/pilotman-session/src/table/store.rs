@@ -94,6 +94,14 @@ impl<C: Connections> Store for Table<C> {
         self.connections.limit()
     }
 
+    fn expect_requests(&self) -> Option<Box<dyn Send + Sync>> {
+        self.connections.expect_requests(self.environment.now())
+    }
+
+    async fn has_connection(&self) -> Result<()> {
+        if self.is_on_users_pool() { self.connect().await } else { Ok(()) }
+    }
+
     fn identity(&self) -> Option<String> {
         Some(format!("{}/{}", self.connections.identity()?, self.statements.table))
     }
@@ -160,7 +168,8 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn ready(&self) -> Result<()> {
-        self.request(None).await.map(drop)
+        // Each caller decides how long it waits for the program's pool, so that wait can't be shared.
+        if self.is_on_users_pool() { Ok(()) } else { self.connect().await }
     }
 
     fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {

@@ -1,29 +1,37 @@
 //! The table on a program's pool.
+//!
+//! A busy pool makes each request wait behind all of the program's queries. So a connection serves every call that was
+//! waiting when it arrived, and only then goes back.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, Environment, before_timeout, within};
+use pilotman_core::backend::{Backend, Budget, Environment};
+use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Result};
-use tokio::sync::oneshot;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::Dialect;
-use super::requests::{Connections, MAX_CONNECTIONS};
+use super::requests::{Connections, MAX_CONNECTIONS, runtime_ended};
 use super::store::backend;
-use crate::sql::{Client, Failure, Loan, Pool, Request, Rows};
+use crate::sql::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 
-/// The wait for a connection, unless the operation timeout is longer. Most pools wait for 30 s by default, which is as
-/// long as a lease.
+/// The time that a pool gets at least, because it may have to connect.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
 /// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`.
 ///
 /// Unless the pool blocks, call this on its runtime, where the statements then run. They use up to half of the pool's
-/// connections, at most four. A hold occupies none.
+/// connections, at most four. A hold occupies none. On a busy pool, the statements wait their turn: until the caller's
+/// timeout, or for at most one lease.
 pub fn table_backend<P: Pool>(pool: P) -> impl Backend + use<P> {
-    backend(UserPool(Arc::new(pool)), UserPool::<P>::DIALECT.default_table)
+    backend(UserPool::new(pool), UserPool::<P>::DIALECT.default_table)
 }
 
 /// Returns a [`table_backend`] on another table: `name` or `schema.name`.
@@ -33,54 +41,192 @@ pub fn table_backend<P: Pool>(pool: P) -> impl Backend + use<P> {
 /// `Misconfigured` if the name is invalid.
 pub fn table_backend_named<P: Pool>(pool: P, table: &str) -> Result<impl Backend + use<P>> {
     let table = UserPool::<P>::DIALECT.names.check("table", table.to_owned())?;
-    Ok(backend(UserPool(Arc::new(pool)), &table))
+    Ok(backend(UserPool::new(pool), &table))
 }
 
-struct UserPool<P>(Arc<P>);
+struct UserPool<P: Pool>(Arc<Lender<P>>);
+
+struct Lender<P: Pool> {
+    pool: P,
+    /// A connection that sqlx opens from the I/O thread would move the program's own queries to that thread.
+    runtime: Option<Handle>,
+    /// One for each connection that we have, or have asked the pool for.
+    shares: Arc<Semaphore>,
+    state: Mutex<State<P::Connection>>,
+    has_kept: Notify,
+    has_connected: AtomicBool,
+    is_closed: watch::Sender<bool>,
+}
+
+struct State<C: Connection> {
+    /// The connections that no request is using at the moment.
+    kept: Vec<Borrowed<C>>,
+    /// The calls that have announced requests, by their arrival.
+    callers: BTreeSet<(Time, u64)>,
+    next_caller: u64,
+}
+
+struct Borrowed<C: Connection> {
+    /// `None` while a request has the connection, and after that request was dropped.
+    loan: Option<Loan<C>>,
+    arrived: Time,
+    _share: OwnedSemaphorePermit,
+}
+
+/// Keeps the connections that arrive after a call from going back to the pool, until it is dropped.
+struct Caller<P: Pool>(Arc<Lender<P>>, (Time, u64));
+
+impl<P: Pool> Drop for Caller<P> {
+    fn drop(&mut self) {
+        self.0.update(|state| _ = state.callers.remove(&self.1));
+    }
+}
+
+/// Leaves half of the pool to the program, however many renewals are due.
+fn share_of(pool: &impl Pool) -> usize {
+    (pool.max_size() / 2).clamp(1, MAX_CONNECTIONS)
+}
+
+impl<P: Pool> UserPool<P> {
+    fn new(pool: P) -> Self {
+        Self(Arc::new(Lender {
+            runtime: Handle::try_current().ok().filter(|_| Self::NEEDS_RUNTIME),
+            shares: Arc::new(Semaphore::new(share_of(&pool))),
+            pool,
+            state: Mutex::new(State { kept: Vec::new(), callers: BTreeSet::new(), next_caller: 0 }),
+            has_kept: Notify::new(),
+            has_connected: AtomicBool::new(false),
+            is_closed: watch::Sender::new(false),
+        }))
+    }
+
+    /// Asks the pool for a connection, which any caller may then take. The task outlives its own caller, so that the
+    /// place in the pool's queue isn't lost.
+    async fn borrow(&self, clock: &Arc<dyn Clock>, patience: Duration) -> Result<()> {
+        let share = self.0.shares.clone().acquire_owned().await.map_err(|_| runtime_ended())?;
+        let (lender, clock, limit) = (self.0.clone(), clock.clone(), patience.max(GET_TIMEOUT));
+        let borrowed = self.runtime().spawn(async move {
+            let (owner, mut is_closed) = (lender.clone(), lender.is_closed.subscribe());
+            // The pool's own error says more, so it comes first.
+            let get = call(P::BLOCKS, async move { owner.pool.get(limit.saturating_sub(GET_TIMEOUT / 4)).await });
+            let connection = tokio::select! {
+                biased;
+                connection = get => connection??,
+                // A caller that is still there has its own time limit, and asks again.
+                _ = is_closed.changed() => return Ok(()),
+                () = Sleep::new(clock.clone(), limit) => return Ok(()),
+            };
+            lender.has_connected.store(true, Ordering::Relaxed);
+            lender.keep(Borrowed { loan: Some(Loan::new(connection)), arrived: clock.now(), _share: share });
+            Ok(())
+        });
+        borrowed.await.map_err(|error| if error.is_panic() { panicked() } else { runtime_ended() })?
+    }
+}
+
+impl<P: Pool> Lender<P> {
+    fn state(&self) -> MutexGuard<'_, State<P::Connection>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and then returns the connections that no caller was waiting for.
+    fn update(&self, change: impl FnOnce(&mut State<P::Connection>)) {
+        let mut state = self.state();
+        change(&mut state);
+        let oldest = state.callers.first().map_or(Time::NEVER, |(since, _)| *since);
+        let unneeded: Vec<_> = state.kept.extract_if(.., |kept| kept.arrived < oldest).collect();
+        drop(state);
+        // A pool may spawn a task to take its connection back.
+        let _runtime = self.runtime.as_ref().filter(|_| !unneeded.is_empty()).map(Handle::enter);
+        unneeded.into_iter().filter_map(|kept| kept.loan).for_each(Loan::return_to_pool);
+    }
+
+    fn keep(&self, connection: Borrowed<P::Connection>) {
+        self.update(|state| state.kept.push(connection));
+        self.has_kept.notify_one();
+    }
+
+    async fn take_kept(&self) -> Borrowed<P::Connection> {
+        loop {
+            let mut has_kept = pin!(self.has_kept.notified());
+            has_kept.as_mut().enable();
+            if let Some(connection) = self.state().kept.pop() {
+                return connection;
+            }
+            has_kept.await;
+        }
+    }
+}
 
 impl<P: Pool> Connections for UserPool<P> {
-    /// `None` while a request has the connection, and after that request was dropped.
-    type Connection = Option<Loan<P::Connection>>;
+    type Connection = Borrowed<P::Connection>;
 
     const DIALECT: &'static Dialect = P::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = !P::BLOCKS;
 
-    /// Leaves half of the pool to the program, however many renewals are due.
     fn limit(&self) -> usize {
-        (self.0.max_size() / 2).clamp(1, MAX_CONNECTIONS)
+        share_of(&self.0.pool)
     }
 
     fn max_shared(&self) -> usize {
-        self.0.max_size().max(1)
+        self.0.pool.max_size().max(1)
+    }
+
+    fn runtime(&self) -> Handle {
+        self.0.runtime.clone().unwrap_or_else(Handle::current)
+    }
+
+    fn expect_requests(&self, now: Time) -> Option<Box<dyn Send + Sync>> {
+        let budget = Budget::current();
+        if !self.0.has_connected.load(Ordering::Relaxed) {
+            budget.allow_patience(GET_TIMEOUT);
+        }
+        let mut state = self.0.state();
+        state.next_caller += 1;
+        let caller = (budget.waiting_since().unwrap_or(now), state.next_caller);
+        state.callers.insert(caller);
+        Some(Box::new(Caller(self.0.clone(), caller)))
     }
 
     async fn take(&self, environment: &Environment) -> Result<Self::Connection> {
-        let (pool, limit) = (self.0.clone(), GET_TIMEOUT.max(before_timeout(environment.operation_timeout())));
-        // The pool's own error says more, so it comes first.
-        let get = call(P::BLOCKS, async move { pool.get(before_timeout(limit)).await });
-        match within(&environment.clock, limit, get).await {
-            Some(connection) => Ok(Some(Loan::new(connection??))),
-            None => Err(Error::unavailable("the pool has no connection")
-                .with_advice("check that the server is running, and that the program leaves a connection free")),
-        }
+        let budget = Budget::current();
+        let connection = async {
+            let mut kept = pin!(self.0.take_kept());
+            loop {
+                tokio::select! {
+                    biased;
+                    connection = &mut kept => return Ok(connection),
+                    borrowed = self.borrow(&environment.clock, budget.patience()) => borrowed?,
+                }
+            }
+        };
+        budget.wait_for_pool(connection).await
     }
 
     async fn run(connection: &mut Self::Connection, request: Request) -> Result<Rows, Failure> {
-        let mut loan = connection.take().expect("a connection runs one request");
+        let mut loan = connection.loan.take().expect("only a usable connection is kept");
         let run = call(P::BLOCKS, async move { (request.commit(loan.get_mut()).await, loan) });
         let (answer, loan) = run.await.map_err(Failure::Broken)?;
-        *connection = Some(loan);
+        connection.loan = Some(loan);
         answer
     }
 
     fn put_back(&self, _: &Environment, connection: Self::Connection, is_usable: bool) {
-        match connection {
-            Some(loan) if is_usable => loan.return_to_pool(),
+        match connection.loan {
+            Some(_) if is_usable => self.0.keep(connection),
             // Closing can block too. If no thread starts, this one discards the connection.
             Some(loan) if P::BLOCKS => drop(spawn(move || drop(loan))),
             _ => {}
         }
     }
+
+    async fn close(&self) {
+        self.0.is_closed.send_replace(true);
+    }
+}
+
+fn panicked() -> Error {
+    Error::new(ErrorKind::Internal, "the database client panicked")
 }
 
 /// Runs a call of the client. A blocking call can hang for good, so it takes no thread that others share or wait for.
@@ -90,7 +236,6 @@ async fn call<T: Send + 'static>(blocks: bool, work: impl Future<Output = T> + S
         return Ok(work.await);
     }
     let (reply, receiver) = oneshot::channel();
-    let panicked = || Error::new(ErrorKind::Internal, "the database client panicked");
     // The reply follows the end of the call's thread. libpq's OpenSSL cleans up there, and that must not coincide with
     // the exit of a program that has just released its lock.
     spawn(move || {
@@ -105,7 +250,7 @@ fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result
     thread.map_err(|error| Error::unavailable("can't start a thread for the database client").with_source(error))
 }
 
-impl<P> fmt::Debug for UserPool<P> {
+impl<P: Pool> fmt::Debug for UserPool<P> {
     // A pool's own output can contain its password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("UserPool").finish_non_exhaustive()

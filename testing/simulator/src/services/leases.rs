@@ -279,6 +279,7 @@ impl Backend for LeaseBackend {
         (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
         (capabilities.fencing, capabilities.waiting) = (self.settings.fencing, self.settings.waiting);
         capabilities.lease = Some(LeaseBounds::new(ms(2000), LEASE, Some(LEASE)));
+        capabilities.bounds_attempts = true;
         capabilities
     }
 

@@ -403,7 +403,7 @@ impl Backend for SessionBackend {
         (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
         (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
         (capabilities.fencing, capabilities.waiting) = (Fencing::OnRequest, Waiting::Queue);
-        capabilities.upgradeable = true;
+        (capabilities.upgradeable, capabilities.bounds_attempts) = (true, true);
         capabilities
     }
 

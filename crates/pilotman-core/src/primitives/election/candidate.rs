@@ -114,7 +114,7 @@ impl Candidate {
     /// Makes a single attempt before it waits, because a wait doesn't show whether it has reached the backend.
     async fn campaign(&mut self) -> Result<Leadership> {
         loop {
-            match self.election.try_campaign_for(&self.value, Duration::ZERO).await? {
+            match self.election.campaign_within(self.value.clone(), None).await? {
                 Some(leadership) => return Ok(leadership),
                 None if self.election.is_healthy() => break,
                 None => Sleep::new(self.election.clock().clone(), HEALTH_INTERVAL).await,

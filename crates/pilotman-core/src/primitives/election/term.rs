@@ -130,11 +130,16 @@ impl Term {
 
     /// Writes the record. Returns `false` if the backend already has a newer version.
     pub(super) async fn write(&self, value: String) -> Result<bool> {
+        self.write_with(&self.0.records, value).await
+    }
+
+    /// Like [`Self::write`], with the time limits of `records`.
+    pub(super) async fn write_with(&self, records: &Records, value: String) -> Result<bool> {
         let revision = self.0.writes.fetch_add(1, Ordering::Relaxed).saturating_add(1);
         let version = RecordVersion { token: self.0.token, revision };
         // Keep the empty record for a while as a tombstone, which rejects late writes from earlier leaders.
         let keep = value.is_empty().then_some(TOMBSTONE_LIFETIME);
-        let is_written = self.0.records.write(NewRecord { version, value: value.clone(), keep }).await?;
+        let is_written = records.write(NewRecord { version, value: value.clone(), keep }).await?;
         let mut proclaimed = lock(&self.0.proclaimed);
         if is_written && revision > proclaimed.1 {
             *proclaimed = (value, revision);

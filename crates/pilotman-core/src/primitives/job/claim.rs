@@ -168,7 +168,7 @@ impl JobClaim {
         if !self.job.has_record() {
             return guard.ensure_held().map(|()| JobStart::Started(run));
         }
-        let (records, waited) = (Records::new(&self.job.mutex, RecordKind::Job)?, self.waited());
+        let (records, waited) = (Records::new(&self.job.mutex, RecordKind::Job)?.of_holder(), self.waited());
         let record = records.read().await?;
         let is_in_future = record.as_ref().is_some_and(|record| record.age == Duration::MAX);
         let warning = (is_in_future && self.job.at_least.is_some()).then_some(FUTURE_RUN_WARNING);

@@ -1,0 +1,194 @@
+//! Admits new attempts to a server in bounded numbers, so that they can't delay renewals and releases, which are never
+//! held back. The other callers wait in line, before they have spent any memory on a request or a task.
+//!
+//! A [`Slot`] covers one request. It ends with the answer, or when the attempt begins to wait for a rival or to pause.
+//! The number of slots follows the server's speed, which keeps the requests in flight well within their timeout.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+
+use super::batches::DEFAULT_BATCH_SIZE;
+use super::budget::MAX_TIMEOUTS;
+use super::deadlines::Deadlines;
+use super::select::until;
+use super::slots::Slots;
+use super::{LockQueue, Wait, closed_during_wait};
+use crate::clock::{Clock, Time};
+use crate::{Capabilities, Error, Result};
+
+/// A quiet program never needs more.
+const INITIAL_SLOTS: usize = 64;
+const FEWEST_SLOTS: usize = 16;
+/// How long a caller whose future isn't polled can keep others waiting.
+const STALL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct Admission {
+    slots: Slots,
+    most_slots: usize,
+    clock: Arc<dyn Clock>,
+    /// The requests that run in callers' futures.
+    requests: Arc<Deadlines>,
+    /// How long the last answer took, in nanoseconds.
+    answer_time: AtomicU64,
+    is_alarm_set: AtomicBool,
+    generation: u32,
+}
+
+/// The right to send one request of an attempt.
+pub(super) struct Slot {
+    admission: Arc<Admission>,
+    /// When the attempt began to wait for it.
+    pub(super) since: Time,
+    pub(super) admitted: Time,
+    times_out: Time,
+    pub(super) is_answered: bool,
+}
+
+impl Admission {
+    /// Returns `None` if the backend takes any number of attempts at once.
+    pub(super) fn new(can: &Capabilities, clock: &Arc<dyn Clock>, requests: &Arc<Deadlines>) -> Option<Arc<Self>> {
+        can.bounds_attempts.then(|| {
+            Arc::new(Self {
+                slots: Slots::new(INITIAL_SLOTS),
+                most_slots: can.batch_size.unwrap_or(DEFAULT_BATCH_SIZE).max(INITIAL_SLOTS),
+                clock: clock.clone(),
+                requests: requests.clone(),
+                answer_time: AtomicU64::new(0),
+                is_alarm_set: AtomicBool::new(false),
+                generation: crate::fork::generation(),
+            })
+        })
+    }
+
+    pub(super) fn close(&self) {
+        self.slots.turn_away_all();
+    }
+
+    fn set_alarm(self: &Arc<Self>) {
+        if !self.is_alarm_set.swap(true, Ordering::AcqRel) {
+            self.clock.arm(self.clock.now().after(STALL_INTERVAL), Waker::from(self.clone()));
+        }
+    }
+}
+
+/// While there is a line, passes over the callers that have been woken but not polled. Their task may itself be waiting
+/// in this line, as when a loop over a buffered stream of acquires takes another lock.
+impl Wake for Admission {
+    fn wake(self: Arc<Self>) {
+        self.requests.stalled().iter().for_each(|request| request.free_slot());
+        self.slots.offer_again();
+        self.is_alarm_set.store(false, Ordering::SeqCst);
+        if self.slots.has_line() {
+            self.set_alarm();
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let admission = &*self.admission;
+        // In a forked child, a thread of the parent may have held the mutex.
+        if admission.generation != crate::fork::generation() {
+            return;
+        }
+        let now = admission.clock.now();
+        admission.slots.release(self.is_answered.then_some(now), |size| {
+            let (took, timeout) = (now.since(self.admitted), self.times_out.since(self.admitted));
+            if self.is_answered {
+                admission.answer_time.store(Time::ZERO.after(took).as_nanos(), Ordering::Relaxed);
+            }
+            let (is_fast, is_slow) = (self.is_answered && took < timeout / 8, took > timeout / 3);
+            (size + usize::from(is_fast) - usize::from(is_slow)).clamp(FEWEST_SLOTS, admission.most_slots)
+        });
+    }
+}
+
+impl LockQueue {
+    fn slot(&self, admission: &Arc<Admission>, since: Time, admitted: Time) -> Slot {
+        let times_out = admitted.after(self.spec.operation_timeout());
+        Slot { admission: admission.clone(), since, admitted, times_out, is_answered: false }
+    }
+
+    /// Takes a slot if one is free and nobody waits.
+    pub(super) fn try_admit(&self, now: Time) -> Option<Slot> {
+        let admission = self.engine.admission.as_ref().filter(|admission| admission.slots.try_take())?;
+        Some(self.slot(admission, now, now))
+    }
+
+    /// Returns a slot for a caller that has had one, and goes on with another request. It doesn't stand in line twice.
+    pub(super) fn readmit(&self, since: Time) -> Option<Slot> {
+        let admission = self.engine.admission.as_ref()?;
+        admission.slots.overbook();
+        Some(self.slot(admission, since, self.engine.clock.now()))
+    }
+
+    /// Waits for a slot, on behalf of a caller that arrived at `since`. Returns `None` if the backend needs none.
+    ///
+    /// A caller that `is_brief` waits only while the server answers, and within the limit of a call. The others wait
+    /// until their timeout, or until an earlier attempt [finds the server silent](Self::report_silence).
+    pub(super) async fn admit(&self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<Slot>> {
+        let (engine, timeout) = (&*self.engine, self.spec.operation_timeout());
+        let Some(admission) = &engine.admission else { return Ok(None) };
+        let deadline = || match wait {
+            Wait::For(limit) => since.after(limit),
+            _ if is_brief => {
+                // Connecting has a time limit of its own.
+                let is_connecting = engine.backend.ready().is_some();
+                let silent_since = if is_connecting { engine.clock.now() } else { admission.slots.last_answer() };
+                silent_since.max(since).after(timeout).min(since.after(timeout.saturating_mul(MAX_TIMEOUTS)))
+            }
+            Wait::No | Wait::Forever => Time::NEVER,
+        };
+        let slot = loop {
+            let mut place = admission.slots.place(false, since, engine.clock.now());
+            // Check only now, so that `close` either sees the place or is seen.
+            let admitted = poll_fn(|cx| {
+                let poll = Pin::new(&mut place).poll(cx);
+                if poll.is_pending() {
+                    admission.set_alarm();
+                }
+                if poll.is_pending() && engine.is_closed() { false.into() } else { poll }
+            });
+            match until(&engine.clock, deadline, admitted).await {
+                Some(true) => break self.slot(admission, since, engine.clock.now()),
+                _ if engine.is_closed() => return Err(self.add_context(closed_during_wait())),
+                Some(false) if wait != Wait::No && self.spec.options.retry_unreachable => {}
+                Some(false) | None => return Err(self.line_error(admission, since)),
+            }
+        };
+        engine.check_open()?;
+        if is_brief && slot.admitted.since(admission.slots.last_answer().max(since)) > timeout / 2 {
+            // The slot's last request got no answer either, and another timeout would double this call's limit.
+            return Err(self.line_error(admission, since));
+        }
+        if let Wait::For(limit) = wait
+            && slot.admitted.since(since) > limit / 2
+        {
+            // Under a lasting overload, the first in line is always about to time out. If such callers were served,
+            // every answer would come too late.
+            let needed = Duration::from_nanos(admission.answer_time.load(Ordering::Relaxed)) * 2;
+            let error = self.line_error(admission, since);
+            if slot.admitted.after(needed.min(limit / 10)) > since.after(limit) {
+                return Err(error);
+            }
+            self.note_failure(error);
+        }
+        Ok(Some(slot))
+    }
+
+    fn line_error(&self, admission: &Admission, since: Time) -> Error {
+        let is_moving = admission.slots.last_answer() > since;
+        self.add_context(self.engine.pace.queue_error(is_moving, self.spec.operation_timeout()))
+    }
+
+    /// Reports an attempt that has failed for its callers. Those in line share its fate if the server is silent.
+    pub(super) fn report_silence(&self, error: &Error) {
+        if let Some(admission) = self.engine.admission.as_ref().filter(|_| error.is_outage()) {
+            admission.slots.turn_away(self.engine.clock.now(), self.spec.operation_timeout());
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! The rule for a call that waits inside this process: its timeout measures the server's silence, not our own queue.
+//!
+//! While a call waits in line, every answer to another request starts its timeout again. While this process waits for
+//! the program's pool, nothing shows whether the server is alive, so the timeout stands still for the call's *patience*.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use super::{Budget, Call, CallKind, Pace, no_answer};
+use crate::clock::Time;
+use crate::engine::admission::Slot;
+use crate::engine::select::until;
+use crate::sync::lock;
+use crate::{Error, Result};
+
+/// How a call waits behind the other work of its process.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Queueing {
+    /// Whether the call keeps a promise, and so goes before new attempts.
+    pub(crate) is_urgent: bool,
+    /// How long the call waits for a pool that hands out no connection. A call without any patience is *brief*: its
+    /// limits count from its start, as those of `try_acquire` do.
+    pub(crate) patience: Duration,
+}
+
+impl Queueing {
+    pub(crate) fn urgent(patience: Duration) -> Self {
+        Self { is_urgent: true, patience }
+    }
+
+    pub(crate) fn in_order(patience: Duration) -> Self {
+        Self { is_urgent: false, patience }
+    }
+}
+
+/// A [`Time`] that only moves forward.
+#[derive(Default)]
+pub(super) struct Latest(AtomicU64);
+
+impl Latest {
+    pub(super) fn get(&self) -> Time {
+        Time::from_nanos(self.0.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn advance(&self, time: Time) {
+        self.0.fetch_max(time.as_nanos(), Ordering::Relaxed);
+    }
+}
+
+/// What the calls in line are waiting behind.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// When a request was last answered, or the pool last handed out a connection.
+    pub(super) last_answer: Latest,
+    pool_waits: AtomicUsize,
+    /// When a wait for the pool last ended without a connection.
+    last_pool_wait: Latest,
+}
+
+/// The waits of one call. A batch can have several at once.
+#[derive(Default)]
+pub(super) struct Waits {
+    queueing: Queueing,
+    /// A longer patience that the backend has asked for, as a distance from [`Time::ZERO`].
+    least_patience: Latest,
+    count: AtomicUsize,
+    /// When `count` last rose from zero.
+    entered: Latest,
+    /// The last answer that a finished wait has seen.
+    resumed: Latest,
+    /// The time that the finished waits took, in nanoseconds.
+    total: AtomicU64,
+}
+
+impl Waits {
+    pub(super) fn new(queueing: Queueing) -> Self {
+        Self { queueing, ..Self::default() }
+    }
+}
+
+impl Pace {
+    pub(in crate::engine) fn is_waiting_for_pool(&self) -> bool {
+        self.progress.pool_waits.load(Ordering::Relaxed) > 0
+    }
+
+    /// Returns when this process last waited for the program's pool.
+    fn last_pool_wait(&self) -> Time {
+        if self.is_waiting_for_pool() { self.clock.now() } else { self.progress.last_pool_wait.get() }
+    }
+
+    /// Returns the error for a call that has run out of time in a line. It names the bottleneck.
+    pub(in crate::engine) fn queue_error(&self, is_line_moving: bool, timeout: Duration) -> Error {
+        // Even an idle pool takes a moment.
+        let moment = if is_line_moving { timeout / 20 } else { Duration::ZERO };
+        let error = if self.last_pool_wait() > self.progress.last_answer.get().after(moment) {
+            Error::unavailable("the pool has no connection").with_advice(
+                "give the locks a small pool of their own, or take each lock before its connection; \
+                 if the pool is not busy, check that the server is running",
+            )
+        } else if is_line_moving {
+            Error::unavailable("the call ran out of time behind this process's own lock requests")
+                .with_advice("the server is answering; wait longer, or ask for fewer locks at once")
+        } else {
+            no_answer(timeout)
+        };
+        error.no_effect(true)
+    }
+}
+
+impl Call {
+    pub(in crate::engine) fn is_in_line(&self) -> bool {
+        self.waits.count.load(Ordering::Relaxed) > 0
+    }
+
+    fn patience(&self) -> Duration {
+        self.waits.queueing.patience.max(self.waits.least_patience.get().since(Time::ZERO))
+    }
+
+    /// Returns when a timeout ends that began at `start`.
+    pub(super) fn timeout_ends(&self, start: Time) -> Time {
+        let start = start.max(self.waits.resumed.get());
+        if !self.is_in_line() {
+            return start.after(self.timeout);
+        }
+        let start = start.max(self.pace.progress.last_answer.get());
+        self.pace.last_pool_wait().after(self.timeout).min(start.after(self.patience())).max(start.after(self.timeout))
+    }
+
+    /// Returns how much later the call may end for its waits.
+    pub(super) fn time_in_line(&self) -> Duration {
+        if self.patience().is_zero() {
+            return Duration::ZERO;
+        }
+        let finished = Duration::from_nanos(self.waits.total.load(Ordering::Relaxed));
+        if self.is_in_line() { finished + self.pace.clock.now().since(self.waits.entered.get()) } else { finished }
+    }
+
+    /// Returns the error for running out of time now, if the call is waiting in line.
+    pub(in crate::engine) fn queue_error(&self) -> Option<Error> {
+        let is_line_moving = self.pace.progress.last_answer.get() > self.waits.entered.get();
+        self.is_in_line().then(|| self.pace.queue_error(is_line_moving, self.timeout))
+    }
+
+    async fn wait<T>(&self, is_for_pool: bool, turn: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut turn = pin!(turn);
+        if let Poll::Ready(turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
+            return turn;
+        }
+        let mut in_line = InLine::new(self, is_for_pool);
+        let deadline = || match self.kind {
+            CallKind::Unlimited => self.timeout_ends(self.waits.entered.get()),
+            CallKind::Limited | CallKind::Cleanup => self.deadline(),
+        };
+        let turn = until(&self.pace.clock, deadline, turn).await.ok_or_else(|| self.timeout_error().no_effect(true))?;
+        in_line.is_served = turn.is_ok();
+        turn
+    }
+
+    /// Keeps `slot` until the returned value is dropped, or [`Self::free_slot`] is called.
+    pub(in crate::engine) fn occupy(&self, slot: Option<Slot>) -> Occupied<'_> {
+        *lock(&self.slot) = slot;
+        Occupied(self)
+    }
+
+    pub(in crate::engine) fn has_slot(&self) -> bool {
+        lock(&self.slot).is_some()
+    }
+
+    pub(in crate::engine) fn free_slot(&self, is_answered: bool) {
+        let slot = lock(&self.slot).take();
+        slot.into_iter().for_each(|mut slot| slot.is_answered = is_answered);
+    }
+}
+
+/// See [`Call::occupy`]. A backend may keep the call's budget for longer.
+pub(in crate::engine) struct Occupied<'a>(&'a Call);
+
+impl Drop for Occupied<'_> {
+    fn drop(&mut self) {
+        self.0.free_slot(false);
+    }
+}
+
+/// Counts as one of a call's [`Waits`].
+struct InLine<'a> {
+    call: &'a Call,
+    is_for_pool: bool,
+    is_served: bool,
+}
+
+impl<'a> InLine<'a> {
+    fn new(call: &'a Call, is_for_pool: bool) -> Self {
+        if call.waits.count.fetch_add(1, Ordering::Relaxed) == 0 {
+            call.waits.entered.advance(call.pace.clock.now());
+        }
+        call.pace.progress.pool_waits.fetch_add(is_for_pool.into(), Ordering::Relaxed);
+        Self { call, is_for_pool, is_served: false }
+    }
+}
+
+impl Drop for InLine<'_> {
+    fn drop(&mut self) {
+        let (Call { waits, pace, .. }, progress) = (self.call, &self.call.pace.progress);
+        let now = pace.clock.now();
+        if self.is_for_pool {
+            let latest = if self.is_served { &progress.last_answer } else { &progress.last_pool_wait };
+            latest.advance(now);
+            progress.pool_waits.fetch_sub(1, Ordering::Relaxed);
+        }
+        waits.resumed.advance(progress.last_answer.get());
+        if waits.count.fetch_sub(1, Ordering::Relaxed) == 1 {
+            waits.total.fetch_add(Time::ZERO.after(now.since(waits.entered.get())).as_nanos(), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Budget {
+    /// Waits behind other requests of this process. While the server answers those, the wait is no outage.
+    ///
+    /// # Errors
+    ///
+    /// `Unavailable` if the server is silent for a timeout, or the call runs out of time.
+    #[doc(hidden)]
+    pub async fn wait_in_line<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
+        match &self.0 {
+            Some(call) => call.wait(false, async { Ok(turn.await) }).await,
+            None => Ok(turn.await),
+        }
+    }
+
+    /// Waits for a connection of the program's pool.
+    ///
+    /// # Errors
+    ///
+    /// The pool's error, or `Unavailable` if it hands out none within the call's [patience](Self::patience).
+    #[doc(hidden)]
+    pub async fn wait_for_pool<T>(&self, connection: impl Future<Output = Result<T>>) -> Result<T> {
+        match &self.0 {
+            Some(call) => call.wait(true, connection).await,
+            None => connection.await,
+        }
+    }
+
+    /// Returns how long the call waits for the program's pool.
+    #[doc(hidden)]
+    pub fn patience(&self) -> Duration {
+        self.0.as_ref().map_or(Duration::ZERO, |call| call.patience().max(call.timeout))
+    }
+
+    /// Lets even a single attempt wait this long for the program's pool.
+    #[doc(hidden)]
+    pub fn allow_patience(&self, patience: Duration) {
+        self.0.iter().for_each(|call| call.waits.least_patience.advance(Time::ZERO.after(patience)));
+    }
+
+    /// Returns when the caller arrived, if this is its first request.
+    #[doc(hidden)]
+    pub fn waiting_since(&self) -> Option<Time> {
+        lock(&self.0.as_ref()?.slot).as_ref().map(|slot| slot.since)
+    }
+
+    pub(in crate::engine) fn is_urgent(&self) -> bool {
+        self.0.as_ref().is_some_and(|call| call.waits.queueing.is_urgent)
+    }
+
+    /// Returns the error for a call that was turned away from a line.
+    pub(in crate::engine) fn queue_error(&self) -> Error {
+        match &self.0 {
+            Some(call) => call.pace.queue_error(false, call.timeout),
+            None => Error::unavailable("the backend gives no answer").no_effect(true),
+        }
+    }
+}

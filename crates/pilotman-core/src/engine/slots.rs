@@ -1,0 +1,310 @@
+//! Bounds the number of requests in flight. The others wait in line: urgent ones first, and then in order of arrival.
+//!
+//! A free slot is *offered* to the first waiter by waking it. The waiter takes the slot when it is polled, so a future
+//! that nobody polls never occupies one.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::budget::Budget;
+use crate::Result;
+use crate::clock::Time;
+use crate::sync::{lock, wake_all};
+
+/// A semaphore for a backend's requests. Renewals, releases and the like go first.
+#[doc(hidden)]
+pub struct Slots(Mutex<State>);
+
+struct State {
+    size: usize,
+    used: usize,
+    /// The number of waiters that have been woken, and not polled since. It may be too low, but never too high.
+    offered: usize,
+    waiting: BTreeMap<Rank, Waker>,
+    next_number: u64,
+    /// When a slot's request was last answered.
+    last_answer: Time,
+    /// When the current line formed.
+    formed: Time,
+    /// The waiters that came before both this time and this number have been turned away.
+    turned_away: (Time, u64),
+}
+
+/// The order of the line.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    can_wait: bool,
+    since: Time,
+    number: u64,
+}
+
+impl State {
+    fn has_room(&self) -> bool {
+        self.used + self.offered < self.size
+    }
+
+    fn try_take(&mut self) -> bool {
+        let is_taken = self.waiting.is_empty() && self.has_room();
+        self.used += usize::from(is_taken);
+        is_taken
+    }
+}
+
+/// Offers the free slots to the first waiters.
+fn offer(mut state: MutexGuard<'_, State>) {
+    let mut woken = Vec::new();
+    while state.has_room()
+        && let Some((_, waker)) = state.waiting.pop_first()
+    {
+        state.offered += 1;
+        woken.push(waker);
+    }
+    drop(state);
+    wake_all(woken);
+}
+
+impl Slots {
+    pub fn new(size: usize) -> Self {
+        Self(Mutex::new(State {
+            size,
+            used: 0,
+            offered: 0,
+            waiting: BTreeMap::new(),
+            next_number: 0,
+            last_answer: Time::ZERO,
+            formed: Time::ZERO,
+            turned_away: (Time::ZERO, 0),
+        }))
+    }
+
+    /// Waits for a slot on behalf of the [current call](Budget::current).
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Budget::wait_in_line`].
+    pub async fn acquire(&self, now: Time) -> Result<SlotPermit<'_>> {
+        if !self.try_take() {
+            let budget = Budget::current();
+            let place = self.place(budget.is_urgent(), budget.waiting_since().unwrap_or(now), now);
+            if !budget.wait_in_line(place).await? {
+                return Err(budget.queue_error());
+            }
+        }
+        Ok(SlotPermit { slots: self, answered: None })
+    }
+
+    pub(super) fn try_take(&self) -> bool {
+        lock(&self.0).try_take()
+    }
+
+    /// Takes a slot even if none is free.
+    pub(super) fn overbook(&self) {
+        lock(&self.0).used += 1;
+    }
+
+    /// Returns a future that takes a slot. It resolves to `false` if it is [turned away](Self::turn_away) instead.
+    pub(super) fn place(&self, is_urgent: bool, since: Time, now: Time) -> Place<'_> {
+        let mut state = lock(&self.0);
+        if state.waiting.is_empty() && state.offered == 0 {
+            state.formed = now;
+        }
+        state.next_number += 1;
+        let rank = Rank { can_wait: !is_urgent, since, number: state.next_number };
+        Place { slots: self, rank, is_in_line: false, generation: crate::fork::generation() }
+    }
+
+    /// Frees a slot. If there is a line, `resize` can change the number of slots.
+    pub(super) fn release(&self, answered: Option<Time>, resize: impl FnOnce(usize) -> usize) {
+        let mut state = lock(&self.0);
+        state.used -= 1;
+        state.last_answer = state.last_answer.max(answered.unwrap_or_default());
+        if !state.waiting.is_empty() {
+            state.size = resize(state.size);
+            offer(state);
+        }
+    }
+
+    /// Reports a request that got no answer. If no other has got one for a `timeout`, ends the waits that are that old:
+    /// they would fail too, but only one group after the other.
+    pub fn turn_away(&self, now: Time, timeout: Duration) {
+        let state = lock(&self.0);
+        if now.since(state.last_answer.max(state.formed)) >= timeout {
+            Self::turn_away_until(state, now.before(timeout));
+        }
+    }
+
+    pub(super) fn turn_away_all(&self) {
+        Self::turn_away_until(lock(&self.0), Time::NEVER);
+    }
+
+    fn turn_away_until(mut state: MutexGuard<'_, State>, latest: Time) {
+        state.turned_away = (latest.max(state.turned_away.0), state.next_number);
+        let mut woken = Vec::new();
+        while let Some(first) = state.waiting.first_entry().filter(|first| first.key().since <= latest) {
+            woken.push(first.remove());
+        }
+        drop(state);
+        wake_all(woken);
+    }
+
+    /// Makes the open offers to the next waiters as well.
+    pub(super) fn offer_again(&self) {
+        let mut state = lock(&self.0);
+        state.offered = 0;
+        offer(state);
+    }
+
+    pub(super) fn has_line(&self) -> bool {
+        !lock(&self.0).waiting.is_empty()
+    }
+
+    pub(super) fn last_answer(&self) -> Time {
+        lock(&self.0).last_answer
+    }
+}
+
+impl fmt::Debug for Slots {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Slots").finish_non_exhaustive()
+    }
+}
+
+/// One of some [`Slots`], until it is dropped.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct SlotPermit<'a> {
+    slots: &'a Slots,
+    /// When the slot's latest request was answered.
+    pub answered: Option<Time>,
+}
+
+impl Drop for SlotPermit<'_> {
+    fn drop(&mut self) {
+        self.slots.release(self.answered, |size| size);
+    }
+}
+
+/// See [`Slots::place`].
+pub(super) struct Place<'a> {
+    slots: &'a Slots,
+    rank: Rank,
+    /// Whether this is among the waiters, or has been woken from there.
+    is_in_line: bool,
+    generation: u32,
+}
+
+impl Future for Place<'_> {
+    type Output = bool;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+        // Wakers run arbitrary code, so never clone or drop one under the mutex.
+        let (waker, rank) = (cx.waker().clone(), self.rank);
+        let mut state = lock(&self.slots.0);
+        if !self.is_in_line {
+            if state.try_take() {
+                return Poll::Ready(true);
+            }
+        } else if !state.waiting.contains_key(&rank) {
+            state.offered = state.offered.saturating_sub(1);
+            let is_turned_away = rank.since <= state.turned_away.0 && rank.number <= state.turned_away.1;
+            if is_turned_away || state.used < state.size {
+                state.used += usize::from(!is_turned_away);
+                self.is_in_line = false;
+                offer(state);
+                return Poll::Ready(!is_turned_away);
+            }
+        }
+        self.is_in_line = true;
+        let replaced = state.waiting.insert(rank, waker);
+        drop((state, replaced));
+        Poll::Pending
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        // In a forked child, a thread of the parent may have held the mutex.
+        if self.is_in_line && self.generation == crate::fork::generation() {
+            let mut state = lock(&self.slots.0);
+            let waker = state.waiting.remove(&self.rank);
+            state.offered = state.offered.saturating_sub(usize::from(waker.is_none()));
+            offer(state);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(2);
+
+    fn at(seconds: u64) -> Time {
+        Time::ZERO.after(Duration::from_secs(seconds))
+    }
+
+    fn poll(place: &mut Place<'_>) -> Poll<bool> {
+        Pin::new(place).poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    fn waiter(slots: &Slots, is_urgent: bool, since: u64) -> Place<'_> {
+        let mut place = slots.place(is_urgent, at(since), at(since));
+        assert!(poll(&mut place).is_pending());
+        place
+    }
+
+    fn full() -> Slots {
+        let slots = Slots::new(1);
+        assert!(slots.try_take());
+        slots
+    }
+
+    #[test]
+    fn urgent_waiters_go_first_and_the_others_by_arrival() {
+        let slots = full();
+        let mut places = [waiter(&slots, false, 2), waiter(&slots, false, 1), waiter(&slots, true, 3)];
+        for next in [2, 1, 0] {
+            slots.release(None, |size| size);
+            assert!(!slots.try_take(), "a newcomer must not overtake");
+            let ready: Vec<_> = places[..=next].iter_mut().map(|place| poll(place).is_ready()).collect();
+            assert_eq!(ready.iter().position(|is_ready| *is_ready), Some(next));
+        }
+    }
+
+    #[test]
+    fn dropped_waiter_passes_its_offer_on() {
+        let slots = full();
+        let (first, mut second) = (waiter(&slots, false, 1), waiter(&slots, false, 2));
+        slots.release(None, |size| size);
+        drop(first);
+        assert_eq!(poll(&mut second), Poll::Ready(true));
+    }
+
+    #[test]
+    fn waiter_that_is_polled_late_blocks_nobody_and_keeps_its_place() {
+        let slots = full();
+        let [mut late, mut second, mut third] = [1, 2, 3].map(|since| waiter(&slots, false, since));
+        slots.release(None, |size| size);
+        slots.offer_again();
+        assert_eq!((poll(&mut second), poll(&mut late)), (Poll::Ready(true), Poll::Pending));
+        slots.release(None, |size| size);
+        assert_eq!((poll(&mut third), poll(&mut late)), (Poll::Pending, Poll::Ready(true)));
+    }
+
+    #[test]
+    fn only_a_whole_timeout_of_silence_turns_waiters_away() {
+        let slots = full();
+        let (mut old, mut young) = (waiter(&slots, false, 1), waiter(&slots, false, 4));
+        slots.overbook();
+        slots.release(Some(at(3)), |size| size);
+        slots.turn_away(at(4), TIMEOUT);
+        assert_eq!(poll(&mut old), Poll::Pending);
+        slots.turn_away(at(5), TIMEOUT);
+        assert_eq!((poll(&mut old), poll(&mut young)), (Poll::Ready(false), Poll::Pending));
+    }
+}
