@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cut, Direction, Flow, POLL_INTERVAL, State};
+use super::{Cut, Direction, Flow, POLL_INTERVAL, State, Throttle};
 
 /// A reply is considered complete once the server has been silent for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(20);
@@ -172,7 +172,7 @@ impl Connection {
                             // Set this before the server gets the request, and so before it can reply.
                             self.is_dropping_replies.store(true, Ordering::SeqCst);
                         }
-                        if self.write_all(direction, &bytes).is_err() {
+                        if self.forward(direction, &bytes, read_at).is_err() {
                             return self.cut(Cut::Reset);
                         }
                     }
@@ -224,6 +224,18 @@ impl Connection {
             thread::sleep(POLL_INTERVAL);
         }
         !self.is_cut()
+    }
+
+    /// Writes the bytes that were read at `read_at`, as fast as the throttle allows.
+    fn forward(&self, direction: Direction, mut bytes: &[u8], read_at: Instant) -> io::Result<()> {
+        while direction == Direction::Requests && !bytes.is_empty() && !self.is_cut() {
+            let reserve = |throttle: &mut Throttle| throttle.reserve(bytes.len(), read_at);
+            let Some((length, due)) = self.open_guard.state.rules().throttle.as_mut().map(reserve) else { break };
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            self.write_all(direction, &bytes[..length])?;
+            bytes = &bytes[length..];
+        }
+        self.write_all(direction, bytes)
     }
 
     fn write_all(&self, direction: Direction, mut bytes: &[u8]) -> io::Result<()> {

@@ -1,7 +1,8 @@
-//! A TCP proxy with which a test drops, delays and cuts the traffic between a client and a server.
+//! A TCP proxy with which a test drops, delays, throttles and cuts the traffic between a client and a server.
 
 mod connection;
 mod round_trips;
+mod throttle;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use connection::Connection;
 pub use round_trips::RoundTrips;
+use throttle::Throttle;
 
 /// How often an idle thread checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -54,6 +56,7 @@ struct Rules {
     delay: [Duration; 2],
     lose_reply: Option<LoseReplyRule>,
     round_trips: Option<RoundTrips>,
+    throttle: Option<Throttle>,
 }
 
 #[derive(Debug)]
@@ -141,6 +144,17 @@ impl Proxy {
     /// Sets the delay of each direction.
     pub fn delay(&self, requests: Duration, replies: Duration) {
         self.state.rules().delay = [requests, replies];
+    }
+
+    /// Limits the requests of all connections together to this rate, until [`Self::pass`] is called. The server then
+    /// seems to work through its requests one by one. Unlike a delay, this also slows a client that pipelines.
+    ///
+    /// # Panics
+    ///
+    /// If the rate is zero.
+    pub fn throttle(&self, bytes_per_second: usize) {
+        assert!(bytes_per_second > 0, "the rate is zero");
+        self.state.rules().throttle = Some(Throttle::new(bytes_per_second));
     }
 
     /// Counts round trips, until [`Self::pass`] is called. The proxies of a client's servers can share one counter.

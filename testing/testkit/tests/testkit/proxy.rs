@@ -310,3 +310,23 @@ fn a_dropped_proxy_closes_its_port_and_connections() {
     wait_until_refused(port);
     assert_eq!(server.lines(), ["one"]);
 }
+
+#[test]
+fn throttle_is_shared_by_all_connections() {
+    let server = Server::start();
+    let proxy = Proxy::in_front_of(server.port).unwrap();
+    let mut clients = [(); 4].map(|()| Client::connect(&proxy));
+    let line = format!("{}\n", "x".repeat(99));
+    proxy.throttle(1000);
+    let start = Instant::now();
+    clients.iter_mut().for_each(|client| client.send(&line));
+    for client in &mut clients {
+        assert_eq!(client.receive(line.len(), TIMEOUT).unwrap(), line.to_uppercase());
+    }
+    assert!(start.elapsed() >= Duration::from_millis(399), "{:?}", start.elapsed());
+
+    // At this rate, the line would take longer than the request waits.
+    proxy.throttle(1);
+    proxy.pass().unwrap();
+    clients[0].request(line.trim());
+}
