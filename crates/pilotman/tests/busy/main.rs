@@ -1,0 +1,85 @@
+//! Tests that a busy program gets and keeps its locks, on every backend that has a server.
+//!
+//! A new backend needs one line in `backends!`.
+#![cfg(all(target_os = "linux", feature = "redis"))]
+
+mod contended;
+mod crowd;
+mod server;
+
+use std::time::Duration;
+
+use crowd::Start;
+use server::Server;
+
+/// Defines the same tests for each backend. A line has its feature, its server, an operation timeout, and the URL
+/// options that shorten its lease. A crowd takes four timeouts, and a server that is slow by itself needs a longer one.
+macro_rules! backends {
+    ($($feature:literal $module:ident: $server:expr, $timeout:literal s, $options:literal $(, $cold:ident)?;)*) => {$(
+        #[cfg(feature = $feature)]
+        mod $module {
+            use super::*;
+
+            #[test]
+            fn crowd_is_served_beside_a_leader_in_real_time() {
+                if let Some(server) = $server {
+                    crowd::on_slow_server(&server, Duration::from_secs($timeout), $options, Start::Warm);
+                }
+            }
+
+            $(#[test]
+            fn crowd_before_the_first_connection_is_served_in_real_time() {
+                if let Some(server) = $server {
+                    crowd::on_slow_server(&server, Duration::from_secs($timeout), $options, Start::$cold);
+                }
+            })?
+
+            #[test]
+            fn contended_names_do_not_block_a_free_lock() {
+                if let Some(server) = $server {
+                    contended::free_locks_are_granted(&server);
+                }
+            }
+        }
+    )*};
+}
+
+backends! {
+    "azure" azure: Server::shared("azurite", "prefix={unique}/"), 3 s, "lease=15s";
+    "kubernetes" kubernetes: Server::kubernetes(), 2 s, "lease=6s";
+    "mssql" mssql: Server::mssql(), 1 s, "heartbeat=2s";
+    "mysql" mariadb: Server::shared("mariadb", ""), 1 s, "heartbeat=2s";
+    "mysql" mariadb_table: Server::shared("mariadb", "scope=lease&lock-table={unique}"), 1 s, "lease=3s";
+    "oracle" oracle: Server::oracle(), 1 s, "heartbeat=2s";
+    "postgres" postgres: Server::shared("postgres", ""), 1 s, "heartbeat=2s";
+    "postgres" postgres_table: Server::shared("postgres", "scope=lease&lock-table=public.{unique}"), 1 s, "lease=3s";
+    "redis" quorum: Server::quorum(), 1 s, "lease=3s";
+    "redis" redis: Server::redis(), 1 s, "lease=3s", Cold;
+    "s3" s3: Server::s3(), 2 s, "lease=6s";
+    "zookeeper" zookeeper: Server::shared("zookeeper", "directory=/{unique}"), 1 s, "session-timeout=3s", Cold;
+}
+
+#[cfg(feature = "zookeeper")]
+#[test]
+#[ignore = "long: 20 000 tasks"]
+fn huge_crowd_is_served_on_zookeeper_in_real_time() {
+    if let Some(server) = Server::shared("zookeeper", "directory=/{unique}") {
+        crowd::with_defaults(&server, 20_000, Start::Warm);
+    }
+}
+
+#[test]
+#[ignore = "long: 100 000 tasks"]
+fn huge_crowd_is_served_on_a_quorum_in_real_time() {
+    if let Some(server) = Server::quorum() {
+        crowd::with_defaults(&server, 100_000, Start::Warm);
+    }
+}
+
+#[test]
+#[ignore = "long: 300 000 tasks"]
+fn huge_crowd_before_the_first_connection_is_served_on_redis_in_real_time() {
+    if let Some(server) = Server::redis() {
+        crowd::with_defaults(&server, 300_000, Start::Cold);
+    }
+}
