@@ -1,12 +1,14 @@
 //! Tests locks and fences in sqlx transactions, against those of the backends.
 
 mod advisory;
+mod busy_pool;
 mod fence;
 mod guard;
 mod lock;
 mod open_transaction;
 #[path = "../../../../testing/compat/clients/sqlx.rs"]
 mod released;
+mod service;
 mod table;
 
 use std::process::Command;

@@ -1,9 +1,12 @@
 //! Tests the adapters and the example projects on real servers.
 
+mod busy_pool;
 #[path = "../../../../../crates/pilotman-sqlx/tests/sqlx/guard.rs"]
 mod guard;
 mod pools;
 mod projects;
+#[path = "../../../../../crates/pilotman-sqlx/tests/sqlx/service.rs"]
+mod service;
 mod table;
 mod transactions;
 
