@@ -136,6 +136,10 @@ pub struct Capabilities {
     /// New attempts reach the server in bounded numbers. A wait must then report each refusal, which frees its slot.
     #[doc(hidden)]
     pub bounds_attempts: bool,
+    /// A single attempt waits behind this process's other requests while the server answers them, for up to 16
+    /// operation timeouts. Otherwise it waits for one.
+    #[doc(hidden)]
+    pub queues_single_attempts: bool,
     /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
     #[doc(hidden)]
     pub default_timeout: Option<Duration>,

@@ -127,7 +127,7 @@ impl Backend for OracleBackend {
                                       one.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
+        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         // The database normally notices a lost client at once. If the session is waiting for a lock, the database

@@ -65,6 +65,8 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) connect_gate: ConnectGate,
     /// How long the server took to answer the latest attempt, in nanoseconds.
     round_trip: AtomicU64,
+    /// The [`Time`] of the latest grant.
+    pub(crate) last_grant: AtomicU64,
     /// Whether an attempt has hung and then been refused, since the last one that got a token.
     pub(crate) has_hung_token: AtomicBool,
     pub(crate) closed: AtomicBool,
@@ -114,6 +116,7 @@ impl<D: Driver> Pool<D> {
             driver,
             options,
             environment: EnvironmentCell::default(),
+            last_grant: AtomicU64::new(0),
             has_hung_token: AtomicBool::new(false),
             connect_gate: ConnectGate::default(),
             round_trip: AtomicU64::new(0),
@@ -289,6 +292,10 @@ impl<D: Driver> Pool<D> {
             }
         }
         std::future::pending().await
+    }
+
+    pub(crate) fn last_grant(&self) -> Time {
+        Time::from_nanos(self.last_grant.load(Ordering::Relaxed))
     }
 
     /// Records the server's answer to an attempt that went out at `sent`.

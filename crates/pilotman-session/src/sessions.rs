@@ -177,7 +177,7 @@ impl<D: Driver> Sessions<D> {
                     }
                     tokio::select! {
                         biased;
-                        () = freed => deadline = clock.now().after(patience),
+                        () = freed => deadline = deadline.max(self.0.last_grant().after(patience)),
                         () = Sleep::until(clock.clone(), deadline) => {}
                     }
                 }
@@ -235,6 +235,7 @@ impl<D: Driver> Sessions<D> {
         handle: &Arc<SessionHandle<D::Session>>,
         granted: Granted<<D::Session as Session>::Cookie>,
     ) -> Grant {
+        self.0.last_grant.store(self.0.environment.now().as_nanos(), Ordering::Relaxed);
         if granted.token.is_some() {
             self.0.has_hung_token.store(false, Ordering::Relaxed);
         }

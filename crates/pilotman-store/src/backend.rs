@@ -118,7 +118,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
         can.default_timeout = S::DEFAULT_TIMEOUT;
-        (can.waiting, can.bounds_attempts) = (Waiting::Queue, true);
+        (can.waiting, can.bounds_attempts, can.queues_single_attempts) = (Waiting::Queue, true, true);
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
         let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
         can.frees_dead_holder_within = S::DEFAULT_LEASE / 8 + S::CLOCK_RESOLUTION * 2 + longest_pause;

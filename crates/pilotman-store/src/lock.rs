@@ -191,7 +191,9 @@ impl<S: Store> Lock<S> {
         mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
         let requests = &*self.requests;
-        let (mut turn, mut slot) = (self.take_turn(kind).await?, requests.slot());
+        let mut slot = requests.slot();
+        slot.announce();
+        let mut turn = self.take_turn(kind).await?;
         // A lease counts from the decision to write, so that must come after the wait for a slot.
         slot.enter().await?;
         let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);

@@ -154,12 +154,17 @@ impl<S: Store> Requests<S> {
 }
 
 impl<S: Store> Slot<'_, S> {
+    /// Tells the store that requests will follow.
+    pub(crate) fn announce(&mut self) {
+        self.announcement = self.announcement.take().or_else(|| self.requests.store.expect_requests());
+    }
+
     /// Waits until a request can be sent at once.
     pub(crate) async fn enter(&mut self) -> Result<()> {
         let requests = self.requests;
         if self.permit.is_none() {
             requests.ready().await?;
-            self.announcement = requests.store.expect_requests();
+            self.announce();
             let turn = async {
                 let permit = requests.slots.acquire(requests.now()).await?;
                 requests.store.has_connection().await.map(|()| permit)
@@ -175,8 +180,8 @@ impl<S: Store> Slot<'_, S> {
         let answer = Budget::current().request(request).await;
         let (now, timeout) = (requests.now(), requests.environment().operation_timeout());
         self.took = now.since(sent);
-        self.permit.iter_mut().for_each(|permit| permit.answered = answer.is_ok().then_some(now));
-        if answer.is_err() && self.took >= timeout / 2 {
+        self.permit.iter_mut().for_each(|permit| permit.record(answer.is_ok().then_some(now)));
+        if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {
             // A store may answer reads while its writes hang, and each of those reads looks like progress.
             requests.slots.turn_away(now, timeout);
         }

@@ -141,21 +141,48 @@ fn timeout_in_line_names_the_own_requests() {
 }
 
 #[test]
+fn single_attempt_keeps_its_limit_in_line() {
+    for world in worlds() {
+        delay_attempts(&world, ANSWER_TIME);
+        let tasks = crowd(&world, CROWD, |mutex| async move { mutex.try_acquire().await });
+        world.advance(TIMEOUT);
+        assert_eq!(finished(&tasks), CROWD);
+    }
+}
+
+#[test]
+fn callers_of_one_lock_stay_in_order() {
+    for world in worlds() {
+        delay_attempts(&world, ANSWER_TIME);
+        let start = || world.spawn(acquire(world.locks.mutex("shared")));
+        let first = start();
+        let _crowd = crowd(&world, CROWD, acquire);
+        let second = start();
+        // The second is still in line when the third finds the lock held.
+        world.advance(ANSWER_TIME);
+        let third = start();
+        world.advance(5 * ANSWER_TIME);
+        drop(world.run(first).unwrap().unwrap());
+        world.advance(ANSWER_TIME);
+        assert_eq!((second.is_finished(), third.is_finished()), (true, false));
+    }
+}
+
+#[test]
 fn lasting_overload_still_gets_locks() {
-    const STEP: Duration = Duration::from_millis(300);
     let (world, mut tasks) = (world_with_inline_calls(), Vec::new());
-    delay_attempts(&world, STEP);
+    delay_attempts(&world, ANSWER_TIME);
     // Twice as many callers arrive as the server can serve.
     for _ in 0..40 {
         let prefix = world.clock.now().as_nanos();
         tasks.push(crowd(&world, 2 * SLOTS, |mutex| {
             let mutex = world.locks.mutex(format!("{prefix}:{}", mutex.name()));
-            async move { mutex.acquire_timeout(3 * SECOND).await.is_ok() }
+            async move { mutex.acquire_timeout(6 * SECOND).await.is_ok() }
         }));
-        world.advance(STEP);
+        world.advance(ANSWER_TIME);
     }
     // By now the line is as long as the timeout allows.
-    let late = tasks.drain(20..30).flatten();
+    let late = tasks.drain(15..25).flatten();
     assert_eq!(late.filter_map(|task| world.run(task).unwrap().then_some(())).count(), 10 * SLOTS);
 }
 

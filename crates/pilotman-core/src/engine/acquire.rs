@@ -46,6 +46,15 @@ impl From<Duration> for Wait {
     }
 }
 
+/// How a call gets past the other work of its process.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry {
+    /// Whether this is a single attempt whose time limit includes its waits inside the process.
+    pub(crate) is_brief: bool,
+    /// Whether the caller has already waited for its turn, with another lock.
+    pub(crate) is_admitted: bool,
+}
+
 /// The result of the attempt that the caller makes before joining the queue.
 enum FirstAttempt {
     Acquired(Ownership),
@@ -63,16 +72,21 @@ const UNDECIDED: FirstAttempt = FirstAttempt::Missed(None, Evidence::Nothing);
 type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
 
 impl LockQueue {
-    /// Acquires the lock. Returns `None` if it was still taken when the wait ended. A single attempt that `is_brief`
-    /// doesn't wait for the program's pool.
-    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, is_brief: bool) -> Result<Option<Ownership>> {
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
+    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, entry: Entry) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        let answer = self.acquire_without_metrics(wait, is_brief).await;
+        let answer = self.acquire_without_metrics(wait, entry).await;
+        if let Err(error) = &answer
+            && wait == Wait::No
+            && !entry.is_brief
+        {
+            self.report_silence(error);
+        }
         call.ended_with(&answer);
         answer
     }
 
-    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait, is_brief: bool) -> Result<Option<Ownership>> {
+    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait, entry: Entry) -> Result<Option<Ownership>> {
         let engine = &*self.engine;
         engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
@@ -80,17 +94,21 @@ impl LockQueue {
         // Reading the clock would be much of the cost of an acquire on a local backend.
         let is_timed = matches!(wait, Wait::For(_)) || engine.adapter.has_outages;
         let started = if is_timed { engine.clock.now() } else { Time::ZERO };
-        let mut slot = self.try_admit(started);
-        // A caller that finds other tasks ahead of it sends no request.
-        if slot.is_none() && engine.admission.is_some() && self.queue().can_reserve() {
+        let mut slot =
+            if entry.is_admitted { self.readmit(started, started) } else { self.try_admit(started, started) };
+        // A caller that will only join the lock queue stands in line too, or it would overtake earlier ones.
+        if slot.is_none() && engine.admission.is_some() && (wait != Wait::No || self.queue().can_reserve()) {
             engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-            slot = Box::pin(self.admit(started, wait, is_brief)).await?;
+            slot = match Box::pin(self.admit(started, wait, entry.is_brief)).await {
+                Err(_) if self.is_timed_out_by_rival(wait, started) => return Ok(None),
+                admitted => admitted?,
+            };
         }
         let had_slot = slot.is_some();
         // Box the optional paths to keep this future small: it is moved several times.
         let first = match engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
-            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, started, &mut slot)).await?,
+            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, entry, started, &mut slot)).await?,
             Route::IoThread => {
                 engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
                 UNDECIDED
@@ -142,9 +160,14 @@ impl LockQueue {
         );
         let waited = async {
             let started = if is_timed { started } else { engine.clock.now() };
-            let slot = if had_slot && slot.is_none() && step.is_none() { self.readmit(started) } else { slot };
+            let slot = if had_slot && slot.is_none() && step.is_none() {
+                let now = engine.clock.now();
+                self.readmit(if entry.is_brief { now } else { started }, now)
+            } else {
+                slot
+            };
             let mut acquired = match wait {
-                Wait::No => self.attempt_on_io_thread(step, started, slot, is_brief).await?,
+                Wait::No => self.attempt_on_io_thread(step, started, slot, entry.is_brief).await?,
                 Wait::For(_) | Wait::Forever => {
                     // After an attempt that has timed out, the first probe is due at once.
                     let admitted = slot.as_ref().filter(|_| evidence == Evidence::Nothing);
@@ -166,6 +189,12 @@ impl LockQueue {
             }
         }
         answer
+    }
+
+    /// Returns whether a wait has reached its timeout, and the lock was taken in that time.
+    fn is_timed_out_by_rival(&self, wait: Wait, started: Time) -> bool {
+        matches!(wait, Wait::For(limit) if self.engine.clock.now() >= started.after(limit))
+            && (self.is_at_hold_limit() || self.was_contended_since(started))
     }
 
     /// Makes one attempt with a system call. A caller that is willing to wait never overtakes other waiters.
@@ -217,6 +246,7 @@ impl LockQueue {
         self: &Arc<Self>,
         direct: &dyn DirectBackend,
         wait: Wait,
+        entry: Entry,
         started: Time,
         slot: &mut Option<Slot>,
     ) -> Result<FirstAttempt> {
@@ -233,7 +263,9 @@ impl LockQueue {
             let ends = match wait {
                 // If this loop repeats, the new attempt gets only the rest of the wait.
                 Wait::For(wait) => started.after(wait).max(sent_at).after(GRACE),
-                Wait::No | Wait::Forever => Time::NEVER,
+                Wait::No | Wait::Forever => {
+                    slot.as_ref().filter(|_| entry.is_brief).map_or(Time::NEVER, Slot::ends_briefly)
+                }
             };
             let call = Call::ending_by(&engine.pace, CallKind::Limited, self.spec.operation_timeout(), ends);
             let reply = match wait {

@@ -97,9 +97,10 @@ impl AcquireTask {
                 continue;
             }
             let round_began = clock.now();
-            slot = slot.or_else(|| self.lock_queue.try_admit(round_began));
+            let since = self.lock_queue.queue().first_waiter().map_or(round_began, |waiter| waiter.since);
+            slot = slot.or_else(|| self.lock_queue.try_admit(since, round_began));
             if slot.is_none() && self.lock_queue.engine.admission.is_some() {
-                slot = Box::pin(self.wait_for_slot(&mut retry_until)).await;
+                slot = Box::pin(self.wait_for_slot(since, &mut retry_until)).await;
                 continue;
             }
             // Unless the round ends in a grant, the `AttemptGuard` abandons the attempt. That removes whatever the
@@ -135,8 +136,7 @@ impl AcquireTask {
     }
 
     /// Waits in the first waiter's place. Returns `None` if the waiters have left or failed, or the server is silent.
-    async fn wait_for_slot(&self, retry_until: &mut Time) -> Option<Slot> {
-        let since = self.lock_queue.queue().first_waiter()?.since;
+    async fn wait_for_slot(&self, since: Time, retry_until: &mut Time) -> Option<Slot> {
         self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await?.unwrap_or_else(|error| {
             if !self.outlasts(&error, retry_until) {
                 self.lock_queue.fail_all_waiters(&error);

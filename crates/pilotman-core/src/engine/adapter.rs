@@ -7,6 +7,7 @@ use super::Engine;
 use super::admission::Slot;
 use super::budget::{Call, CallKind, Queueing};
 use crate::backend::{Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec};
+use crate::clock::Time;
 use crate::{Error, ErrorKind, Result};
 
 /// Where a caller's attempts and releases run.
@@ -68,7 +69,8 @@ impl Engine {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
             None => {
                 let (timeout, queueing) = (attempt.spec.operation_timeout(), Queueing::in_order(patience));
-                let call = Call::queueing(&self.pace, CallKind::Limited, timeout, queueing);
+                let ends = slot.as_ref().filter(|_| patience.is_zero()).map_or(Time::NEVER, Slot::ends_briefly);
+                let call = Call::with(&self.pace, CallKind::Limited, timeout, queueing, ends);
                 let _slot = call.occupy(slot);
                 let outcome = call.answer(self.backend.try_acquire(attempt)).await;
                 call.free_slot(outcome.is_ok());

@@ -12,7 +12,7 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use super::batches::DEFAULT_BATCH_SIZE;
-use super::budget::MAX_TIMEOUTS;
+use super::budget::{Latest, MAX_TIMEOUTS};
 use super::deadlines::Deadlines;
 use super::select::until;
 use super::slots::Slots;
@@ -34,6 +34,10 @@ pub(super) struct Admission {
     requests: Arc<Deadlines>,
     /// How long the last answer took, in nanoseconds.
     answer_time: AtomicU64,
+    /// The shortest such time, which is due to the server's distance and not to its load.
+    shortest: AtomicU64,
+    /// For how many operation timeouts a brief call lasts, if it has to wait in line.
+    brief_timeouts: u32,
     is_alarm_set: AtomicBool,
     generation: u32,
 }
@@ -58,6 +62,8 @@ impl Admission {
                 clock: clock.clone(),
                 requests: requests.clone(),
                 answer_time: AtomicU64::new(0),
+                shortest: AtomicU64::new(u64::MAX),
+                brief_timeouts: if can.queues_single_attempts { MAX_TIMEOUTS } else { 1 },
                 is_alarm_set: AtomicBool::new(false),
                 generation: crate::fork::generation(),
             })
@@ -88,6 +94,20 @@ impl Wake for Admission {
     }
 }
 
+impl Slot {
+    fn timeout(&self) -> Duration {
+        self.times_out.since(self.admitted)
+    }
+
+    /// Returns when a brief call must end, because its limit includes its wait in line.
+    pub(super) fn ends_briefly(&self) -> Time {
+        match self.admitted > self.since {
+            true => self.since.after(self.timeout().saturating_mul(self.admission.brief_timeouts)),
+            false => Time::NEVER,
+        }
+    }
+}
+
 impl Drop for Slot {
     fn drop(&mut self) {
         let admission = &*self.admission;
@@ -96,12 +116,17 @@ impl Drop for Slot {
             return;
         }
         let now = admission.clock.now();
+        let took = now.as_nanos().saturating_sub(self.admitted.as_nanos());
+        if self.is_answered && took < admission.shortest.load(Ordering::Relaxed) {
+            admission.shortest.fetch_min(took, Ordering::Relaxed);
+        }
         admission.slots.release(self.is_answered.then_some(now), |size| {
-            let (took, timeout) = (now.since(self.admitted), self.times_out.since(self.admitted));
             if self.is_answered {
-                admission.answer_time.store(Time::ZERO.after(took).as_nanos(), Ordering::Relaxed);
+                admission.answer_time.store(took, Ordering::Relaxed);
             }
-            let (is_fast, is_slow) = (self.is_answered && took < timeout / 8, took > timeout / 3);
+            let (timeout, shortest) = (self.timeout(), admission.shortest.load(Ordering::Relaxed));
+            let delay = Duration::from_nanos(took).saturating_sub(Duration::from_nanos(shortest).min(timeout / 8));
+            let (is_fast, is_slow) = (self.is_answered && delay < timeout / 8, delay > timeout / 4);
             (size + usize::from(is_fast) - usize::from(is_slow)).clamp(FEWEST_SLOTS, admission.most_slots)
         });
     }
@@ -114,16 +139,16 @@ impl LockQueue {
     }
 
     /// Takes a slot if one is free and nobody waits.
-    pub(super) fn try_admit(&self, now: Time) -> Option<Slot> {
+    pub(super) fn try_admit(&self, since: Time, now: Time) -> Option<Slot> {
         let admission = self.engine.admission.as_ref().filter(|admission| admission.slots.try_take())?;
-        Some(self.slot(admission, now, now))
+        Some(self.slot(admission, since, now))
     }
 
     /// Returns a slot for a caller that has had one, and goes on with another request. It doesn't stand in line twice.
-    pub(super) fn readmit(&self, since: Time) -> Option<Slot> {
+    pub(super) fn readmit(&self, since: Time, now: Time) -> Option<Slot> {
         let admission = self.engine.admission.as_ref()?;
         admission.slots.overbook();
-        Some(self.slot(admission, since, self.engine.clock.now()))
+        Some(self.slot(admission, since, now))
     }
 
     /// Waits for a slot, on behalf of a caller that arrived at `since`. Returns `None` if the backend needs none.
@@ -133,13 +158,17 @@ impl LockQueue {
     pub(super) async fn admit(&self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<Slot>> {
         let (engine, timeout) = (&*self.engine, self.spec.operation_timeout());
         let Some(admission) = &engine.admission else { return Ok(None) };
+        // Connecting has a time limit of its own, so a brief call's limit counts from its end.
+        let connecting = Latest::default();
         let deadline = || match wait {
             Wait::For(limit) => since.after(limit),
             _ if is_brief => {
-                // Connecting has a time limit of its own.
-                let is_connecting = engine.backend.ready().is_some();
-                let silent_since = if is_connecting { engine.clock.now() } else { admission.slots.last_answer() };
-                silent_since.max(since).after(timeout).min(since.after(timeout.saturating_mul(MAX_TIMEOUTS)))
+                if engine.backend.ready().is_some() {
+                    connecting.advance(engine.clock.now().min(since.after(timeout.saturating_mul(MAX_TIMEOUTS))));
+                }
+                let since = since.max(connecting.get());
+                let ends = since.after(timeout.saturating_mul(admission.brief_timeouts));
+                ends.min(admission.slots.last_answer().max(since).after(timeout))
             }
             Wait::No | Wait::Forever => Time::NEVER,
         };
@@ -154,14 +183,14 @@ impl LockQueue {
                 if poll.is_pending() && engine.is_closed() { false.into() } else { poll }
             });
             match until(&engine.clock, deadline, admitted).await {
-                Some(true) => break self.slot(admission, since, engine.clock.now()),
+                Some(true) => break self.slot(admission, since.max(connecting.get()), engine.clock.now()),
                 _ if engine.is_closed() => return Err(self.add_context(closed_during_wait())),
                 Some(false) if wait != Wait::No && self.spec.options.retry_unreachable => {}
                 Some(false) | None => return Err(self.line_error(admission, since)),
             }
         };
         engine.check_open()?;
-        if is_brief && slot.admitted.since(admission.slots.last_answer().max(since)) > timeout / 2 {
+        if is_brief && slot.admitted.since(admission.slots.last_answer().max(slot.since)) > timeout / 2 {
             // The slot's last request got no answer either, and another timeout would double this call's limit.
             return Err(self.line_error(admission, since));
         }
@@ -178,6 +207,13 @@ impl LockQueue {
             self.note_failure(error);
         }
         Ok(Some(slot))
+    }
+
+    /// Returns the error for a wait since `since` that has run out of time, if this process has a bottleneck.
+    pub(super) fn bottleneck(&self, since: Time) -> Option<Error> {
+        let admission = self.engine.admission.as_ref()?;
+        (admission.slots.has_line() || self.engine.pace.is_waiting_for_pool())
+            .then(|| self.line_error(admission, since))
     }
 
     fn line_error(&self, admission: &Admission, since: Time) -> Error {

@@ -123,9 +123,10 @@ impl AttemptGuard {
     ) -> Result<Option<Outcome>> {
         let lock_queue = self.lock_queue.clone();
         let (engine, is_brief) = (&lock_queue.engine, caller.as_ref().is_some_and(|caller| caller.is_brief));
-        let mut slot = slot.or_else(|| lock_queue.try_admit(engine.clock.now()));
+        let now = engine.clock.now();
+        let mut slot = slot.or_else(|| lock_queue.try_admit(now, now));
         if slot.is_none() && engine.admission.is_some() {
-            let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
+            let since = caller.as_ref().map_or(now, |caller| caller.since);
             let admitted = Box::pin(lock_queue.admit(since, Wait::No, is_brief));
             if let Either::First(admitted) = either(pin!(admitted), pin!(lock_queue.left(caller.as_deref_mut()))).await
             {

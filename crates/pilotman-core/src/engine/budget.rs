@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub(super) use queueing::Latest;
 pub(crate) use queueing::Queueing;
-use queueing::{Latest, Progress, Waits};
+use queueing::{Progress, Waits};
 
 use super::admission::Slot;
 use super::select::{until, within};
@@ -92,9 +93,7 @@ impl Budget {
     /// [round trip](crate::Locks::round_trip).
     pub fn answered(&self, sent: Time) {
         if let Some(call) = &self.0 {
-            let now = call.restart();
-            call.pace.progress.last_answer.advance(now);
-            call.shortest.fetch_min(now.as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+            call.shortest.fetch_min(call.restart().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
         }
     }
 
@@ -213,7 +212,13 @@ impl Call {
         Self::with(pace, kind, timeout, queueing, Time::NEVER)
     }
 
-    fn with(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, queueing: Queueing, ends: Time) -> Arc<Self> {
+    pub(super) fn with(
+        pace: &Arc<Pace>,
+        kind: CallKind,
+        timeout: Duration,
+        queueing: Queueing,
+        ends: Time,
+    ) -> Arc<Self> {
         Arc::new(Self {
             pace: pace.clone(),
             kind,

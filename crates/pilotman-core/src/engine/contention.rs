@@ -205,10 +205,16 @@ impl LockQueue {
         failed_at.is_some_and(|failed_at| !self.is_contended_since(failed_at))
     }
 
+    /// Returns whether the waiters' attempt has been unable to ask for so long that its last refusal says nothing.
+    pub(super) fn is_stuck_in_line(&self) -> bool {
+        lock(&self.contention.enqueued).as_ref().is_some_and(|enqueued| enqueued.call.is_stuck_in_line())
+    }
+
     /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         let failure = lock(&self.contention.failure).clone().filter(|(failed_at, _)| *failed_at >= since);
-        let bottleneck = || lock(&self.contention.enqueued).as_ref()?.call.queue_error();
+        let in_line = || lock(&self.contention.enqueued).as_ref()?.call.queue_error();
+        let bottleneck = || in_line().or_else(|| self.bottleneck(since));
         let error = failure.map(|(_, error)| error).or_else(|| bottleneck().map(Error::may_have_taken_effect));
         self.add_context(error.unwrap_or_else(|| {
             Error::unavailable(format!("the backend gave no answer within {limit:?}"))

@@ -95,7 +95,7 @@ mod spec_key;
 mod time_limit;
 mod wait_group;
 
-pub(crate) use acquire::Wait;
+pub(crate) use acquire::{Entry, Wait};
 pub use budget::Budget;
 pub(crate) use budget::{Call, CallKind, Queueing, no_answer};
 pub(crate) use exit::ExitDelay;

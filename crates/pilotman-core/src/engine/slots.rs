@@ -145,8 +145,11 @@ impl Slots {
     fn turn_away_until(mut state: MutexGuard<'_, State>, latest: Time) {
         state.turned_away = (latest.max(state.turned_away.0), state.next_number);
         let mut woken = Vec::new();
-        while let Some(first) = state.waiting.first_entry().filter(|first| first.key().since <= latest) {
-            woken.push(first.remove());
+        for can_wait in [false, true] {
+            let old =
+                Rank { can_wait, since: Time::ZERO, number: 0 }..Rank { can_wait, since: latest, number: u64::MAX };
+            let ranks: Vec<_> = state.waiting.range(old).map(|(rank, _)| *rank).collect();
+            woken.extend(ranks.iter().filter_map(|rank| state.waiting.remove(rank)));
         }
         drop(state);
         wake_all(woken);
@@ -180,7 +183,15 @@ impl fmt::Debug for Slots {
 pub struct SlotPermit<'a> {
     slots: &'a Slots,
     /// When the slot's latest request was answered.
-    pub answered: Option<Time>,
+    answered: Option<Time>,
+}
+
+impl SlotPermit<'_> {
+    /// Records when a request was answered, or that it wasn't.
+    pub fn record(&mut self, answered: Option<Time>) {
+        self.answered = answered;
+        answered.into_iter().for_each(|now| Budget::current().note_progress(now));
+    }
 }
 
 impl Drop for SlotPermit<'_> {
@@ -299,7 +310,7 @@ mod tests {
     #[test]
     fn only_a_whole_timeout_of_silence_turns_waiters_away() {
         let slots = full();
-        let (mut old, mut young) = (waiter(&slots, false, 1), waiter(&slots, false, 4));
+        let (mut old, mut young) = (waiter(&slots, false, 1), waiter(&slots, true, 4));
         slots.overbook();
         slots.release(Some(at(3)), |size| size);
         slots.turn_away(at(4), TIMEOUT);

@@ -63,7 +63,7 @@ impl TimeLimit {
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
-            if lock_queue.is_contended_since(self.since) {
+            if lock_queue.is_contended_since(self.since) && !lock_queue.is_stuck_in_line() {
                 self.evidence = Evidence::Contended;
             } else if self.evidence == Evidence::Contended {
                 // The wait at the backend has failed since, and the holder may be long gone.

@@ -19,7 +19,7 @@ use super::lock::Lock;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
 use crate::engine::select::within;
-use crate::engine::{Engine, Ownership, Wait};
+use crate::engine::{Engine, Entry, Ownership, Wait};
 use crate::{Error, ErrorKind, Locks, Primitive, Release, Result};
 
 /// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.
@@ -240,8 +240,8 @@ impl AcquireAll {
         self.forget_early_contention();
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
         {
-            let is_brief = self.wait == Wait::No;
-            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, is_brief).await;
+            let entry = Entry { is_brief: self.wait == Wait::No, is_admitted: true };
+            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, entry).await;
             let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
             let all = poll_fn(|cx| {
                 for (attempt, answer) in attempts.iter_mut().zip(&mut answers).filter(|(_, answer)| answer.is_none()) {

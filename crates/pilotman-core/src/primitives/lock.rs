@@ -12,7 +12,7 @@ use super::guard::{Guard, Held};
 use super::job::Job;
 use super::run;
 use crate::clock::Time;
-use crate::engine::{Engine, LockQueue, Ownership, Wait};
+use crate::engine::{Engine, Entry, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
 
 /// A named lock of any primitive. Clones are cheap and refer to the same lock.
@@ -182,12 +182,12 @@ impl Lock {
 
     /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
-        self.lock_queue()?.acquire(wait, wait == Wait::No).await
+        self.lock_queue()?.acquire(wait, Entry { is_brief: wait == Wait::No, is_admitted: false }).await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
     pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
-        Ok(self.lock_queue()?.acquire(Wait::No, false).await?.map(Guard))
+        Ok(self.lock_queue()?.acquire(Wait::No, Entry { is_brief: false, is_admitted: false }).await?.map(Guard))
     }
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {

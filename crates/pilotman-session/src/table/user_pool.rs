@@ -78,7 +78,27 @@ struct Caller<P: Pool>(Arc<Lender<P>>, (Time, u64));
 
 impl<P: Pool> Drop for Caller<P> {
     fn drop(&mut self) {
-        self.0.update(|state| _ = state.callers.remove(&self.1));
+        let is_keeping = {
+            let mut state = self.0.state();
+            state.callers.remove(&self.1);
+            !state.kept.is_empty()
+        };
+        if is_keeping {
+            // The current task may go straight on to the next caller of the same lock.
+            let returner = Returner(self.0.clone());
+            if let Ok(runtime) = Handle::try_current() {
+                runtime.spawn(async { drop(returner) });
+            }
+        }
+    }
+}
+
+/// Returns the connections that nobody needs when it is dropped, even if its task never runs.
+struct Returner<P: Pool>(Arc<Lender<P>>);
+
+impl<P: Pool> Drop for Returner<P> {
+    fn drop(&mut self) {
+        self.0.return_unneeded(self.0.state());
     }
 }
 
@@ -129,10 +149,8 @@ impl<P: Pool> Lender<P> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the state, and then returns the connections that no caller was waiting for.
-    fn update(&self, change: impl FnOnce(&mut State<P::Connection>)) {
-        let mut state = self.state();
-        change(&mut state);
+    /// Returns the connections that no caller was waiting for.
+    fn return_unneeded(&self, mut state: MutexGuard<'_, State<P::Connection>>) {
         let oldest = state.callers.first().map_or(Time::NEVER, |(since, _)| *since);
         let unneeded: Vec<_> = state.kept.extract_if(.., |kept| kept.arrived < oldest).collect();
         drop(state);
@@ -142,7 +160,9 @@ impl<P: Pool> Lender<P> {
     }
 
     fn keep(&self, connection: Borrowed<P::Connection>) {
-        self.update(|state| state.kept.push(connection));
+        let mut state = self.state();
+        state.kept.push(connection);
+        self.return_unneeded(state);
         self.has_kept.notify_one();
     }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use pilotman::backend::Backend;
-use pilotman::{ErrorKind, Guard, JobOutcome, Leadership, Locks, Result};
+use pilotman::{ErrorKind, Guard, JobOutcome, Leadership, Locks, Primitive, Result};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::{Shared, shared_or_skip};
 use pilotman_testkit::wait;
@@ -46,6 +46,7 @@ pub(crate) async fn assert_locks_share_the_pool<P: Pool>(server: &str) {
     let mut scenarios = Scenarios::default();
     scenarios.start("long requests", long_requests_succeed(quiet.another(url).await));
     scenarios.start("exhausted", calls_keep_their_limits(quiet.another(url).await));
+    scenarios.start("stalled", stalled_pool_is_no_contention(quiet.clone(), quiet.another(url).await));
     scenarios.start("half", locks_leave_half_of_the_pool(quiet.clone(), server.clone()));
 
     let replicas = [quiet.another(url).await, quiet.another(url).await, quiet.another(url).await];
@@ -66,6 +67,7 @@ pub(crate) async fn assert_locks_share_the_pool<P: Pool>(server: &str) {
     busy.start("free lock", free_locks_are_granted(locks.clone(), 1));
     busy.start("first use", free_locks_are_granted(replicas[1].new_locks(), 1));
     busy.start("100 free locks", free_locks_are_granted(replicas[2].locks.clone(), 100));
+    busy.start("20 readers", readers_share_one_wait(locks.clone()));
     busy.start("tick", one_replica_runs_the_tick(replicas.each_ref().map(|replica| replica.locks.clone())));
     let mut failed = busy.failures().await;
     scenarios.start("queries", load.stop());
@@ -192,6 +194,15 @@ async fn free_locks_are_granted(locks: Locks, count: usize) {
     assert_all_succeed(tasks).await;
 }
 
+async fn readers_share_one_wait(locks: Locks) {
+    let mut tasks = JoinSet::new();
+    for _ in 0..20 {
+        let lock = locks.lock("readers", Primitive::Read);
+        tasks.spawn(async move { lock.acquire_timeout(WAIT_LIMIT).await?.finish().await });
+    }
+    assert_all_succeed(tasks).await;
+}
+
 async fn assert_all_succeed(tasks: JoinSet<Result<()>>) {
     let count = tasks.len();
     let errors: Vec<_> = tasks.join_all().await.into_iter().filter_map(Result::err).collect();
@@ -306,6 +317,18 @@ async fn calls_keep_their_limits<P: Pool>(replica: Replica<P>) {
     // Two operation timeouts, and a second for a busy machine.
     wait::within("close", SECOND * 5, replica.locks.close()).await;
     assert!(failed.is_empty(), "{}", failed.join("; "));
+}
+
+/// The holder may have left long ago, and a pool looks the same when its server is down.
+async fn stalled_pool_is_no_contention<P: Pool>(holder: Replica<P>, replica: Replica<P>) {
+    let (guard, mutex) = (holder.take("stalled").await, replica.locks.mutex("stalled"));
+    let stall = async {
+        sleep(SECOND).await;
+        replica.take_all_connections().await
+    };
+    let _connections =
+        tokio::join!(assert_fails_between(SECOND * 8, SECOND * 9, mutex.try_acquire_for(SECOND * 8)), stall);
+    guard.finish().await.unwrap();
 }
 
 async fn assert_fails_between<T: Debug>(earliest: Duration, latest: Duration, call: impl Future<Output = Result<T>>) {

@@ -38,14 +38,14 @@ impl Queueing {
 
 /// A [`Time`] that only moves forward.
 #[derive(Default)]
-pub(super) struct Latest(AtomicU64);
+pub(in crate::engine) struct Latest(AtomicU64);
 
 impl Latest {
-    pub(super) fn get(&self) -> Time {
+    pub(in crate::engine) fn get(&self) -> Time {
         Time::from_nanos(self.0.load(Ordering::Relaxed))
     }
 
-    pub(super) fn advance(&self, time: Time) {
+    pub(in crate::engine) fn advance(&self, time: Time) {
         self.0.fetch_max(time.as_nanos(), Ordering::Relaxed);
     }
 }
@@ -73,6 +73,8 @@ pub(super) struct Waits {
     resumed: Latest,
     /// The time that the finished waits took, in nanoseconds.
     total: AtomicU64,
+    /// The longest of them.
+    longest: AtomicU64,
 }
 
 impl Waits {
@@ -144,6 +146,14 @@ impl Call {
         self.is_in_line().then(|| self.pace.queue_error(is_line_moving, self.timeout))
     }
 
+    /// Returns whether the line has stood still for a timeout, and for much longer than the call has had to wait before.
+    /// That looks more like an outage than a busy pool.
+    pub(in crate::engine) fn is_stuck_in_line(&self) -> bool {
+        let usual = Duration::from_nanos(self.waits.longest.load(Ordering::Relaxed));
+        let since = self.waits.entered.get().max(self.pace.progress.last_answer.get());
+        self.is_in_line() && self.pace.clock.now().since(since) > self.timeout.max(usual * 2)
+    }
+
     async fn wait<T>(&self, is_for_pool: bool, turn: impl Future<Output = Result<T>>) -> Result<T> {
         let mut turn = pin!(turn);
         if let Poll::Ready(turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
@@ -212,7 +222,9 @@ impl Drop for InLine<'_> {
         }
         waits.resumed.advance(progress.last_answer.get());
         if waits.count.fetch_sub(1, Ordering::Relaxed) == 1 {
-            waits.total.fetch_add(Time::ZERO.after(now.since(waits.entered.get())).as_nanos(), Ordering::Relaxed);
+            let waited = Time::ZERO.after(now.since(waits.entered.get())).as_nanos();
+            waits.total.fetch_add(waited, Ordering::Relaxed);
+            waits.longest.fetch_max(waited, Ordering::Relaxed);
         }
     }
 }
@@ -260,6 +272,11 @@ impl Budget {
     #[doc(hidden)]
     pub fn waiting_since(&self) -> Option<Time> {
         lock(&self.0.as_ref()?.slot).as_ref().map(|slot| slot.since)
+    }
+
+    /// Reports an answer to a request that others may be waiting behind.
+    pub(in crate::engine) fn note_progress(&self, now: Time) {
+        self.0.iter().for_each(|call| call.pace.progress.last_answer.advance(now));
     }
 
     pub(in crate::engine) fn is_urgent(&self) -> bool {
