@@ -6,6 +6,7 @@
 #![allow(clippy::future_not_send)]
 
 mod backends;
+mod burst;
 mod comparison;
 mod counts;
 mod figure;
@@ -45,6 +46,9 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
     let mut arguments = arguments.peekable();
     if arguments.next_if(|first| first == counts::CLIENT_FLAG).is_some() {
         return counts::client(&arguments.collect::<Vec<_>>());
+    }
+    if arguments.next_if(|first| first == burst::FLAG).is_some() {
+        return burst::run(&arguments.collect::<Vec<_>>());
     }
     let (flags, patterns): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
     let (rows, mut options) = (rows::select(&patterns)?, Options::default());

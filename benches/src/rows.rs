@@ -3,11 +3,12 @@
 use futures_util::future::LocalBoxFuture;
 use pilotman_testkit::needs::Program;
 
+use crate::backends::redis::NO_TOKENS;
 use crate::backends::{azure, kubernetes, local, mariadb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
 use crate::service::{self, FAR};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, counts, scale};
+use crate::{Options, Result, burst, counts, scale};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -28,7 +29,6 @@ const REDIS: Option<&str> = Some("redis");
 const POSTGRES: Option<&str> = Some("postgres");
 const MARIADB: Option<&str> = Some("mariadb");
 const KUBERNETES: Option<&str> = Some("kubernetes");
-const NO_TOKENS: &str = "?tokens=false";
 
 const ROWS: &[Row] = &[
     row("service-redis-near", REDIS, |o| Box::pin(service::on_redis(o, None))),
@@ -38,6 +38,7 @@ const ROWS: &[Row] = &[
     row("pair-file", None, |o| Box::pin(local::file(o, Pair))),
     row("pair-os", None, |o| Box::pin(local::os(o, Pair))),
     row("pair-redis", REDIS, |o| Box::pin(redis::compare(o, Pair, 1, ""))),
+    row("pair-tokenless", REDIS, |o| Box::pin(redis::without_tokens(o, Pair))),
     row("pair-quorum", REDIS, |o| Box::pin(redis::compare(o, Pair, 5, ""))),
     row("pair-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Pair))),
     row("pair-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Pair))),
@@ -50,9 +51,12 @@ const ROWS: &[Row] = &[
     row("command", None, |o| Box::pin(local::command(o))),
     row("tasks-redis-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, ""))),
     row("tasks-redis-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, NO_TOKENS))),
+    row("tasks-tokenless", REDIS, |o| Box::pin(redis::without_tokens(o, Tasks(64)))),
     row("tasks-quorum-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, ""))),
     row("tasks-quorum-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, NO_TOKENS))),
     row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
+    row("burst-redis-warm", REDIS, |o| Box::pin(burst::compare(o, false))),
+    row("burst-redis-cold", REDIS, |o| Box::pin(burst::compare(o, true))),
     Row { tools: counts::TOOLS, ..row("counts-redis-one", REDIS, |o| Box::pin(counts::on_redis(o, 1))) },
     Row { tools: counts::TOOLS, ..row("counts-redis-many", REDIS, |o| Box::pin(counts::on_redis(o, 64))) },
     row("contention-file", None, |o| Box::pin(local::file(o, Contention(16)))),
@@ -66,6 +70,8 @@ const ROWS: &[Row] = &[
     row("scale-hung-node", REDIS, |o| Box::pin(scale::hung_node(o))),
     row("scale-renewal", REDIS, |_| Box::pin(scale::renewal())),
     row("scale-memory", None, |_| Box::pin(scale::memory())),
+    row("waiter-memory-redis", REDIS, |_| Box::pin(scale::waiter_memory(1))),
+    row("waiter-memory-quorum", REDIS, |_| Box::pin(scale::waiter_memory(3))),
 ];
 
 /// Returns the rows whose names contain one of the patterns, or all rows if there is no pattern.

@@ -50,9 +50,18 @@ pub(crate) fn server_time(server: u32) -> Result<Duration> {
 
 /// Returns the bytes of heap and stack that this process has in memory.
 pub(crate) fn resident_bytes() -> Result<f64> {
+    status_bytes("RssAnon:")
+}
+
+/// Returns the most bytes that this process has had in memory, including its code.
+pub(crate) fn peak_resident_bytes() -> Result<f64> {
+    status_bytes("VmHWM:")
+}
+
+fn status_bytes(label: &str) -> Result<f64> {
     let status = fs::read_to_string("/proc/self/status")?;
-    let kibibytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
-    Ok(kibibytes.ok_or("/proc/self/status lacks RssAnon")?.parse::<f64>()? * 1024.0)
+    let kibibytes = status.lines().find_map(|line| line.strip_prefix(label)?.trim().strip_suffix(" kB"));
+    Ok(kibibytes.ok_or_else(|| format!("/proc/self/status lacks {label:?}"))?.parse::<f64>()? * 1024.0)
 }
 
 /// Returns the context switches of this process's running threads.

@@ -14,6 +14,7 @@ use crate::workload::{Client, Workload};
 use crate::{Options, Result};
 
 pub(crate) const LEASE: Duration = Duration::from_secs(30);
+pub(crate) const NO_TOKENS: &str = "?tokens=false";
 const RELEASE_SCRIPT: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 const OWNER: &str = "0123456789abcdef0123456789abcdef";
@@ -97,5 +98,13 @@ pub(crate) async fn compare(options: Options, workload: Workload, count: usize, 
     let manager = async || Ok(LockManager::new(nodes.iter().map(Node::url).collect::<Vec<_>>()));
     let clients = workload.clients(manager, |manager, key| Rslock(manager, format!("rslock:{key}"))).await?;
     workload.add(&mut comparison, "rslock", clients);
+    comparison.run(options).await
+}
+
+/// Runs a workload on one server with `tokens=false`, beside pilotman's default.
+pub(crate) async fn without_tokens(options: Options, workload: Workload) -> Result<Vec<Figure>> {
+    let nodes = start(1)?;
+    let mut comparison = workload.compare(&(url(&nodes) + NO_TOKENS)).await?;
+    workload.add(&mut comparison, "default", workload.pilotman(&url(&nodes)).await?);
     comparison.run(options).await
 }
