@@ -155,15 +155,9 @@ impl RedisLock {
         [lock, queue, waiters, counter, details]
     }
 
-    /// Returns a call that can be batched only if this lock needs tokens. Without tokens, the server isn't the
-    /// bottleneck, and batching lowers the throughput.
-    fn call<'a>(&self, script: &'a Script, keys: &'a [&'a str], arguments: &'a [&'a str]) -> ScriptCall<'a> {
-        ScriptCall { script, batch: script.batch.filter(|_| self.needs_token), slot: self.keys.slot, keys, arguments }
-    }
-
     /// Runs a script on the keys of this lock.
     pub(crate) async fn run(&self, node: &Arc<Node>, script: &Script, arguments: &[&str]) -> Result<Answer> {
-        node.call(self.call(script, &self.script_keys(), arguments), None).await
+        node.call(ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), None).await
     }
 
     /// Returns the name under which a hold is stored.
@@ -203,12 +197,13 @@ impl RedisLock {
         }
     }
 
-    /// Tries to acquire a free mutex with plain commands, which cost the server far less than a script. The token is
-    /// stored as 0. Returns `None` if nothing was acquired, in which case the caller falls back to [`Self::acquire`].
+    /// Tries to acquire a free mutex with plain commands, which cost the server less than a script call of its own, but
+    /// more than a share of a batch. The token is stored as 0. Returns `None` if nothing was acquired, in which case
+    /// the caller falls back to [`Self::acquire`].
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
         // Renewals and the release need scripts. If the server refuses those, the acquire must fail too.
-        if !live.accepts_scripts {
+        if !live.accepts_scripts || live.would_batch() {
             return Ok(None);
         }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
@@ -270,7 +265,8 @@ impl RedisLock {
             Kind::Mutex => Cow::Borrowed(""),
             Kind::Shared { permits, .. } => Cow::Owned(permits.to_string()),
         };
-        let script = self.script(&scripts::MUTEX_ACQUIRE, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
+        let mutex = if self.needs_token { &scripts::MUTEX_ACQUIRE } else { &scripts::MUTEX_ACQUIRE_NO_TOKEN };
+        let script = self.script(mutex, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
         let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &initial_lease, &permits];
         // Omit unused arguments to save server time. The script can tell the modes apart, because the entry is empty
         // for an attempt that won't be followed by a wait, and absent for the first request of a wait.
@@ -280,7 +276,8 @@ impl RedisLock {
             (Kind::Mutex, AcquireMode::Queued(_)) => &arguments[..6],
             (Kind::Shared { .. }, _) => &arguments[..],
         };
-        let answer = node.call(self.call(script, &self.script_keys(), arguments), Some(attempt)).await?;
+        let answer =
+            node.call(ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), Some(attempt)).await?;
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
             // If the request joined the queue, it had an effect, and the caller must remove the entry.
@@ -322,7 +319,7 @@ impl RedisLock {
         arguments.extend(turns);
         let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(marker));
         let keys: ScriptWords<'_, 6> = self.script_keys().into_iter().chain(release_marker.as_deref()).collect();
-        let answer = node.release(id, self.call(script, &keys, &arguments)).await?;
+        let answer = node.release(id, ScriptCall::new(script, self.keys.slot, &keys, &arguments)).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // The hold didn't exist. But if this was a retry, the first request may have released it.

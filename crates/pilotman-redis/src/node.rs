@@ -185,6 +185,11 @@ impl Live {
         }
     }
 
+    /// Returns whether so many requests are pending that the next one would join a batch.
+    pub(crate) fn would_batch(&self) -> bool {
+        matches!(&self.conn, Conn::SingleServer(dispatcher) if dispatcher.is_batching())
+    }
+
     fn expected_server(&self) -> Option<&str> {
         if let Conn::Existing { expected_server, .. } = &self.conn { expected_server.as_deref() } else { None }
     }

@@ -144,6 +144,8 @@ macro_rules! shared {
 mutex! {
     MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast",
         batch ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
+    MUTEX_ACQUIRE_NO_TOKEN = "mutex_acquire" after "mutex_acquire_no_token",
+        batch ["local function next_token() return '0' end\n", ACQUIRE_BATCH];
     MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
         batch ["local IDS_OFFSET = 0\n", RELEASE_BATCH];
     MUTEX_NEXT_TOKEN = "mutex_next_token";
@@ -167,9 +169,10 @@ pub(crate) static SHARED_RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("shared_renew", &[include_str!("scripts/shared_renew.lua")]));
 
 /// Returns the scripts that a new connection loads.
-pub(crate) fn all() -> [&'static Script; 12] {
+pub(crate) fn all() -> [&'static Script; 13] {
     [
         &MUTEX_ACQUIRE,
+        &MUTEX_ACQUIRE_NO_TOKEN,
         &MUTEX_RELEASE,
         &MUTEX_RENEW,
         &MUTEX_NEXT_TOKEN,

@@ -10,7 +10,7 @@ use redis::{Cmd, RedisResult, Value};
 use super::unanswered::AcquireGuard;
 use super::{Conn, Live, Node, batcher, existing};
 use crate::failure;
-use crate::scripts::{BatchScript, Script};
+use crate::scripts::Script;
 
 /// The delay before retrying after a transient cluster error.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -19,8 +19,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy)]
 pub(crate) struct ScriptCall<'a> {
     pub(crate) script: &'a Script,
-    /// Concurrent calls may be merged into one call of this script. `None` turns merging off.
-    pub(crate) batch: Option<&'static BatchScript>,
     pub(crate) slot: u16,
     pub(crate) keys: &'a [&'a str],
     pub(crate) arguments: &'a [&'a str],
@@ -28,7 +26,7 @@ pub(crate) struct ScriptCall<'a> {
 
 impl<'a> ScriptCall<'a> {
     pub(crate) fn new(script: &'a Script, slot: u16, keys: &'a [&'a str], arguments: &'a [&'a str]) -> Self {
-        Self { script, batch: script.batch, slot, keys, arguments }
+        Self { script, slot, keys, arguments }
     }
 
     /// Returns the keys and then the arguments.
@@ -127,9 +125,10 @@ impl Node {
     /// Sends a call once: in a batch if many are pending, or else as a command of its own.
     async fn send_by_hash(self: &Arc<Self>, live: &Arc<Live>, hash: &str, call: &ScriptCall<'_>) -> RedisResult<Value> {
         let _pending;
-        if let (Conn::SingleServer(dispatcher), Some(script)) = (&live.conn, call.batch) {
+        if let (Conn::SingleServer(dispatcher), Some(script)) = (&live.conn, call.script.batch) {
+            let is_batching = dispatcher.is_batching();
             _pending = dispatcher.count_pending();
-            if dispatcher.is_batching() {
+            if is_batching {
                 let reply = self.watched(live, dispatcher.batcher.merge(script, call)).await;
                 if !reply.as_ref().is_err_and(batcher::is_refusal) {
                     return reply;

@@ -8,8 +8,8 @@ use redis::{Cmd, Pipeline, RedisResult, Value};
 use super::batcher::Batcher;
 use super::exchange;
 
-/// The number of pending requests at which batching starts.
-const BATCH_THRESHOLD: usize = 4;
+/// A request joins a batch if this many others are pending.
+const BATCH_THRESHOLD: usize = 3;
 
 /// The connection to a single server.
 pub(super) struct Dispatcher {
@@ -33,7 +33,7 @@ impl Dispatcher {
         Self { batcher: Batcher::start(connection.clone()), connection, pending: AtomicUsize::new(0) }
     }
 
-    /// Returns whether a request that can be merged should join a batch.
+    /// Returns whether a request that can be merged should join a batch. Call this before counting that request.
     pub(super) fn is_batching(&self) -> bool {
         (self.pending.load(Ordering::Relaxed) >= BATCH_THRESHOLD || !self.batcher.is_empty())
             && self.batcher.can_merge()
@@ -50,6 +50,7 @@ impl Dispatcher {
 
     /// Sends a pipeline. It can overtake queued requests, so it must be the first request of its attempt.
     pub(super) async fn pipeline(&self, commands: &Pipeline) -> RedisResult<Vec<Value>> {
+        let _pending = self.count_pending();
         self.connection.clone().send_packed_commands(commands, 0, commands.len()).await
     }
 

@@ -188,16 +188,43 @@ async fn concurrent_requests_work_without_eval() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts a server"]
-async fn requests_without_tokens_are_not_batched() {
+async fn pairs_without_tokens_cost_the_server_less_alone_and_under_load() {
     let node = Node::start(&[]).unwrap();
     let locks = Locks::builder(RedisBackend::new(at(node.port())).unwrap()).runtime(Handle::current()).build();
     locks.check().await.unwrap();
-    let attempts = (0..LOCK_COUNT).map(async |nth| locks.mutex(format!("m{nth}")).without_token().try_acquire().await);
-    let held = guards(join_all(attempts).await);
-    assert_eq!(scripts_run(&node), 0);
-    assert_eq!(release_all(held).await, [true; LOCK_COUNT]);
-    assert_eq!(scripts_run(&node), LOCK_COUNT as u64);
+    // Returns the script calls, and the commands including those of the scripts.
+    let cost = async |tasks: usize, has_token: bool| {
+        node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+        let mutexes = (0..tasks).map(|nth| locks.mutex(format!("m{nth}")));
+        let mutexes = mutexes.map(|mutex| if has_token { mutex } else { mutex.without_token() });
+        let held = guards(join_all(mutexes.map(async |mutex| mutex.try_acquire().await)).await);
+        assert_eq!(release_all(held).await, vec![true; tasks]);
+        (scripts_run(&node), node.info("total_commands_processed").unwrap().parse::<u64>().unwrap())
+    };
+    assert_eq!(cost(1, false).await.0, 1, "a lone acquire needs no script");
+    for tasks in [1, 64] {
+        let (without, default) = (cost(tasks, false).await, cost(tasks, true).await);
+        assert!(without.0 < default.0 && without.1 < default.1, "{tasks} tasks: {without:?} against {default:?}");
+    }
+}
+
+#[tokio::test]
+async fn batch_without_tokens_excludes_and_creates_no_token() {
+    let node = Node::start(&[]).unwrap();
+    let locks = Locks::builder(RedisBackend::new(at(node.port())).unwrap()).runtime(Handle::current()).build();
+    locks.check().await.unwrap();
+    let attempt = async |nth| locks.mutex(format!("m{nth}")).without_token().try_acquire().await;
+    assert_eq!(release_all(guards(join_all((0..LOCK_COUNT).map(attempt)).await)).await, [true; LOCK_COUNT]);
+
+    // A taken lock keeps the batch from its fast path.
+    node.cli(&["SET", "m10", "another holder", "PX", "600000"]).unwrap();
+    let mut results = join_all((0..LOCK_COUNT).map(attempt)).await;
+    assert!(results.remove(10).unwrap().is_none());
+    let held = guards(results);
+    assert!(held.iter().all(|guard| guard.token().is_none()));
+    assert_eq!(get(&node, "m19").unwrap().split(':').nth(2), Some("0"));
+    assert_eq!(get(&node, "pilotman:token"), None);
+    assert_eq!(release_all(held).await, [true; LOCK_COUNT - 1]);
 }
 
 #[tokio::test]
