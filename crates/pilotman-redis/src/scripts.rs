@@ -116,16 +116,19 @@ const MUTEX_HAND_OFF: &str = include_str!("scripts/mutex_hand_off.lua");
 const SHARED_KEYS: &str = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
 const SHARED_HAND_OFF: &str = include_str!("scripts/shared_hand_off.lua");
 
-/// Defines the mutex scripts. `after` names a fast path that runs first, `with` adds helper code, and `batch` lists the
-/// parts of the batch script's fast path.
+/// Defines the mutex scripts. `after` names a fast path that runs first, and `with` adds helper code. `batch` gives the
+/// arguments' letters for [`Script::with_batch`], and the parts of the batch script's fast path.
 macro_rules! mutex {
-    ($($name:ident = $file:literal $(after $fast:literal)? $(with $more:ident)? $(, batch $batch:expr)?;)*) => {$(
+    ($(
+        $name:ident = $file:literal $(after $fast:literal)? $(with $more:ident)?
+        $(, batch $columns:literal $batch:expr)?;
+    )*) => {$(
         #[doc = concat!("`", $file, ".lua`.")]
         pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
             let fast = concat!($(include_str!(concat!("scripts/", $fast, ".lua")))?);
             let body = include_str!(concat!("scripts/", $file, ".lua"));
             Script::new($file, &[fast, MUTEX_KEYS, $($more,)? SHOWN, COMMON, MUTEX_HAND_OFF, body])
-                $(.with_batch("nnn1n", "n", &$batch))?
+                $(.with_batch("nnn1n", $columns, &$batch))?
         });
     )*};
 }
@@ -143,11 +146,11 @@ macro_rules! shared {
 
 mutex! {
     MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast",
-        batch ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
+        batch "n111n" ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
     MUTEX_ACQUIRE_NO_TOKEN = "mutex_acquire" after "mutex_acquire_no_token",
-        batch ["local function next_token() return '0' end\n", ACQUIRE_BATCH];
+        batch "n111n" ["local function next_token() return '0' end\n", ACQUIRE_BATCH];
     MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
-        batch ["local IDS_OFFSET = 0\n", RELEASE_BATCH];
+        batch "n" ["local IDS_OFFSET = 0\n", RELEASE_BATCH];
     MUTEX_NEXT_TOKEN = "mutex_next_token";
     MUTEX_BREAK = "mutex_break";
     MUTEX_INSPECT = "mutex_inspect";

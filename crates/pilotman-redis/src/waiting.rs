@@ -151,7 +151,7 @@ async fn send_request(
     entry: &QueueEntry,
 ) -> Result<(Reply, Arc<Live>)> {
     // Connecting has its own timeout.
-    node.listen(lock.keys.slot, &lock.keys.channels).await?;
+    Box::pin(node.listen(lock.keys.slot, &lock.keys.channels)).await?;
     let (sent, limit) = (node.now(), attempt.spec.operation_timeout());
     let limit = node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
     node.environment()?.events.asking(attempt.id);
@@ -160,16 +160,29 @@ async fn send_request(
 }
 
 /// Limits the time of an administrative request, including connecting.
-pub(crate) async fn with_admin_timeout<T>(node: &Arc<Node>, work: impl Future<Output = Result<T>>) -> Result<T> {
-    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work).await
+pub(crate) fn with_admin_timeout<T>(
+    node: &Arc<Node>,
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
+    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work)
 }
 
 /// Applies a timeout to one exchange with the server.
-pub(crate) async fn within<T>(node: &Arc<Node>, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-    backend::within(&node.environment()?.clock, limit, pin!(work)).await.unwrap_or_else(|| {
-        node.check_after_timeout();
-        Err(no_answer(limit))
-    })
+///
+/// `work` is boxed at once, so that it takes memory only while it runs. An `async fn` would hold two copies of it, and
+/// so would a waiter between its requests.
+pub(crate) fn within<T>(
+    node: &Arc<Node>,
+    limit: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
+    let mut work = Box::pin(work);
+    async move {
+        backend::within(&node.environment()?.clock, limit, work.as_mut()).await.unwrap_or_else(|| {
+            node.check_after_timeout();
+            Err(no_answer(limit))
+        })
+    }
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {

@@ -2,6 +2,7 @@
 //!
 //! There is one future per node, so it must stay small: arguments are shared between nodes, and rare steps are boxed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -82,11 +83,10 @@ impl Request {
     ) -> BoxFuture<'static, NodeReply> {
         Box::pin(async move {
             let Requests { quorum, is_stopped, .. } = &*self.requests;
+            let run = pin!(self.run(index, number, entry));
             let reply = match limit {
-                Some(limit) => {
-                    Box::pin(within(&quorum.members[index].node, limit, self.run(index, number, entry))).await
-                }
-                None => self.run(index, number, entry).await,
+                Some(limit) => Box::pin(within(&quorum.members[index].node, limit, run)).await,
+                None => run.await,
             };
             // The error of a cancelled request says nothing about the node.
             if reply.is_ok() || !is_stopped.load(Ordering::Acquire) {

@@ -228,6 +228,27 @@ async fn batch_without_tokens_excludes_and_creates_no_token() {
 }
 
 #[tokio::test]
+#[ignore = "long: it starts each server version"]
+async fn waiters_for_different_locks_share_scripts_and_keep_their_own_entries() {
+    const WAITERS: usize = 60;
+    on_both_backends(async |node, ours, others| {
+        let held =
+            guards(join_all((0..WAITERS).map(async |nth| others.mutex(format!("m{nth}")).try_acquire().await)).await);
+        node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+        let waiting: Vec<_> = (0..WAITERS).map(|nth| waiter(&ours.mutex(format!("m{nth}")))).collect();
+        eventually("all waiters are queued", LONG, || keys_matching(node, "*queue*").len() == WAITERS).await;
+        assert!(scripts_run(node) < WAITERS as u64, "{} scripts", scripts_run(node));
+        for (nth, (guard, waiting)) in held.into_iter().zip(waiting).enumerate() {
+            guard.finish().await.unwrap();
+            assert!(get(node, &format!("m{nth}")).is_some(), "the release hands the lock off");
+            granted("the hand-off", SHORT_TIMEOUT, waiting).await.finish().await.unwrap();
+        }
+        assert!(keys_matching(node, "*queue*").is_empty());
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn next_batch_goes_out_when_the_caller_is_idle_or_a_reply_arrives() {
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();

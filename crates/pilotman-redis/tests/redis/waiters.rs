@@ -4,9 +4,10 @@ use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Spec};
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{HoldState, Locks, LossReason, Primitive, Release};
-use pilotman_redis::RedisBackend;
+use pilotman_core::{HoldState, LockOptions, Locks, LossReason, Name, Primitive, Release, Target};
+use pilotman_redis::{RedisBackend, Redlock, RedlockBackend};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
@@ -261,4 +262,19 @@ async fn closing_locks_closes_the_connection() {
     locks.close().await;
     eventually("the connection is closed", LONG, || open() == 0).await;
     drop(locks);
+}
+
+/// A waiter keeps this future for as long as it waits.
+#[test]
+fn waiting_future_is_small() {
+    let (single, quorum) = (RedisBackend::new(at(1)).unwrap(), RedlockBackend::new(Redlock::new([at(1)])).unwrap());
+    let sizes = [&single as &dyn Backend, &quorum].map(|backend| {
+        let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
+        let options = LockOptions::default();
+        let prepared = backend.prepare(&target, &options).unwrap();
+        let spec = Arc::new(Spec { target, options, lease: None, prepared });
+        // The future is never polled, so nothing connects.
+        size_of_val(&*backend.enqueue(&Attempt { id: AttemptId(1), spec, waits: true }))
+    });
+    assert!(sizes.iter().all(|size| *size <= 1536), "{sizes:?} bytes");
 }

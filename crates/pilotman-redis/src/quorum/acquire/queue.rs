@@ -125,7 +125,7 @@ impl QuorumAcquire<'_> {
     async fn wait_for_admission(&mut self) {
         let quorum = self.quorum;
         let is_new = quorum.members.iter().filter(|member| member.was_ever_admitted()).count() < quorum.majority();
-        if is_new && Box::pin(within(&quorum.members[0].node, self.limit, quorum.ready())).await.is_err() {
+        if is_new && within(&quorum.members[0].node, self.limit, quorum.ready()).await.is_err() {
             // Count every node as failing from now on, as if a request had timed out. Otherwise the time spent here
             // would delay the acquire's failure.
             self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));

@@ -21,8 +21,7 @@ impl Quorum {
         if member.is_distinct(live) {
             return Ok(());
         }
-        let found =
-            Box::pin(within(&member.node, member.node.operation_timeout(), self.find_duplicate(index, live))).await;
+        let found = within(&member.node, member.node.operation_timeout(), self.find_duplicate(index, live)).await;
         let Some(other) = found.map_err(|error| error.no_effect(true))? else {
             member.set_distinct(Some(live));
             return Ok(());
