@@ -38,18 +38,24 @@ pub(crate) struct Options {
 /// How many more times `--check` runs a row with a figure past its limit. A regression shows in every run, and a burst
 /// of other load doesn't.
 const RETRIES: usize = 2;
+/// The only row that runs the command, whose build takes as long as the benchmark's.
+const COMMAND_ROW: &str = "command";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
     // Both profiles build into `target/release`. The command gets the profile and the features of an installation.
-    for (profile, package) in [("bench", "pilotman-bench"), ("release", "pilotman-cli")] {
-        shell::run(shell::cargo().args(["build", "--bins", "--profile", profile, "--package", package]))?;
+    let build = |profile, package| {
+        shell::run(shell::cargo().args(["build", "--bins", "--profile", profile, "--package", package]))
+    };
+    build("bench", "pilotman-bench")?;
+    let program = target.join("release/bench");
+    let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
+    if names.lines().any(|name| name == COMMAND_ROW) {
+        build("release", "pilotman-cli")?;
     }
     if options.no_run {
         return Ok(());
     }
-    let program = target.join("release/bench");
-    let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
     if options.rows.is_empty() {
         budgets.check_rows(&names.lines().collect::<Vec<_>>())?;
     }
