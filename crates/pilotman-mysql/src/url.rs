@@ -8,16 +8,19 @@ use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
 use crate::{MySql, Scope, TlsMode};
 
+const TABLE_SCHEME: &str = "mysql+table";
+
 /// The forms and options of `mysql://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "mysql",
-    schemes: &["mysql", "mariadb"],
+    schemes: &["mysql", "mariadb", TABLE_SCHEME],
     forms: &[
         (
             "mysql://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]",
             "The server among these that accepts writes. `mariadb://` is an alias.",
         ),
         ("mysql:///DATABASE?socket=PATH", "A server on a Unix socket."),
+        ("mysql+table://…", "The same as `mysql://…` with `scope=lease`."),
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS],
     parse: Address::parse_with_hosts,
@@ -76,7 +79,7 @@ impl MySql {
 fn read(address: &mut Address) -> Result<MySql> {
     let (hosts, database) = (address.hosts()?, database_in_path(address)?);
     let (user, password) = (address.username()?, address.password()?);
-    let query = &mut address.query;
+    let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);
     // Other clients write `localhost` with a socket, and ignore its port.
     let is_local = matches!(&hosts[..], [host] if host.is_empty() || host.split(':').next() == Some("localhost"));
     let mut mysql = match (hosts == [""], query.take(SOCKET)) {
@@ -127,9 +130,13 @@ fn read(address: &mut Address) -> Result<MySql> {
     if let Some(table) = query.take(RECORD_TABLE) {
         mysql = mysql.record_table(table)?;
     }
-    match query.take_word(SCOPE).as_deref() {
-        None | Some("session") => {}
+    match query.take_word(SCOPE).as_deref().or(is_table.then_some("lease")) {
         Some("lease") => mysql = mysql.scope(Scope::Lease),
+        _ if is_table => {
+            return Err(Error::misconfigured("mysql+table:// means scope=lease")
+                .with_advice("remove the option 'scope', or start the URL with mysql://"));
+        }
+        None | Some("session") => {}
         Some(_) => return Err(Error::misconfigured("the option 'scope' must be session or lease")),
     }
     match query.take_word(PROXY).as_deref() {

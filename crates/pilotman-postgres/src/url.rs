@@ -10,16 +10,19 @@ use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
 
 use crate::{Postgres, Scope, TlsMode};
 
+const TABLE_SCHEME: &str = "postgres+table";
+
 /// The forms and options of `postgres://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
     kind: "postgres",
-    schemes: &["postgres", "postgresql"],
+    schemes: &["postgres", "postgresql", TABLE_SCHEME],
     forms: &[
         (
             "postgres://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]",
             "The primary among these servers. The default user is `$USER`. `postgresql://` is an alias.",
         ),
         ("postgres:///DATABASE?host=DIRECTORY", "A server on a Unix socket."),
+        ("postgres+table://…", "The same as `postgres://…` with `scope=lease`."),
     ],
     options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS],
     parse,
@@ -135,7 +138,7 @@ fn with_ports(hosts: Vec<String>, ports: Option<&str>) -> Result<Vec<String>> {
 fn read(address: &mut Address) -> Result<Postgres> {
     let (mut hosts, path_database) = (address.hosts()?, database_in_path(address)?);
     let (url_user, password) = (address.username()?, address.password()?);
-    let query = &mut address.query;
+    let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);
     let user = secret::take_username(query, url_user)?;
     let database = query.take_or(DATABASE, path_database, "database")?;
     let mut ports = query.take(PORT);
@@ -206,7 +209,7 @@ fn read(address: &mut Address) -> Result<Postgres> {
     postgres.skips_read_only = query.take_exact("target_session_attrs", "read-write");
     take_libpq_options(query)?;
     postgres = with_tls(postgres, query)?;
-    postgres = with_scope_and_pooler(postgres, query)?;
+    postgres = with_scope_and_pooler(postgres, query, is_table)?;
     Ok(postgres.sessions(take_sessions(query)?))
 }
 
@@ -279,11 +282,15 @@ fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     })
 }
 
-fn with_scope_and_pooler(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
-    let postgres = match query.take_word(SCOPE).as_deref() {
+fn with_scope_and_pooler(postgres: Postgres, query: &mut Query, is_table: bool) -> Result<Postgres> {
+    let postgres = match query.take_word(SCOPE).as_deref().or(is_table.then_some("lease")) {
+        Some("lease") => postgres.scope(Scope::Lease),
+        _ if is_table => {
+            return Err(Error::misconfigured("postgres+table:// means scope=lease")
+                .with_advice("remove the option 'scope', or start the URL with postgres://"));
+        }
         None | Some("session") => postgres,
         Some("transaction") => postgres.scope(Scope::Transaction),
-        Some("lease") => postgres.scope(Scope::Lease),
         Some(_) => {
             return Err(Error::misconfigured("the option 'scope' must be session, transaction or lease"));
         }

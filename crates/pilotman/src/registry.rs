@@ -93,8 +93,22 @@ const BACKENDS: &[BackendInfo] = &[
     ),
 ];
 
-/// Returns all backends, including those that this build lacks. `kubernetes`, `s3` and `table` are listed only if they
-/// are built. `table` has no schemes, and the URL format of a database. It connects to nothing.
+/// The lock table on each database. The database's format reads these URLs.
+const TABLES: &[BackendInfo] = &[
+    backend!(
+        "table",
+        "postgres",
+        pilotman_postgres::URL_FORMAT,
+        ["postgres+table"],
+        "postgres+table://app@127.0.0.1/shop"
+    ),
+    backend!("table", "mysql", pilotman_mysql::URL_FORMAT, ["mysql+table"], "mysql+table://app@127.0.0.1/shop"),
+];
+
+/// Returns all backends, including those that this build lacks. It connects to nothing.
+///
+/// `kubernetes`, `s3` and `table` are listed only if they are built. `table` has a scheme for each built database, and
+/// the URL format of the first.
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
@@ -105,13 +119,12 @@ pub fn backends() -> Vec<BackendInfo> {
     all
 }
 
-/// Describes the lock table, which an option selects instead of a scheme.
+/// Describes the lock table in one entry, because each kind is listed once.
 fn table() -> Option<BackendInfo> {
-    let urls = ["postgres://app@127.0.0.1/shop?scope=lease", "mysql://app@127.0.0.1/shop?scope=lease"];
-    urls.into_iter().find_map(|example_url| {
-        let database = by_scheme(split_scheme(example_url)?.0).filter(|database| database.built)?;
-        Some(BackendInfo { kind: "table", schemes: &[], example_url, ..database.clone() })
-    })
+    const BOTH: &[&str] = &[TABLES[0].schemes[0], TABLES[1].schemes[0]];
+    let mut built = TABLES.iter().filter(|table| table.built);
+    let first = built.next()?;
+    Some(BackendInfo { schemes: built.next().map_or(first.schemes, |_| BOTH), ..first.clone() })
 }
 
 /// Returns a backend address without surrounding spaces and quotes. A known scheme is converted to lower case.
@@ -161,10 +174,10 @@ pub fn find(address: &str) -> Result<&'static UrlFormat> {
 }
 
 fn by_scheme(scheme: &str) -> Option<&'static BackendInfo> {
-    BACKENDS.iter().find(|backend| backend.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme)))
+    BACKENDS.iter().chain(TABLES).find(|backend| backend.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme)))
 }
 
 fn built_schemes() -> String {
-    let schemes = BACKENDS.iter().filter(|backend| backend.built).flat_map(|backend| backend.schemes);
+    let schemes = BACKENDS.iter().chain(TABLES).filter(|backend| backend.built).flat_map(|backend| backend.schemes);
     schemes.map(|scheme| format!("{scheme}://")).collect::<Vec<_>>().join(", ")
 }

@@ -44,3 +44,24 @@ fn every_subcommand_works() {
         expect("prune --yes --older-than 0s", 0, "smtp");
     }
 }
+
+#[test]
+fn scheme_of_the_table_selects_the_locks_of_scope_lease() {
+    for (server, scheme) in [("postgres", "postgres+table"), ("mariadb", "mysql+table")] {
+        let server = shared(server).unwrap();
+        let url = format!("{}?lock-table=schemes_{}&operation-timeout=30s", server.url(), std::process::id());
+        let urls = [format!("{url}&scope=lease"), format!("{scheme}://{}", url.split_once("://").unwrap().1)];
+        for (outer, inner) in [(&urls[0], &urls[1]), (&urls[1], &urls[0])] {
+            let nested = |without: &str| {
+                let script = format!("unset {without}; PILOTMAN_BACKEND=$1 $0 run -n job true");
+                let mut command =
+                    pilotman_command(&["run", "job", "sh", "-c", &script, env!("CARGO_BIN_EXE_pilotman")]);
+                let output = command.arg(inner).env("PILOTMAN_BACKEND", outer).output().unwrap();
+                assert_eq!(code(&output), 75, "{output:?}");
+                err(&output).contains("an outer job holds the lock")
+            };
+            // Without the variable, it is the server that refuses the call.
+            assert_eq!([nested("NOTHING"), nested("PILOTMAN_HELD")], [true, false], "{inner} in {outer}");
+        }
+    }
+}

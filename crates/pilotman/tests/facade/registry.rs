@@ -9,12 +9,34 @@ fn registry_has_the_schemes_of_each_backend() {
     for backend in backends() {
         assert_eq!(backend.built, backend.url_format.is_some(), "{}", backend.kind);
         let Some(format) = backend.url_format else { continue };
-        let expected = if backend.kind == "table" { ("table", &[][..]) } else { (format.kind, format.schemes) };
-        assert_eq!((backend.kind, backend.schemes), expected);
+        if backend.kind != "table" {
+            // A database's format also reads the URLs of its table.
+            let own = Vec::from_iter(format.schemes.iter().copied().filter(|scheme| !scheme.ends_with("+table")));
+            assert_eq!((backend.kind, backend.schemes), (format.kind, &own[..]));
+        }
         let forms = format!("{:?}", format.forms);
         for scheme in format.schemes {
             assert!(forms.contains(&format!("{scheme}://")), "{scheme}:// is not documented");
         }
+    }
+}
+
+#[test]
+fn table_has_a_scheme_for_each_built_database() {
+    let all = backends();
+    let schemes = all.iter().find(|backend| backend.kind == "table").map_or(&[][..], |table| table.schemes);
+    for (database, is_built) in [("postgres", cfg!(feature = "postgres")), ("mysql", cfg!(feature = "mysql"))] {
+        let scheme = format!("{database}+table");
+        assert_eq!(schemes.contains(&&*scheme), is_built, "{schemes:?}");
+        let open = |query: &str| Locks::open(&format!("{}://127.0.0.1/db{query}", scheme.to_uppercase()));
+        if !is_built {
+            assert!(open("").unwrap_err().to_string().contains(&format!("--features {database}")));
+            continue;
+        }
+        for query in ["", "?scope=lease&lock-table=a.b"] {
+            assert_eq!(open(query).unwrap().backend_kind(), format!("{database}-table"));
+        }
+        assert!(open("?scope=session").unwrap_err().to_string().contains("remove the option 'scope'"));
     }
 }
 
