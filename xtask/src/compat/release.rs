@@ -16,11 +16,12 @@ pub(super) struct Release {
     pub(super) superseded: &'static [&'static str],
 }
 
-pub(super) const RELEASES: [Release; 3] = [
+pub(super) const RELEASES: [Release; 4] = [
     // 0.1.1 inserted a variant, which changed the results of `kind as u8`.
     Release { version: "0.1.0", commit: "83581d7", superseded: &["ErrorKind"] },
     Release { version: "0.1.1", commit: "3e254158", superseded: &[] },
     Release { version: "0.1.2", commit: "94c24fb5", superseded: &[] },
+    Release { version: "0.1.3", commit: "7fe7e6a5", superseded: &[] },
 ];
 
 impl Release {

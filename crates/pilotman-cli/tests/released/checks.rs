@@ -6,7 +6,7 @@ use std::thread;
 use serde_json::Value;
 
 use crate::command::{Version, both_versions};
-use crate::{jobs, records, tokens};
+use crate::{jobs, records, ticks, tokens};
 
 /// The capabilities of a backend, as the released version reports them.
 struct Capabilities(Value);
@@ -20,6 +20,11 @@ impl Capabilities {
 
     fn has(&self, capability: &str) -> bool {
         self.0[capability] == true
+    }
+
+    /// Ticks came with lease ids, and so with the field `detach`.
+    fn has_ticks(&self) -> bool {
+        self.has("records") && self.0["detach"].is_boolean()
     }
 
     /// Returns a `--lease` option for a short lease, if the backend has leases.
@@ -66,6 +71,12 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         if capabilities.has("records") {
             // A record outlives its lock, so each direction needs its own names.
             records::check(first, second, url, &name(first.name));
+        }
+        if capabilities.has_ticks() {
+            ticks::check(first, second, url, &name(&format!("tick-of-{}", first.name)));
+        }
+        if capabilities.has("detach") {
+            jobs::check_lease_id(first, second, url, &name("lease-id"));
         }
         if inspection != InspectionSupport::Nothing {
             let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;

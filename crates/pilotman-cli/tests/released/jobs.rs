@@ -1,4 +1,4 @@
-//! Checks that ticks, the list of jobs and long leases work beside a release that knows none of them.
+//! Checks that ticks, the list of jobs and long leases work beside a release, even one that knows none of them.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::command::{Ended, Version, both_versions};
 
-fn run(version: &Version, url: &str, line: &str, name: &str) -> Ended {
+/// Runs a command line, in which `NAME` stands for the name.
+pub(crate) fn run(version: &Version, url: &str, line: &str, name: &str) -> Ended {
     version.run(url, &Vec::from_iter(line.split_whitespace().map(|word| if word == "NAME" { name } else { word })))
 }
 
@@ -81,4 +82,19 @@ pub(crate) fn check_long_lease(url: &str, name: &str, is_supported: bool) {
         run(&current, url, &format!("release --lease-id {id} NAME"), name).expect(76);
         waiter.wait().expect(0);
     }
+}
+
+/// Checks that `second` ends a hold with the lease id that `first` has printed, and ends no later hold with it.
+pub(crate) fn check_lease_id(first: &Version, second: &Version, url: &str, name: &str) {
+    let acquire = |version, status| run(version, url, "acquire -n --for 1h NAME", name).expect(status);
+    let release = |version, id: &str, status| {
+        run(version, url, &format!("release --lease-id {id} NAME"), name).expect(status);
+    };
+    let id = acquire(first, 0);
+    acquire(second, 75);
+    release(second, &id, 0);
+    let next = acquire(second, 0);
+    release(second, &id, 76);
+    acquire(first, 75);
+    release(first, &next, 0);
 }

@@ -14,4 +14,5 @@ mod command;
 mod crowd;
 mod jobs;
 mod records;
+mod ticks;
 mod tokens;

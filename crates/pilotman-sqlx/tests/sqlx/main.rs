@@ -8,6 +8,8 @@ mod lock;
 mod open_transaction;
 #[path = "../../../../testing/compat/clients/sqlx.rs"]
 mod released;
+#[path = "../../../../testing/compat/clients/sqlx_v0_1_3.rs"]
+mod released_v0_1_3;
 mod service;
 mod table;
 

@@ -8,4 +8,5 @@ pub mod forwarding;
 pub mod locks;
 pub mod v0_1_1;
 pub mod v0_1_2;
+pub mod v0_1_3;
 pub mod values;

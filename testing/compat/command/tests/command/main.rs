@@ -23,3 +23,4 @@ mod page;
 mod schema;
 mod v0_1_1;
 mod v0_1_2;
+mod v0_1_3;

@@ -9,3 +9,4 @@ mod provider;
 mod setup;
 mod v0_1_1;
 mod v0_1_2;
+mod v0_1_3;

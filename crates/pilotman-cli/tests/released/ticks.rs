@@ -1,0 +1,32 @@
+//! Checks that two versions with ticks run each tick once between them.
+
+use serde_json::json;
+
+use crate::command::Version;
+use crate::jobs::run;
+
+/// `first` starts each tick, and `second` reads and rewrites its record.
+pub(crate) fn check(first: &Version, second: &Version, url: &str, name: &str) {
+    let job = |version, options: &str, status| {
+        run(version, url, &format!("run {options} NAME printenv PILOTMAN_TICK"), name).expect(status)
+    };
+    assert_eq!([job(first, "--tick a", 0), job(second, "--tick a", 0)], ["a\n", ""]);
+
+    run(first, url, "run --tick b NAME false", name).expect(1);
+    let listed = second.json(url, &["jobs", "--json", "--max-age", "1h", name])[0].take();
+    let found = json!([listed["state"], listed["last_run"]["tick"], listed["last_run"]["exit_status"]]);
+    assert_eq!(found, json!(["failed", "b", 1]));
+    assert_eq!([job(second, "--tick b", 75), job(second, "--tick b --retry-failed", 0)], ["", "b\n"]);
+    assert_eq!([job(first, "--tick a", 0), job(first, "--tick b --retry-failed", 0)], ["", ""]);
+
+    let holder = first.hold(url, &["--tick", "c", name]);
+    assert_eq!(job(second, "--tick c --retry-failed --skip-if-held", 0), "");
+    let mut waiter = second.start(url, &["run", "--json", "--tick", "c", name, "echo", "again"]);
+    waiter.wait_for("the wait", |_, events| events.contains("\"waiting\""));
+    holder.wait().expect(0);
+    assert_eq!(waiter.wait().expect(0), "");
+
+    // A second run is right only if the month has ended between the two calls.
+    let [month, next] = [first, second].map(|version| job(version, "--once-per month", 0));
+    assert!(!month.is_empty() && (next.is_empty() || next > month && next.len() == month.len()), "{month} {next}");
+}
