@@ -147,7 +147,13 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "the server has no append-only file, which wait-on-disk needs",
             "set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)",
         ),
-        "MOVED" | "ASK" | "CROSSSLOT" => {
+        "CROSSSLOT" => (
+            Misconfigured,
+            "this server is part of a Redis Cluster, or has several shards behind one endpoint",
+            "on a cluster, use redis-cluster:// instead of redis://; behind one endpoint, as on Redis \
+             Enterprise, Redis Cloud or Azure Managed Redis, set prefix={app}: to keep all keys on one shard",
+        ),
+        "MOVED" | "ASK" => {
             (Misconfigured, "this server is part of a Redis Cluster", "use redis-cluster:// instead of redis://")
         }
         "READONLY" => (
@@ -289,4 +295,17 @@ pub(crate) fn unexpected_reply(request: &str, answer: &redis::Value) -> Error {
     tracing::debug!(?answer, "unexpected reply to {request}");
     Error::new(ErrorKind::Internal, format!("Redis sent an unexpected reply to {request}"))
         .with_advice("check for a proxy that alters replies")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_on_several_shards_get_advice_for_a_single_endpoint_too() {
+        let reply = redis::parse_redis_value(b"-CROSSSLOT Keys in request don't hash to the same slot\r\n");
+        let error = failed(reply.and_then(redis::Value::extract_error).unwrap_err());
+        let advice = error.advice().unwrap();
+        assert!(advice.contains("redis-cluster://") && advice.contains("prefix={app}:"), "{error}");
+    }
 }
