@@ -11,6 +11,7 @@ use pilotman_connect::{Certificates, crypto_provider};
 use pilotman_core::backend::Finding;
 use pilotman_core::{Error, Result, retry};
 use reqwest::Url;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::S3;
@@ -20,6 +21,7 @@ use crate::options::Place;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused connection stays open. This spans the renewals of the default lease.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const EMPTY_FILE: &str = if cfg!(windows) { "NUL" } else { "/dev/null" };
 
 /// Receives the status, `Date` and `Retry-After` of the response to one request. It stays empty with a user's own store.
 #[derive(Debug, Clone, Default)]
@@ -119,10 +121,12 @@ pub(crate) fn ignored_profile(options: &S3) -> Option<Finding> {
 pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS3> {
     let has = |key| settings.get_config_value(&key).is_some();
     let has_key = has_key || has(Key::AccessKeyId);
-    let roles = [Key::WebIdentityTokenFile, Key::ContainerCredentialsRelativeUri, Key::ContainerCredentialsFullUri];
+    let has_role = has(Key::WebIdentityTokenFile) && has(Key::RoleArn)
+        || has(Key::ContainerCredentialsRelativeUri)
+        || has(Key::ContainerCredentialsFullUri);
     // `object_store` ignores this variable.
     let avoids_metadata = env::var("AWS_EC2_METADATA_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
-    if avoids_metadata && !has_key && !roles.into_iter().any(has) {
+    if avoids_metadata && !has_key && !has_role {
         return Err(Error::misconfigured("there are no AWS credentials").with_advice(CREDENTIALS_ADVICE));
     }
     let endpoint = endpoint(settings)?;
@@ -149,12 +153,33 @@ pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS
     // The URL of a proxy may contain a password.
     let failed =
         |error: reqwest::Error| Error::misconfigured("can't create an HTTP client").with_source(error.without_url());
-    let store = settings.clone().with_http_connector(Transport(http.build().map_err(failed)?)).build();
+    let (mut settings, mut container_token) = (settings.clone(), None);
+    // Without a token file, `object_store` skips the container's role and takes the machine's. So it gets an empty
+    // file, and the transport fills in the token.
+    if !has_key && has(Key::ContainerCredentialsFullUri) && !has(Key::ContainerAuthorizationTokenFile) {
+        settings = settings.with_config(Key::ContainerAuthorizationTokenFile, EMPTY_FILE);
+        container_token = read_container_token()?;
+    }
+    let store =
+        settings.with_http_connector(Transport { http: http.build().map_err(failed)?, container_token }).build();
     store.map_err(|error| Error::misconfigured("the AWS variables are invalid").with_source(error))
 }
 
+fn read_container_token() -> Result<Option<HeaderValue>> {
+    const VARIABLE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN";
+    let text = env::var_os(VARIABLE).unwrap_or_default();
+    let mut token = HeaderValue::from_bytes(text.as_encoded_bytes().trim_ascii()).map_err(|_| {
+        Error::misconfigured(format!("{VARIABLE} has an invalid character")).with_advice("set it to one line of text")
+    })?;
+    token.set_sensitive(true);
+    Ok(Some(token).filter(|token| !token.is_empty()))
+}
+
 #[derive(Debug, Clone)]
-struct Transport(reqwest::Client);
+struct Transport {
+    http: reqwest::Client,
+    container_token: Option<HeaderValue>,
+}
 
 impl HttpConnector for Transport {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -164,9 +189,15 @@ impl HttpConnector for Transport {
 
 #[async_trait::async_trait]
 impl HttpService for Transport {
-    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        // Only the request for the container's role can have an empty token.
+        let headers = request.headers_mut();
+        if headers.get(AUTHORIZATION).is_some_and(HeaderValue::is_empty) {
+            headers.remove(AUTHORIZATION);
+            headers.extend(self.container_token.clone().map(|token| (AUTHORIZATION, token)));
+        }
         let reply = request.extensions().get::<Reply>().cloned();
-        let response = self.0.call(request).await?;
+        let response = self.http.call(request).await?;
         if let Some(reply) = reply {
             let header = |name: &'static str| response.headers().get(name)?.to_str().ok();
             let parse_date = |text: &str| httpdate::parse_http_date(text).ok();

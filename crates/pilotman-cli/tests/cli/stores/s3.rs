@@ -1,6 +1,9 @@
 //! Tests the probe of S3, and what works without it.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
 
 use pilotman_testkit::servers::minio;
 
@@ -78,4 +81,54 @@ fn ignored_profile_gets_one_warning() {
             assert_eq!((code(&output), text.matches("AWS_PROFILE is ignored").count()), (0, warnings), "{text}");
         }
     }
+}
+
+/// Runs `status` with these variables, in which `MOCK` stands for a server on loopback. That server is also the bucket
+/// and the machine's metadata service. Returns the errors, and the heads of the requests in lower case.
+fn status_on_mock(variables: &[(&str, &str)]) -> (String, Vec<String>) {
+    const ROLE: &str =
+        r#"{"AccessKeyId":"CONTAINER","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#;
+    let (listener, (sender, heads)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+    let mock = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let lines = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
+            let head: String = lines.map(|line| line.to_lowercase() + "\n").collect();
+            let (status, body) = if head.starts_with("get /role ") { (200, ROLE) } else { (403, "") };
+            sender.send(head).unwrap();
+            write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+                .unwrap();
+        }
+    });
+    let mut command = pilotman_command(&["--backend", "s3://locks?operation-timeout=30s", "status", "job"]);
+    // No inherited variable may name a real service or a proxy.
+    command.env_clear().env("AWS_METADATA_ENDPOINT", &mock).env("AWS_ENDPOINT_URL_S3", &mock);
+    command.envs(variables.iter().map(|(name, value)| (name, value.replace("MOCK", &mock))));
+    (err(&command.output().unwrap()), heads.try_iter().collect())
+}
+
+#[test]
+fn role_of_a_container_is_used_with_any_kind_of_token() {
+    let scratch = Scratch::new();
+    let file = scratch.write("token", "from-file");
+    let in_variable = ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "from-variable");
+    let in_file = ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", file.to_str().unwrap());
+    for (tokens, expected) in
+        [(&[in_variable][..], Some("from-variable")), (&[in_variable, in_file], Some("from-file")), (&[], None)]
+    {
+        let (errors, heads) =
+            status_on_mock(&[&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", "MOCK/role")], tokens].concat());
+        let [first, rest @ ..] = &heads[..] else { panic!("{errors}") };
+        assert!(first.starts_with("get /role "), "{heads:?}");
+        assert_eq!(first.lines().find_map(|line| line.strip_prefix("authorization:")).map(str::trim), expected);
+        let is_signed = |head: &String| head.contains("credential=container/") && !head.contains("from-");
+        assert!(!rest.is_empty() && rest.iter().all(is_signed), "{heads:?}");
+    }
+}
+
+#[test]
+fn incomplete_role_does_not_reach_a_disabled_metadata_service() {
+    let (errors, heads) =
+        status_on_mock(&[("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_WEB_IDENTITY_TOKEN_FILE", "/nowhere")]);
+    assert!(heads.is_empty() && errors.contains("no AWS credentials"), "{heads:?}: {errors}");
 }
