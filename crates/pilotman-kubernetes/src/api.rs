@@ -156,8 +156,8 @@ pub(crate) fn failure(error: kube::Error) -> Error {
         _ if auth.is_some() => return Error::misconfigured("can't get the credentials").with_source(error),
         kube::Error::ProxyProtocolUnsupported { .. } | kube::Error::ProxyProtocolDisabled { .. } => {
             return Error::misconfigured("can't use a proxy with this kubeconfig").with_source(error).with_advice(
-                "unset HTTPS_PROXY and proxy-url, or do without tls-server-name, insecure-skip-tls-verify and plugins \
-                 that return a certificate",
+                "add the server to NO_PROXY and unset proxy-url, or do without tls-server-name, \
+                 insecure-skip-tls-verify and plugins that return a certificate",
             );
         }
         kube::Error::Service(cause) => cause.downcast_ref::<reqwest::Error>(),

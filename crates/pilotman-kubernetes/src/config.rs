@@ -1,9 +1,12 @@
-//! Finds the configuration of the cluster, by the rules of kubectl.
+//! Finds the configuration of the cluster. The rules are kubectl's, except that a pod comes before `~/.kube/config`.
 
 use std::{env, fs};
 
+use http::Uri;
+use hyper_util::client::proxy::matcher::Matcher;
 use kube::Config;
 use kube::config::{Kubeconfig, KubeconfigError};
+use pilotman_core::backend::Finding;
 use pilotman_core::{Error, Result};
 
 use crate::Kubernetes;
@@ -12,21 +15,32 @@ pub(crate) struct Settings {
     pub(crate) config: Config,
     /// The options that select the same context again, even if the current one has changed.
     pub(crate) options: Kubernetes,
-    /// Whether the proxy comes from the kubeconfig. It then also applies to loopback and the hosts of `NO_PROXY`.
-    pub(crate) has_proxy_url: bool,
+}
+
+fn uses_pod(options: &Kubernetes) -> bool {
+    let is_set = |variable| env::var_os(variable).is_some_and(|value| !value.is_empty());
+    let wants_file = options.kubeconfig.is_some() || options.context.is_some() || is_set("KUBECONFIG");
+    options.client.is_none() && !wants_file && is_set("KUBERNETES_SERVICE_HOST")
+}
+
+/// Returns a warning if kubectl would use another configuration. Following it would move existing locks.
+pub(crate) fn ignored_file(options: &Kubernetes) -> Option<Finding> {
+    let file = uses_pod(options).then(env::home_dir)??.join(".kube").join("config");
+    file.exists().then(|| {
+        let what = format!("the locks are in the pod's own cluster, but kubectl uses {}", file.display());
+        Finding::warning("kubeconfig", what).advice("to lock in the cluster of that file, set KUBECONFIG to its path")
+    })
 }
 
 /// Reads the configuration. Unlike `Config::infer`, this never goes on to another cluster if a file is broken.
 pub(crate) fn read(options: &Kubernetes) -> Result<Settings> {
-    let is_set = |variable| env::var_os(variable).is_some_and(|value| !value.is_empty());
-    let wants_file = options.kubeconfig.is_some() || options.context.is_some() || is_set("KUBECONFIG");
-    if !wants_file && is_set("KUBERNETES_SERVICE_HOST") {
+    if uses_pod(options) {
         let config = Config::incluster().map_err(|error| {
             Error::misconfigured("can't read the pod's service account")
                 .with_source(error)
                 .with_advice("set automountServiceAccountToken: true")
         })?;
-        return Ok(Settings { config, options: options.clone(), has_proxy_url: false });
+        return Ok(Settings { config, options: options.clone() });
     }
     read_kubeconfig(options.clone()).map_err(|error| {
         match error {
@@ -44,6 +58,10 @@ fn read_kubeconfig(mut options: Kubernetes) -> Result<Settings, KubeconfigError>
     file.current_context = options.context.clone();
     let has_proxy_url = proxy_url(&file).is_some_and(|url| !url.is_empty());
     let mut config = Config::try_from(file)?;
+    // A proxy in the kubeconfig has no exceptions, but one from the environment does.
+    if !has_proxy_url && bypasses_proxy(&config.cluster_url) {
+        config.proxy_url = None;
+    }
     let user = &mut config.auth_info;
     // kube would send the file's line break. A later token is read once the server refuses this one.
     if let (None, Some(Ok(token))) = (&user.token, user.token_file.as_ref().map(fs::read_to_string))
@@ -52,7 +70,15 @@ fn read_kubeconfig(mut options: Kubernetes) -> Result<Settings, KubeconfigError>
     {
         user.token = Some(token.trim().into());
     }
-    Ok(Settings { config, options, has_proxy_url })
+    Ok(Settings { config, options })
+}
+
+/// Returns whether a server is on loopback or in `NO_PROXY`.
+fn bypasses_proxy(server: &Uri) -> bool {
+    let exceptions = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
+    // The matcher needs some proxy, but only its exceptions matter here.
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build();
+    matches!(server.host(), Some("localhost" | "127.0.0.1" | "[::1]")) || matcher.intercept(server).is_none()
 }
 
 /// Merges the files of `KUBECONFIG` that exist. If there is none, kube reads the default file or names a missing one.

@@ -61,7 +61,7 @@ impl Login {
             return Client::try_from(config).map_err(failure);
         }
         // A watch ends by closing its connection. With one pool, the write after it would need a new handshake.
-        let (requests, watches) = (transport(&self.settings)?, transport(&self.settings)?);
+        let (requests, watches) = (transport(&config)?, transport(&config)?);
         let send = move |request: Request<Body>| {
             let is_watch = request.uri().query().is_some_and(|query| query.starts_with("watch="));
             let transport = reqwest::Client::clone(if is_watch { &watches } else { &requests });
@@ -80,7 +80,7 @@ impl Login {
     }
 }
 
-fn transport(Settings { config, has_proxy_url, .. }: &Settings) -> Result<reqwest::Client> {
+fn transport(config: &Config) -> Result<reqwest::Client> {
     let builder = reqwest::Client::builder()
         .user_agent(concat!("pilotman/", env!("CARGO_PKG_VERSION")))
         .redirect(reqwest::redirect::Policy::none())
@@ -88,12 +88,10 @@ fn transport(Settings { config, has_proxy_url, .. }: &Settings) -> Result<reqwes
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .tls_backend_preconfigured(certificates(config)?.https_config()?);
-    let is_loopback = matches!(config.cluster_url.host(), Some("localhost" | "127.0.0.1" | "[::1]"));
-    let exceptions = reqwest::NoProxy::from_env().filter(|_| !has_proxy_url);
-    let builder = match config.proxy_url.as_ref().filter(|_| *has_proxy_url || !is_loopback) {
+    let builder = match &config.proxy_url {
         // As with kubectl, the proxy resolves the server's name.
         Some(url) => reqwest::Proxy::all(url.to_string().replacen("socks5://", "socks5h://", 1))
-            .map(|proxy| builder.proxy(proxy.no_proxy(exceptions))),
+            .map(|proxy| builder.proxy(proxy)),
         None => Ok(builder.no_proxy()),
     };
     // The URL of a proxy may contain a password.

@@ -9,7 +9,7 @@ use http::Method;
 use k8s_openapi::jiff::Timestamp;
 use kube::core::WatchEvent;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use pilotman_core::backend::{Budget, Finding, Page};
+use pilotman_core::backend::{Budget, Environment, Finding, Page};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use serde_json::{Value, json};
@@ -73,6 +73,14 @@ impl Store for Leases {
         let server = &config.cluster_url;
         let (host, port) = (server.host()?, server.port_u16().unwrap_or(443));
         Some(format!("{host}:{port}{} {}", server.path(), self.namespace(&config.default_namespace)))
+    }
+
+    fn start(&self, _: &Environment) {
+        self.warnings().iter().for_each(|warning| tracing::warn!(lock.backend = Self::KIND, "{}", warning.what));
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        Vec::from_iter(config::ignored_file(&self.options))
     }
 
     async fn ready(&self) -> Result<()> {
@@ -166,7 +174,7 @@ impl Store for Leases {
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {
-        doctor::diagnose(self.api().await?).await
+        Ok([doctor::diagnose(self.api().await?).await?, self.warnings()].concat())
     }
 }
 

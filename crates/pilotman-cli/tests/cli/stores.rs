@@ -129,12 +129,12 @@ fn kube_scheduler_and_elect_never_lead_together() {
 fn password_of_a_proxy_is_not_shown_on_kubernetes() {
     let Some((cluster, _)) = cluster() else { return };
     let (scratch, config) = (Scratch::new(), std::fs::read_to_string(cluster.kubeconfig()).unwrap());
-    let config = scratch.write("kubeconfig", &config.replace("{server:", "{tls-server-name: localhost, server:"));
     for scheme in ["http://", "socks5://", ""] {
         let mut command = pilotman_command(&["--backend", "kubernetes://", "run", "-n", "x", "--", "true"]);
-        command
-            .env("KUBECONFIG", &config)
-            .env("HTTPS_PROXY", format!("{scheme}me:SECRET@127.0.0.1:{}", cluster.port()));
+        let proxy = format!("{scheme}me:SECRET@127.0.0.1:{}", cluster.port());
+        let config =
+            config.replace("{server:", &format!("{{tls-server-name: localhost, proxy-url: {proxy:?}, server:"));
+        command.env("KUBECONFIG", scratch.write("kubeconfig", &config));
         let text = err(&command.output().unwrap());
         assert!(text.contains("***@127.0.0.1") && !text.contains("SECRET"), "{text}");
     }

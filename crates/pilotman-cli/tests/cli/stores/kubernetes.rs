@@ -229,6 +229,10 @@ fn serve_socks(mut client: TcpStream, port: u16) -> io::Result<u64> {
     client.read_exact(&mut request)?;
     assert_eq!(&request[5..14], b"localhost");
     client.write_all(&[5, 0, 0, 1, 127, 0, 0, 1, 0, 0])?;
+    forward(client, port)
+}
+
+fn forward(mut client: TcpStream, port: u16) -> io::Result<u64> {
     let mut server = TcpStream::connect(("127.0.0.1", port))?;
     let (mut replies, mut receiver) = (server.try_clone()?, client.try_clone()?);
     thread::spawn(move || io::copy(&mut replies, &mut receiver));
@@ -252,4 +256,49 @@ fn proxy_url_may_be_a_socks_tunnel_to_localhost() {
     });
     let config = namespace.admin_config().replace(&format!("127.0.0.1:{port}"), &server);
     namespace.assert_job_runs(&scratch.write("kubeconfig", &config));
+}
+
+#[test]
+fn proxy_variable_spares_loopback_and_no_proxy_with_any_tls_setting() {
+    let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
+    // Only 127.0.0.1 is exempt by itself, so this relay stands for a distant server.
+    let (relay, port) = (TcpListener::bind("127.0.0.2:0").unwrap(), namespace.cluster.port());
+    let (local, distant) = (format!("127.0.0.1:{port}"), relay.local_addr().unwrap().to_string());
+    thread::spawn(move || {
+        for client in relay.incoming().flatten() {
+            thread::spawn(move || forward(client, port));
+        }
+    });
+    let silent_proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    for setting in ["tls-server-name: localhost", "insecure-skip-tls-verify: true"] {
+        for (server, no_proxy, status) in [(&distant, "a.example,127.0.0.0/8", 0), (&local, "", 0), (&distant, "a", 78)]
+        {
+            let config = namespace.admin_config().replace("{server:", &format!("{{{setting}, server:"));
+            let config = scratch.write("kubeconfig", &config.replace(&local, server));
+            let mut job = namespace.pilotman(&config, &["run", "-n", "job", "--", "true"]);
+            job.env("HTTPS_PROXY", format!("http://{}", silent_proxy.local_addr().unwrap())).env("NO_PROXY", no_proxy);
+            let output = job.output().unwrap();
+            assert_eq!(code(&output), status, "{setting}, {server}, {no_proxy}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn pod_with_a_default_kubeconfig_gets_a_warning() {
+    let scratch = Scratch::new();
+    let is_warned = |url: &str, pod: &str, kubeconfig: &str| {
+        // `name` reads no credentials, and doesn't connect.
+        let mut command = pilotman_command(&["--backend", url, "name", "job"]);
+        command.env("HOME", scratch.path("")).env("KUBERNETES_SERVICE_HOST", pod).env("KUBECONFIG", kubeconfig);
+        let output = command.output().unwrap();
+        assert_eq!(code(&output), 0, "{output:?}");
+        err(&output).contains("the pod's own cluster")
+    };
+    assert!(!is_warned("kubernetes://", "127.0.0.1", ""));
+    fs::create_dir(scratch.path(".kube")).unwrap();
+    let file = scratch.write(".kube/config", "");
+    assert!(is_warned("kubernetes://", "127.0.0.1", ""));
+    assert!(!is_warned("kubernetes://", "", ""));
+    assert!(!is_warned("kubernetes://", "127.0.0.1", file.to_str().unwrap()));
+    assert!(!is_warned("kubernetes://?context=a", "127.0.0.1", ""));
 }
