@@ -1,6 +1,7 @@
 //! `pilotman list`: lists the locks of a backend.
 
-use pilotman::backend::Page;
+use pilotman::backend::{Inspection, Page};
+use pilotman::blocking::Locks;
 
 use crate::args::List;
 use crate::backend::Backend;
@@ -10,11 +11,7 @@ use crate::table::{self, Names};
 
 pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failure> {
     let locks = Backend::choose_and_warn(backend)?.connect()?;
-    let mut all = pollster::block_on(Page::collect(|cursor| async {
-        let mut page = locks.as_async().list_page(cursor).await?;
-        page.items.retain(|inspection| !args.held || !inspection.holders.is_empty());
-        Ok(page)
-    }))?;
+    let mut all = filtered(&locks, |lock| !args.held || !lock.holders.is_empty())?;
     let names = if args.physical && !args.json { Names::Physical } else { Names::Logical };
     all.sort_by(|a, b| names.of(a).cmp(names.of(b)));
     if args.json {
@@ -23,4 +20,13 @@ pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failu
         print(&table::render_locks(&Vec::from_iter(all.iter().map(|lock| (lock, Vec::new()))), names))?;
     }
     Ok(Ending::Success)
+}
+
+/// Lists the locks that `keep` accepts. The others take up memory for only one page.
+pub(crate) fn filtered(locks: &Locks, keep: impl Fn(&Inspection) -> bool) -> pilotman::Result<Vec<Inspection>> {
+    pollster::block_on(Page::collect(|cursor| async {
+        let mut page = locks.as_async().list_page(cursor).await?;
+        page.items.retain(&keep);
+        Ok(page)
+    }))
 }

@@ -16,7 +16,7 @@ use crate::events::{millis, say};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::{print, try_print};
 use crate::records::Records;
-use crate::{physical, table};
+use crate::{list, physical, table};
 
 mod history;
 
@@ -56,7 +56,7 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
     let signals = is_live.then(screen::Signals::take).transpose()?;
     let backend = Backend::choose_and_warn(backend)?;
     let locks = backend.connect()?.with_name_mode(args.kind);
-    let query = Query { names: args.names.clone(), kind: args.kind, may_show_free: args.all || is_live };
+    let query = Query { names: args.names.clone(), kind: args.kind, shows_free: args.all };
     query.check(&locks)?;
     #[cfg(feature = "top")]
     if let Some(signals) = signals {
@@ -86,8 +86,8 @@ struct Query {
     /// The locks to show. If this is empty, the query lists all locks.
     names: Vec<String>,
     kind: Kind,
-    /// Whether a listing needs the records of free locks too.
-    may_show_free: bool,
+    /// Whether a listing includes free locks. A store can have millions of them.
+    shows_free: bool,
 }
 
 /// The answer to a query.
@@ -126,7 +126,7 @@ impl Query {
             false => {
                 let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|primitive| primitive == "mutex");
                 let held = found.iter().filter(|lock| lock.holders.iter().any(is_mutex));
-                let free = found.iter().filter(|lock| self.may_show_free && lock.holders.is_empty());
+                let free = found.iter().filter(|lock| self.shows_free && lock.holders.is_empty());
                 let named = held.chain(free).filter_map(|lock| Some((lock.name.as_deref()?, lock)));
                 named.take(MAX_LISTED_RECORDS).collect()
             }
@@ -146,7 +146,8 @@ impl Query {
 
     fn inspect(&self, locks: &Locks) -> Result<Vec<Inspection>, Error> {
         if !self.has_names() {
-            return locks.list();
+            let is_in_use = |lock: &Inspection| !lock.holders.is_empty() || lock.waiters.is_some_and(|count| count > 0);
+            return list::filtered(locks, |lock| self.shows_free || is_in_use(lock));
         }
         let inspect = |name: &String| {
             let mut inspection = locks.inspect(name, self.kind.primitive())?;
@@ -199,4 +200,22 @@ fn lock_json(lock: &history::Lock, history: &LockHistory) -> Value {
         records.add_to(&mut json);
     }
     json
+}
+
+#[cfg(all(test, feature = "file", unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_keeps_free_locks_only_if_they_are_shown() {
+        let directory = tempfile::tempdir().unwrap();
+        let locks = Locks::connect(&format!("file://{}/locks", directory.path().display())).unwrap();
+        locks.mutex("free").acquire().unwrap().finish().unwrap();
+        let _guard = locks.mutex("held").acquire().unwrap();
+        let count = |shows_free| {
+            let query = Query { names: Vec::new(), kind: Kind::default(), shows_free };
+            query.fetch(&locks).unwrap().locks.len()
+        };
+        assert_eq!([count(false), count(true)], [1, 2]);
+    }
 }

@@ -50,7 +50,7 @@ pub(super) struct View {
     server: String,
     interval: Duration,
     has_color: bool,
-    shows_free: bool,
+    pub(super) shows_free: bool,
     order: Order,
     is_reversed: bool,
     filter: String,

@@ -42,7 +42,7 @@ pub(super) fn watch(
             Some(Err(_)) | None => {}
         }
         if !view.is_paused {
-            queries.query_if_due(args.interval);
+            queries.query_if_due(args.interval, view.shows_free);
         }
         if let Some(signal) = signals.pending() {
             return Ok(Ending::Signal(signal));
@@ -79,7 +79,9 @@ fn read_input() -> Result<mpsc::Receiver<io::Result<Event>>, Failure> {
 
 /// Runs one query at a time on a dedicated thread.
 struct QueryThread {
-    requests: mpsc::Sender<()>,
+    /// Each request says whether to include free locks.
+    requests: mpsc::Sender<bool>,
+    has_asked_for_free: bool,
     answers: mpsc::Receiver<Result<Snapshot, Error>>,
     state: State,
     error: Option<Error>,
@@ -93,25 +95,31 @@ enum State {
 }
 
 impl QueryThread {
-    fn start(locks: Locks, query: Query) -> Result<Self, Failure> {
+    fn start(locks: Locks, mut query: Query) -> Result<Self, Failure> {
         let (requests, request_receiver) = mpsc::channel();
         let (answer_sender, answers) = mpsc::channel();
         let work = move || {
-            while request_receiver.recv().is_ok() && answer_sender.send(query.fetch(&locks)).is_ok() {}
+            for shows_free in request_receiver {
+                query.shows_free = shows_free;
+                if answer_sender.send(query.fetch(&locks)).is_err() {
+                    break;
+                }
+            }
         };
         thread::Builder::new().name("pilotman-top".into()).spawn(work).map_err(Failure::no_thread)?;
-        Ok(Self { requests, answers, state: State::New, error: None })
+        Ok(Self { requests, has_asked_for_free: false, answers, state: State::New, error: None })
     }
 
-    /// Starts a query if the last answer is older than `interval`.
-    fn query_if_due(&mut self, interval: Duration) {
+    /// Starts a query if the last answer is older than `interval`, or lacks the free locks that the view now shows.
+    fn query_if_due(&mut self, interval: Duration, shows_free: bool) {
         let is_due = match self.state {
             State::New => true,
             State::Asked(_) => false,
-            State::Answered(at) => at.elapsed() >= interval,
+            State::Answered(at) => at.elapsed() >= interval || shows_free && !self.has_asked_for_free,
         };
         // If the thread has ended, `take_answer` reports that.
-        if is_due && self.requests.send(()).is_ok() {
+        if is_due && self.requests.send(shows_free).is_ok() {
+            self.has_asked_for_free = shows_free;
             self.state = State::Asked(Instant::now());
         }
     }
