@@ -9,7 +9,7 @@ use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::driver::{Row, Value};
 use crate::failure::{self, Failure, printable};
-use crate::names::{self, Naming, Resource, VISIBLE_UNITS};
+use crate::names::{self, ELLIPSIS, Naming, Resource, VISIBLE_UNITS};
 use crate::session::MsSqlSession;
 use crate::statements::{LOCKS, TEST, count_permits, kill};
 use crate::tokens;
@@ -265,26 +265,32 @@ pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> 
     let all = lock_rows(session).await.map_err(|failure| {
         failure::statement_error(failure).with_advice(format!("to list locks, grant {VIEW_PERMISSIONS}"))
     })?;
-    let Naming { rule, prefix, .. } = &session.mssql().naming;
+    let Naming { rule, prefix, .. } = session.mssql().naming.clone();
     // Group by description too, because only its hash distinguishes long resources with the same first characters.
     let mut locks: BTreeMap<(String, String), Vec<LockRow>> = BTreeMap::new();
     for row in all {
         locks.entry((row.resource.clone(), row.description.clone())).or_default().push(row);
     }
-    let to_inspection = |((resource, _), rows): ((String, String), Vec<LockRow>)| {
+    let mut listed = Vec::new();
+    for ((resource, _), rows) in locks {
         let mut inspection = Inspection::default();
         // A resource of this length may be truncated.
         let is_whole = resource.encode_utf16().count() < VISIBLE_UNITS;
         inspection.name = resource
-            .strip_prefix(prefix)
-            .filter(|name| *rule != NameRule::Strict && is_whole && !name.is_empty())
+            .strip_prefix(&prefix)
+            .filter(|name| rule != NameRule::Strict && is_whole && !name.is_empty())
             .map(str::to_owned);
-        inspection.physical = names::mark_if_truncated(&resource);
+        // If nobody holds the visible text, it is only the beginning of a name. With `Strict`, all names are hashes,
+        // and asking would cost a round trip for every lock.
+        let is_hash = !is_whole
+            && names::looks_hashed(&resource)
+            && (rule == NameRule::Strict || !is_grantable(session, &resource, "Exclusive").await?);
+        inspection.physical = if is_whole || is_hash { resource } else { format!("{resource}{ELLIPSIS}") };
         inspection.holders = rows.iter().filter(|row| row.granted).map(|row| row.holder(None)).collect();
         inspection.waiters = Some(rows.iter().filter(|row| !row.granted).count());
-        inspection
-    };
-    Ok(locks.into_iter().map(to_inspection).collect())
+        listed.push(inspection);
+    }
+    Ok(listed)
 }
 
 /// Ends the sessions that hold the target, and returns their holds. If `only` is set, ends just the holders that it

@@ -17,7 +17,7 @@ const DOTNET_PREFIX_LENGTH: usize = 12;
 /// The suffix of the .NET library's semaphore names.
 const DOTNET_SEMAPHORE_SUFFIX: &str = "semaphore";
 /// Marks a truncated resource name.
-const ELLIPSIS: char = '…';
+pub(crate) const ELLIPSIS: char = '…';
 /// How many UTF-16 units of a resource name the server's views show. This backend's hashed names are never longer.
 pub(crate) const VISIBLE_UNITS: usize = 32;
 /// The maximum number of digits in a permit number.
@@ -100,14 +100,11 @@ fn dotnet_gate(base: &str) -> String {
     format!("busyWait_{base}")
 }
 
-/// Appends an ellipsis to a resource read from the server's views, if the view may have truncated it.
-pub(crate) fn mark_if_truncated(resource: &str) -> String {
+/// Returns whether a resource in the server's views has the form of this backend's hashes. The beginning of a long
+/// name can have that form too.
+pub(crate) fn looks_hashed(resource: &str) -> bool {
     let is_base32 = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_hashed = resource.starts_with(['m', 'r', 's', 'g']) && resource.chars().all(is_base32);
-    match units(resource) >= VISIBLE_UNITS && !is_hashed {
-        true => format!("{resource}{ELLIPSIS}"),
-        false => resource.to_owned(),
-    }
+    resource.starts_with(['m', 'r', 's', 'g']) && resource.chars().all(is_base32)
 }
 
 /// Returns the `sp_getapplock` resource name of a mutex. Use it to acquire the lock on your own connection.

@@ -52,6 +52,20 @@ async fn names_with_the_same_start_are_not_confused() {
     assert_no_locks(&server).await;
 }
 
+#[tokio::test]
+async fn truncated_name_is_marked_even_if_it_looks_like_a_hash() {
+    let server = server();
+    let (one, other) = (locks(&server), locks(&server));
+    let _long = one.mutex("reportgenerationforallcustomersmonthly").acquire().await.unwrap();
+    let _hashed = one.rw_lock("report").read().await.unwrap();
+    let mut expected =
+        ["reportgenerationforallcustomersm…".into(), one.physical_name("report", Primitive::Read).unwrap()];
+    expected.sort();
+    for locks in [&one, &other] {
+        assert_eq!(Vec::from_iter(locks.list().await.unwrap().into_iter().map(|lock| lock.physical)), expected);
+    }
+}
+
 /// The server's views truncate resource names after 32 UTF-16 units. In this test, that splits a surrogate pair.
 #[tokio::test]
 async fn name_truncated_inside_a_surrogate_pair_is_found() {
