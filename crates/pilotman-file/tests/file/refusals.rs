@@ -96,9 +96,11 @@ fn directory_fifo_and_socket_are_refused_as_lock_files() {
         rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
         assert_refused(&lock("fifo"), "not a regular file");
     }
-    let socket = directory.path().join(path_of(&lock("socket")).file_name().unwrap());
-    let _listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
-    assert_refused(&lock("socket"), "not a regular file");
+    // On macOS, `bind` accepts only 104 bytes, and a lock file's name is long.
+    let socket = directory.path().join("s");
+    let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    std::fs::rename(socket, path_of(&lock("socket"))).unwrap();
+    assert_refused(&lock("socket"), "not a regular file, so it can't be a lock file");
 }
 
 #[test]

@@ -92,11 +92,10 @@ fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error 
         .with_advice("try again when that program, such as a file server, has given up its lease (F_SETLEASE)")
         .no_effect(true);
     }
-    if errno != Errno::ACCESS {
-        return error;
-    }
     match rustix::fs::statat(directory, &lock_path.name, AtFlags::SYMLINK_NOFOLLOW) {
-        Ok(stat) => Error::misconfigured(format!(
+        // The error for a socket differs between systems. That of macOS would blame the file system.
+        Ok(stat) if file_type(&stat) == FileType::Socket => not_a_file(&lock_path.path, false),
+        Ok(stat) if errno == Errno::ACCESS => Error::misconfigured(format!(
             "can't open {}, which belongs to user {} and has mode {:03o}",
             lock_path.path.display(),
             stat.st_uid,
@@ -105,7 +104,7 @@ fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error 
         .with_source(std::io::Error::from(errno))
         .with_advice("ask its owner to allow access (chmod a+rw), or remove it while nobody uses it")
         .no_effect(true),
-        Err(_) => error,
+        _ => error,
     }
 }
 
