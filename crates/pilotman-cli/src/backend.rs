@@ -147,6 +147,10 @@ impl Backend {
                 "this service can't see its user's home or the shared /var/tmp (ProtectHome=, PrivateTmp=), so its locks \
                  don't exclude other jobs; set {VARIABLE}"
             )),
+            Origin::Default if cfg!(windows) && default::is_redirected(&self.url) => Some(format!(
+                "this call runs in a Store application with a private AppData, so its locks don't exclude other jobs; \
+                 set {VARIABLE} to a directory outside AppData"
+            )),
             _ => None,
         }
     }

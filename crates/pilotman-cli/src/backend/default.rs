@@ -9,7 +9,7 @@ use std::path::Path;
 #[cfg(unix)]
 use std::path::PathBuf;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::exit::Failure;
 
@@ -118,6 +118,15 @@ pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
+/// Returns whether the default directory leads into the private `AppData` that Windows gives a Store application and
+/// the programs that it starts. A directory that doesn't exist yet shows nothing.
+pub(crate) fn is_redirected(url: &str) -> bool {
+    let address = url.split('?').next().unwrap_or_default();
+    let path = address.trim_start_matches(if cfg!(windows) { "file:///" } else { "file://" });
+    std::fs::canonicalize(&*percent_decode_str(path).decode_utf8_lossy())
+        .is_ok_and(|real| real.ends_with("LocalCache/Local/pilotman/locks"))
+}
+
 /// Returns whether the home is on a tmpfs. Such a mount might be hiding the real home.
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn is_tmpfs(home: &Path) -> bool {
@@ -199,6 +208,18 @@ mod tests {
         assert!(is_private_tmp(&[root, private].concat()));
         assert!(!is_private_tmp(root));
         assert!(!is_private_tmp("602 29 8:2 / /var/tmp rw,relatime - ext4 /dev/sda2 rw\n"), "a separate disk");
+    }
+
+    #[test]
+    fn private_app_data_is_detected() {
+        let profile = tempfile::tempdir().unwrap();
+        let path = |relative: &str| profile.path().join(relative);
+        for directory in ["plain/pilotman/locks", "Packages/App/LocalCache/Local/pilotman/locks"] {
+            std::fs::create_dir_all(path(directory)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("Packages/App/LocalCache/Local"), path("in app")).unwrap();
+        let url = |local: &str| format!("file://{}/pilotman/locks?record-holder=true", encode(&path(local)));
+        assert_eq!(["in app", "plain", "absent"].map(|local| is_redirected(&url(local))), [true, false, false]);
     }
 
     #[test]
