@@ -501,3 +501,24 @@ fn at_sign_in_an_option_is_not_taken_for_a_password() {
     let output = command_for(&url, &["run", "-v", "x", "printenv", "PILOTMAN_BACKEND"]).output().unwrap();
     assert!(out(&output).trim() == url && err(&output).contains(&url), "{output:?}");
 }
+
+/// The guardian is forked, and then loads the system's certificates. On macOS, these come from the keychain.
+#[test]
+fn guardian_begins_a_tls_handshake() {
+    use std::io::Read;
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("rediss://{}?operation-timeout=20s", listener.local_addr().unwrap());
+    let (sender, first_bytes) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let mut first = [0];
+            if client.read_exact(&mut first).is_ok() && sender.send(first[0]).is_err() {
+                break;
+            }
+        }
+    });
+    let output = command_for(&url, &["run", "-n", "job", "--", "true"]).output().unwrap();
+    const HANDSHAKE: u8 = 22;
+    assert_eq!((code(&output), first_bytes.try_recv()), (69, Ok(HANDSHAKE)), "{output:?}");
+}
