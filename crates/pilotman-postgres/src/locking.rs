@@ -331,10 +331,11 @@ impl Session for PostgresSession {
         Box::pin(async move {
             let mut pause = Duration::from_millis(250);
             for _ in 0..TERMINATE_TRIES {
-                if let Ok(other) = Self::open(&connector).await
-                    && other.terminate_session(process, &started).await.unwrap_or(false)
-                {
-                    return true;
+                match Self::open(&connector).await {
+                    Ok(other) if other.terminate_session(process, &started).await.unwrap_or(false) => return true,
+                    // Retrying a refused login could make the server lock the account.
+                    Err(error) if error.kind() == ErrorKind::Misconfigured => break,
+                    _ => {}
                 }
                 let Ok(environment) = connector.environment.get() else { return false };
                 Sleep::new(environment.clock.clone(), pause).await;

@@ -128,6 +128,24 @@ async fn cut_network_is_reported_and_its_session_ended() {
     next.release().await.unwrap();
 }
 
+/// A server or its directory service may lock an account after a few refused logins.
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_login_is_not_repeated_to_end_a_broken_session() {
+    let server = Cluster::start(&[]).unwrap();
+    server.sql("create role app login password 'old'").unwrap();
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let locks = locks(options_for_port(proxy.port()).user("app").password("old"));
+    let guard = locks.mutex("m").try_acquire().await.unwrap().unwrap();
+    server.sql("alter role app password 'new'").unwrap();
+    proxy.cut(Cut::Reset);
+    within("the loss is reported", TIMEOUT, guard.lost()).await;
+    let refusals = || std::fs::read_to_string(server.log()).unwrap().matches("password authentication failed").count();
+    eventually("a login is refused", || async { refusals() > 0 }).await;
+    // Long enough for two more tries.
+    tokio::time::sleep(ms(1200)).await;
+    assert_eq!(refusals(), 1);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_server_is_used_again() {
     let mut server = Cluster::start(&[]).unwrap();
