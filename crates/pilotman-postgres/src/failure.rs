@@ -93,6 +93,15 @@ pub(crate) fn standby(server: impl Display) -> Error {
     not_primary(format!("{server} is a standby, whose locks don't exclude clients of the primary"))
 }
 
+/// Fails if the value of [`SERVER_KIND`](pilotman_session::sql::SERVER_KIND) names a server that can't keep locks.
+pub(crate) fn check_server_kind(kind: &str, server: impl Display) -> Result<(), Error> {
+    match kind {
+        "standby" => Err(standby(server)),
+        "cockroach" => Err(pilotman_session::sql::cockroach_error()),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the error for a standby or read-only server. The server may become the primary soon, so a retry can help.
 pub(crate) fn not_primary(message: String) -> Error {
     Error::unavailable(message).with_advice(pilotman_session::STANDBY_ADVICE).no_effect(true)

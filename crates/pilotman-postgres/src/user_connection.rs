@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::sql::SERVER_KIND;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
@@ -52,8 +53,9 @@ impl Wait {
 /// # Errors
 ///
 /// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
-/// `Unavailable` if the connection failed or the transaction is aborted. The transaction survives any error that ends
-/// the wait, but is aborted by an error that occurs before the wait.
+/// `Unavailable` if the connection failed, the transaction is aborted, or the server is a standby. `Misconfigured` on
+/// CockroachDB. The transaction survives any error that ends the wait, but is aborted by a statement that fails before
+/// the wait.
 ///
 /// # Cancel safety
 ///
@@ -82,7 +84,8 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 /// # Errors
 ///
 /// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
-/// `Unavailable` if the connection failed or its transaction is aborted.
+/// `Unavailable` if the connection failed, its transaction is aborted, or the server is a standby. `Misconfigured` on
+/// CockroachDB.
 ///
 /// # Cancel safety
 ///
@@ -151,10 +154,14 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
 }
 
 /// Returns whether this connection holds the lock. This needs its own check, because the server would simply grant the
-/// lock again.
+/// lock again. Fails on a server whose locks would give two holders.
 async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
-    let sql = format!("select exists(select from pg_catalog.pg_locks where granted and {})", key.own_lock_condition(1));
-    query_bool(client, &sql).await
+    let is_own = key.own_lock_condition(1);
+    let sql = format!("select {SERVER_KIND}, exists(select from pg_catalog.pg_locks where granted and {is_own})");
+    let messages = client.simple_query(&sql).await.map_err(convert_error)?;
+    let column = |index: usize| statements::first_row(&messages).and_then(|row| row.get(index)).unwrap_or_default();
+    failure::check_server_kind(column(0), "the server")?;
+    Ok(column(1) == "t")
 }
 
 /// Returns the result for a connection that already holds the lock. `limit` is `None` for an attempt that doesn't wait.

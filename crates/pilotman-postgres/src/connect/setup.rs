@@ -8,6 +8,7 @@ use futures_util::future::{join3, try_join};
 use pilotman_core::backend::within;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::Host;
+use pilotman_session::sql::SERVER_KIND;
 use tokio_postgres::Client;
 
 use super::{Connection, Connector, Identity};
@@ -27,8 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// serializable transaction that is read-only and deferrable also waits for other clients' transactions.
 const READ_COMMITTED: &str = "set transaction isolation level read committed;";
 
-const IDENTITY_QUERY: &str = "select pg_catalog.pg_backend_pid(), pg_catalog.pg_is_in_recovery(), \
-                        pg_catalog.current_setting('server_version_num'), \
+const IDENTITY_COLUMNS: &str = "pg_catalog.pg_backend_pid(), pg_catalog.current_setting('server_version_num'), \
                         (extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8, \
                         (select backend_start::text from pg_catalog.pg_stat_activity \
                         where pid=pg_catalog.pg_backend_pid()), \
@@ -85,17 +85,15 @@ impl Connector {
         key: Option<SessionKey>,
         address: Option<SocketAddr>,
     ) -> Result<Identity> {
-        let messages = client.simple_query(&format!("{READ_COMMITTED}{IDENTITY_QUERY}")).await;
+        let messages = client.simple_query(&format!("{READ_COMMITTED}select {SERVER_KIND}, {IDENTITY_COLUMNS}")).await;
         let messages = messages.map_err(|error| failure::connect_error(&host.to_string(), "", error))?;
         let row = first_row(&messages);
         let column = |index: usize| row.and_then(|row| row.get(index)).unwrap_or_default();
         let number = |index: usize| column(index).parse::<i32>();
-        let (Ok(process), Ok(version)) = (number(0), number(2)) else {
+        let (Ok(process), Ok(version)) = (number(1), number(2)) else {
             return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
         };
-        if column(1) == "t" {
-            return Err(failure::standby(host));
-        }
+        failure::check_server_kind(column(0), host)?;
         if self.postgres.skips_read_only && column(5) == "on" {
             return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
         }

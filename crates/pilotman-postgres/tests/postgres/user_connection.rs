@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use pilotman_core::ErrorKind;
 use pilotman_postgres::tokio_postgres::Client;
 use pilotman_postgres::{PostgresKey, Wait, lock_in, lock_on, unlock_on};
+use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, TIMEOUT, assert_error, client, locks, ms, unique, value, within};
+use crate::common::{Server, TIMEOUT, assert_error, client, locks, ms, options_for_port, unique, value, within};
 
 async fn setting(client: &Client, name: &str) -> String {
     value(client, &format!("select current_setting('{name}')")).await.unwrap()
@@ -115,4 +116,35 @@ async fn end_of_a_transaction_wakes_a_waiter() {
     assert!(!wait.is_finished());
     transaction.commit().await.unwrap();
     within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// Checks that both functions fail with every kind of wait, take no lock, and leave the transaction usable.
+async fn assert_server_is_refused(port: u16, kind: ErrorKind, words: &[&str]) {
+    let (mut connection, key) = (client(port).await, PostgresKey::Big(7));
+    for wait in [Wait::No, Wait::For(ms(100)), Wait::Forever] {
+        assert_error(&lock_on(&connection, key, wait).await.unwrap_err(), kind, words);
+        let transaction = connection.transaction().await.unwrap();
+        assert_error(&lock_in(&transaction, key, wait).await.unwrap_err(), kind, words);
+        let held = value(transaction.client(), "select count(*) from pg_locks where locktype='advisory'").await;
+        assert_eq!(held.unwrap(), "0");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_grants_no_lock() {
+    let primary = Cluster::start(&[]).unwrap();
+    let standby = primary.standby(&[]).unwrap();
+    assert_server_is_refused(standby.port(), ErrorKind::Unavailable, &["is a standby", "primary"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_that_calls_itself_cockroachdb_grants_no_lock() {
+    let server = Cluster::start(&[]).unwrap();
+    let version = "alter function pg_catalog.version() rename to real_version;
+                   create function pg_catalog.version() returns text language sql as $$select 'CockroachDB CCL v25'$$";
+    server.sql(version).unwrap();
+    let words = ["CockroachDB", "scope=lease"];
+    assert_server_is_refused(server.port(), ErrorKind::Misconfigured, &words).await;
+    let error = locks(options_for_port(server.port())).mutex("m").try_acquire().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &words);
 }

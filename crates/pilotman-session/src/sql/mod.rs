@@ -22,9 +22,9 @@ use std::time::Duration;
 use pilotman_core::Result;
 
 pub use crate::table::user_pool::{table_backend, table_backend_named};
-#[doc(hidden)]
-pub use advisory::lock_key_in;
 pub use advisory::{AdvisoryGuard, AdvisoryLock, Wait, advisory_lock_in, advisory_lock_on};
+#[doc(hidden)]
+pub use advisory::{SERVER_KIND, cockroach_error, lock_key_in};
 pub use failure::Failure;
 pub use fence::{admit, create_table};
 pub(crate) use loan::Loan;

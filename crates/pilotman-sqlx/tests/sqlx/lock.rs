@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman::{ErrorKind, Locks};
-use pilotman_sqlx::postgres::{Wait, lock_in};
+use pilotman::{ErrorKind, Locks, NameRule};
+use pilotman_sqlx::postgres::{AdvisoryLock, Wait, advisory_lock_in, advisory_lock_on, lock_in};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluster};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgConnection, PgPool};
@@ -175,4 +175,17 @@ async fn one_url_configures_sqlx_and_the_locks_alike() {
     let guard = locks.mutex(&schema).fenced().unwrap().acquire().await.unwrap();
     let sql = sqlx::AssertSqlSafe(format!("select last_value from {schema}.own_tokens"));
     assert_eq!(sqlx::query_scalar::<_, i64>(sql).fetch_one(&pool).await.unwrap().unsigned_abs(), guard.token());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_that_calls_itself_cockroachdb_is_refused() {
+    let server = Cluster::start(&[]).unwrap();
+    let version = "alter function pg_catalog.version() rename to real_version;
+                   create function pg_catalog.version() returns text language sql as $$select 'CockroachDB CCL v25'$$";
+    server.sql(version).unwrap();
+    let (pool, lock) = (PgPool::connect(&server.url()).await.unwrap(), AdvisoryLock::mutex("m", NameRule::DotNet));
+    let refused = advisory_lock_on(pool.acquire().await.unwrap(), lock, Wait::No).await.unwrap_err();
+    assert_error(&refused, ErrorKind::Misconfigured, "CockroachDB");
+    let refused = advisory_lock_in(&mut pool.begin().await.unwrap(), lock, Wait::No).await.unwrap_err();
+    assert_error(&refused, ErrorKind::Misconfigured, "CockroachDB");
 }

@@ -13,6 +13,8 @@ use super::failure::unexpected_reply;
 use super::{Client, Connection, Database, Failure, Loan, Request};
 use crate::names;
 
+pub use postgres::{SERVER_KIND, cockroach_error};
+
 /// How long to wait for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
@@ -97,9 +99,10 @@ impl<'a> AdvisoryLock<'a> {
 ///
 /// # Errors
 ///
-/// `Misconfigured` outside a transaction. `Unsupported` on MySQL. `InvalidName`. `Deadlock` if the server detected
-/// one, or if this connection would wait for itself. `Unavailable` if the connection has failed, the transaction is
-/// aborted, or the server is a standby. The transaction survives a deadlock or a cancellation of the wait.
+/// `Misconfigured` outside a transaction, or on CockroachDB. `Unsupported` on MySQL. `InvalidName`. `Deadlock` if the
+/// server detected one, or if this connection would wait for itself. `Unavailable` if the connection has failed, the
+/// transaction is aborted, or the server is a standby. The transaction survives a deadlock or a cancellation of the
+/// wait.
 ///
 /// # Cancel safety
 ///
@@ -138,7 +141,7 @@ pub async fn lock_key_in(transaction: &mut impl Client, key: String, wait: Wait)
 ///
 /// `InvalidName`. `Unsupported` for a read or write lock on MySQL. `Deadlock` if the server detected one, or if this
 /// session has the lock already. `Unavailable` if the connection has failed or is inside a transaction, or if the
-/// server is a replica. The last two kinds close the connection.
+/// server is a replica. `Misconfigured` on CockroachDB. The last three kinds close the connection.
 ///
 /// # Cancel safety
 ///
@@ -253,6 +256,7 @@ fn read_attempt(outcome: &str) -> Option<Result<bool>> {
                 .with_advice("use a connection to the primary")
                 .no_effect(true))
         }
+        "cockroach" => Err(cockroach_error()),
         "interrupted" => Err(Error::unavailable("the server interrupted the wait").with_advice("try again")),
         _ => Err(unexpected_reply()),
     })

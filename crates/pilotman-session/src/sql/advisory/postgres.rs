@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::Result;
+use pilotman_core::{Error, Result};
 
 use super::{last_row, read_attempt};
 use crate::sql::failure::unexpected_reply;
@@ -18,6 +18,18 @@ const SLICE_MARGIN: Duration = Duration::from_secs(1);
 
 /// A timeout at the moment of the grant can take effect after the block that catches it.
 const LATE_TIMEOUT: Option<&str> = Some("55P03");
+
+/// An expression that names a server whose advisory locks would give two holders: `standby` or `cockroach`. It is null
+/// on any other server.
+pub const SERVER_KIND: &str = "case when pg_catalog.pg_is_in_recovery() then 'standby' \
+                               when pg_catalog.version() like 'CockroachDB%' then 'cockroach' end";
+
+/// Returns the error for CockroachDB, whose `pg_try_advisory_lock` always returns true.
+pub fn cockroach_error() -> Error {
+    Error::misconfigured("the server is CockroachDB, which grants an advisory lock to every client at once")
+        .with_advice("use the lock table (scope=lease or table_backend), or another backend")
+        .no_effect(true)
+}
 
 pub(super) struct Lock {
     /// One number, or two with a comma between them.
@@ -126,8 +138,7 @@ fn select(condition: &str) -> Request {
 fn attempt(is_own: &str, try_lock: &str) -> Request {
     // The server would grant the lock again to a connection that holds it.
     Request::query(format!(
-        "select case when pg_catalog.pg_is_in_recovery() then 'standby' when {is_own} then 'own' \
-         else {try_lock}::int4::text end,\
+        "select coalesce({SERVER_KIND},case when {is_own} then 'own' else {try_lock}::int4::text end),\
          (extract(epoch from pg_catalog.current_setting('deadlock_timeout')::interval)*1000)::int8::text,\
          pg_catalog.format('pg_catalog.set_config(''lock_timeout'',%L,true),\
          pg_catalog.set_config(''statement_timeout'',%L,true)',\
