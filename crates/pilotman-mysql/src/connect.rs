@@ -21,6 +21,8 @@ use crate::statements::{check_session, is_on, number, text};
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
 /// Overrides a server-wide limit on the rows of a result.
 pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=4294967295";
+/// The server's `init_connect` may have begun a transaction, in which no token or record would be committed.
+const END_TRANSACTION: &str = "COMMIT AND NO CHAIN NO RELEASE";
 const IDENTITY_QUERY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
                         UNIX_TIMESTAMP() LIMIT 1";
@@ -119,7 +121,8 @@ impl Connector {
         let mut sql = vec![IDENTITY_QUERY.to_owned()];
         if !self.mysql.trusts_proxy {
             // The check keeps the settings from the other clients of a proxy.
-            sql.extend([check_session(conn.id().into()), early_settings.clone()]);
+            sql.push(check_session(conn.id().into()));
+            sql.extend(early_settings.clone());
         }
         let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
         let row = results.next().transpose().map_err(failed)?.and_then(|rows| rows.into_iter().next());
@@ -149,8 +152,8 @@ impl Connector {
             .no_effect(true));
         }
         let settings = self.settings(version_numbers(&version), is_mariadb);
-        if settings != early_settings || !matches!(results.nth(1), Some(Ok(_))) {
-            catch_panic(conn.query_drop(settings)).await.map_err(failed)?;
+        if settings != early_settings || !matches!(results.nth(settings.len()), Some(Ok(_))) {
+            catch_panic(conn.query_drop(settings.join(";"))).await.map_err(failed)?;
         }
         if self.mysql.trusts_proxy {
             // Read the identity again: a proxy might not assign a session until the client changes a setting.
@@ -162,8 +165,8 @@ impl Connector {
         Ok((server, conn, identity))
     }
 
-    /// Returns the statement that configures a session on this version.
-    fn settings(&self, version: [u32; 3], is_mariadb: bool) -> String {
+    /// Returns the statements that configure a session on this version.
+    fn settings(&self, version: [u32; 3], is_mariadb: bool) -> [String; 2] {
         let disable_statement_timeout = match is_mariadb {
             true if version >= [10, 1, 1] => ", SESSION max_statement_time=0",
             false if version >= [5, 7, 8] => ", SESSION max_execution_time=0",
@@ -172,12 +175,13 @@ impl Connector {
         // If somebody has locked the token table, the token request must fail before a missed heartbeat ends the
         // session and its holds.
         let lock_timeout = (self.mysql.sessions.heartbeat / 2).as_secs().max(1);
-        format!(
+        let set = format!(
             "{SET_NO_ROW_LIMIT}, SESSION wait_timeout={IDLE_TIMEOUT_SECONDS}, \
              SESSION interactive_timeout={IDLE_TIMEOUT_SECONDS}, \
              SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
              SESSION innodb_lock_wait_timeout={lock_timeout}{disable_statement_timeout}"
-        )
+        );
+        [set, END_TRANSACTION.to_owned()]
     }
 
     /// Rejects old versions, in which a second `GET_LOCK` releases the session's first lock.

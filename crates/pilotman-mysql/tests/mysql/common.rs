@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use pilotman_core::{Error, ErrorKind, Locks};
+use pilotman_core::{Error, ErrorKind, LockOptions, Locks};
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
@@ -58,6 +58,12 @@ pub(crate) fn locks(port: u16) -> Locks {
 /// Returns a `Locks` client with these options.
 pub(crate) fn locks_with(mysql: MySql) -> Locks {
     pilotman_testkit::locks!(MySqlBackend::new(mysql).unwrap())
+}
+
+/// Returns a `Locks` client for options of any scope.
+pub(crate) fn locks_in_scope(mysql: MySql) -> Locks {
+    let options = LockOptions::default().operation_timeout(TIMEOUT);
+    Locks::builder_shared(mysql.into_backend().unwrap()).options(options).build()
 }
 
 /// A plain SQL session, logged in as the application user or the administrator.

@@ -10,6 +10,7 @@ mod dotnet;
 mod dropped;
 mod faults;
 mod fence;
+mod init_connect;
 mod loss;
 mod names;
 mod physical;

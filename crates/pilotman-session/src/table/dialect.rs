@@ -92,8 +92,9 @@ pub const MYSQL: Dialect = Dialect {
     create_table: "CREATE TABLE IF NOT EXISTS pilotman_lock (id VARBINARY(255) PRIMARY KEY, \
                    version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
     is_postgres: false,
-    // The server must report a locked table before the caller gives up.
-    setup: "SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1",
+    // The server must report a locked table before the caller gives up. Its `init_connect` may have begun a
+    // transaction, which `autocommit` doesn't end.
+    setup: "SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1;COMMIT AND NO CHAIN NO RELEASE",
     prefix: "",
     // Only MariaDB has `@@in_transaction`, but both refuse `SET TRANSACTION` inside one. The rollback has nothing to
     // undo. It keeps that setting from reaching the next transaction.
