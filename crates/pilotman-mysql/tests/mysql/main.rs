@@ -17,6 +17,7 @@ mod physical;
 mod prepared;
 mod prototypes;
 mod proxy;
+mod proxysql;
 mod regressions;
 mod sessions;
 mod settings;

@@ -21,6 +21,17 @@ pub(crate) async fn start_rewriting_proxy<F>(
 where
     F: Future<Output = String> + Send,
 {
+    options(rewriting_proxy_port(server_port, rewrite).await).tls(TlsMode::Disable)
+}
+
+/// Starts a proxy that passes each statement through `rewrite`, and returns its port.
+pub(crate) async fn rewriting_proxy_port<F>(
+    server_port: u16,
+    rewrite: impl Fn(String) -> F + Clone + Send + Sync + 'static,
+) -> u16
+where
+    F: Future<Output = String> + Send,
+{
     const QUERY: u8 = 3;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -45,7 +56,7 @@ where
             });
         }
     });
-    options(port).tls(TlsMode::Disable)
+    port
 }
 
 #[tokio::test]

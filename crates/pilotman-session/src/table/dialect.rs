@@ -25,7 +25,7 @@ pub struct Dialect {
     pub(super) is_postgres: bool,
     /// Settings for a connection that the backend opens itself.
     setup: &'static str,
-    /// Settings that each request starts with.
+    /// The statements that each request starts with.
     prefix: &'static str,
     /// Fails if a transaction was open before the request, so that the server skips the rest. Returns no row.
     transaction_check: &'static str,
@@ -95,7 +95,9 @@ pub const MYSQL: Dialect = Dialect {
     // The server must report a locked table before the caller gives up. Its `init_connect` may have begun a
     // transaction, which `autocommit` doesn't end.
     setup: "SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1;COMMIT AND NO CHAIN NO RELEASE",
-    prefix: "",
+    // ProxySQL judges a text by its first word. `SET` pins the connection to its host group, after which routed queries
+    // fail, and `SELECT` usually goes to a replica.
+    prefix: "DO 0",
     // Only MariaDB has `@@in_transaction`, but both refuse `SET TRANSACTION` inside one. The rollback has nothing to
     // undo. It keeps that setting from reaching the next transaction.
     transaction_check: "SET TRANSACTION READ WRITE;ROLLBACK AND NO CHAIN NO RELEASE",
@@ -169,7 +171,7 @@ impl Dialect {
 
     /// Sets up a new connection, and reads its [status](Self::status).
     pub(super) fn first_request(&self) -> Request {
-        self.request(Request::query(self.status()), false).after(self.setup)
+        self.request(Request::query(self.status()).after(self.setup), false)
     }
 }
 
