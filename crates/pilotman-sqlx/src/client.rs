@@ -22,6 +22,11 @@ pub(crate) trait Driver: Database {
     fn number(_: &dyn DatabaseError) -> Option<u16> {
         None
     }
+
+    /// Returns the pool's database, if a connection can leave it.
+    fn configured_database(_: &Pool<Self>) -> Option<String> {
+        None
+    }
 }
 
 pub(crate) struct Borrowed<'a, D: Database>(pub(crate) &'a mut D::Connection);
@@ -84,6 +89,10 @@ impl<D: Driver> sql::Pool for UserPool<D> {
 
     fn max_size(&self) -> usize {
         self.0.options().get_max_connections() as usize
+    }
+
+    fn configured_database(&self) -> Option<String> {
+        D::configured_database(&self.0)
     }
 
     async fn get(&self, _: Duration) -> Result<Pooled<D>> {

@@ -21,7 +21,11 @@ pub type AdvisoryGuard = sql::AdvisoryGuard<Pooled<MySql>>;
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. These locks don't
 /// exclude advisory locks of the same name.
 ///
-/// Call it on the pool's runtime, where its statements then run. A hold occupies no connection.
+/// Call it on the pool's runtime, where its statements then run. A hold occupies no connection. A small pool of
+/// their own keeps the locks from waiting behind the program's queries.
+///
+/// The table is in each connection's current database. If the program sends `USE`, call [`table_backend_named`] with
+/// `database.pilotman_lock`.
 pub fn table_backend(pool: MySqlPool) -> impl Backend {
     sql::table_backend(UserPool(pool))
 }
@@ -69,5 +73,9 @@ impl Driver for MySql {
 
     fn number(error: &dyn DatabaseError) -> Option<u16> {
         error.as_error().downcast_ref().map(MySqlDatabaseError::number)
+    }
+
+    fn configured_database(pool: &MySqlPool) -> Option<String> {
+        pool.connect_options().get_database().map(str::to_owned)
     }
 }

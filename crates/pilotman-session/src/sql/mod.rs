@@ -106,6 +106,12 @@ pub trait Pool: Send + Sync + 'static {
     /// Returns how many connections the pool opens at most.
     fn max_size(&self) -> usize;
 
+    /// Returns the database in the pool's options, for the warning about a connection that has left it.
+    #[doc(hidden)]
+    fn configured_database(&self) -> Option<String> {
+        None
+    }
+
     /// Takes a connection. The future is dropped soon after `timeout`, so only a blocking pool must observe it.
     ///
     /// # Errors

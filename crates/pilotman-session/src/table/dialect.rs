@@ -164,9 +164,14 @@ impl Dialect {
         if self.is_postgres { format!("({column})::text") } else { format!("CAST({column} AS CHAR)") }
     }
 
-    /// Reads the time and the state. Every reply with rows starts with these two columns.
+    /// Reads the time and the state. Every reply with rows starts with these two columns. On MySQL, the state is
+    /// followed by the connection's database.
     pub(super) fn status(&self) -> String {
-        format!("SELECT {},{}", self.text(self.now), self.state)
+        let (now, state) = (self.text(self.now), self.state);
+        match self.is_postgres {
+            true => format!("SELECT {now},{state}"),
+            false => format!("SELECT {now},CONCAT_WS(' ',{state},DATABASE())"),
+        }
     }
 
     /// Sets up a new connection, and reads its [status](Self::status).
@@ -175,10 +180,15 @@ impl Dialect {
     }
 }
 
+/// Returns the connection's database from a row of MySQL, if it has one.
+pub(super) fn database_of(row: &[String]) -> Option<&str> {
+    Some(row.get(1)?.split_once(' ')?.1)
+}
+
 /// Fails unless a row's second column says that the server commits writes. A replica's rows may be outdated, so even a
 /// read must not succeed there.
 pub(super) fn check_state(row: &[String], server: &str) -> Result<()> {
-    match row.get(1).map(String::as_str) {
+    match row.get(1).and_then(|state| state.split(' ').next()) {
         Some("off") => Ok(()),
         Some("manual") => Err(Error::misconfigured("the connection doesn't commit its statements")
             .with_advice("turn on autocommit for the pool's connections")),

@@ -41,7 +41,14 @@ impl<C: Connections> Table<C> {
     pub(super) fn noticed(&self) -> Vec<Finding> {
         let is_locked = self.is_locked.load(std::sync::atomic::Ordering::Relaxed);
         let locked = is_locked.then(|| Finding::problem("locked", LOCKED).advice(LOCKED_ADVICE));
-        self.namesake.get().cloned().flatten().into_iter().chain(locked).collect()
+        self.namesake
+            .get()
+            .cloned()
+            .flatten()
+            .into_iter()
+            .chain(self.current_database.warning())
+            .chain(locked)
+            .collect()
     }
 
     /// Returns whether the first write will create the table. Fails if the user may neither read nor create it.

@@ -8,6 +8,7 @@
 //! may be outdated, a write doesn't commit, and MySQL's `CREATE TABLE` commits the program's work. So each request on
 //! such a pool starts with a check. If that fails, the store closes the connection and takes another.
 
+mod current_database;
 mod dialect;
 mod doctor;
 mod key;

@@ -11,6 +11,7 @@ use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
+use super::current_database::CurrentDatabase;
 use super::dialect::{Dialect, Refusal, check_state, refusal_error};
 use super::statements::Statements;
 use crate::EnvironmentCell;
@@ -38,6 +39,11 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
 
     /// Names the database without a secret, if that is possible.
     fn identity(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the database that a new connection starts in, if the program may change it.
+    fn database(&self) -> Option<String> {
         None
     }
 
@@ -82,6 +88,7 @@ pub(super) struct Table<C> {
     pub(super) is_locked: Arc<AtomicBool>,
     /// The warning about a table of the same name, once the catalog has been read.
     pub(super) namesake: OnceCell<Option<Finding>>,
+    pub(super) current_database: CurrentDatabase,
 }
 
 /// A request's error, and its meaning. `None` if there was no connection.
@@ -97,6 +104,7 @@ impl<C: Connections> Table<C> {
         let dialect = C::DIALECT;
         Self {
             statements: Statements { dialect, table: dialect.names.quote(table) },
+            current_database: CurrentDatabase::new(table, connections.database()),
             permits: Arc::new(Semaphore::new(connections.limit())),
             connections: Arc::new(connections),
             environment: EnvironmentCell::default(),
@@ -179,7 +187,10 @@ impl<C: Connections> Table<C> {
         match self.request(sql).await.map_err(|error| (None, error))? {
             Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
                 Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
-                _ => Ok(rows),
+                _ => {
+                    self.current_database.check(&rows);
+                    Ok(rows)
+                }
             },
             Err(ref failure @ Failure::Refused { ref message, .. }) => {
                 let code = failure.code();

@@ -25,7 +25,8 @@ use crate::sql::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
-/// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`.
+/// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
+/// connection's current database, so name the database with [`table_backend_named`] if the program sends `USE`.
 ///
 /// Unless the pool blocks, call this on its runtime, where the statements then run. They use up to half of the pool's
 /// connections, at most four. A hold occupies none. On a busy pool, the statements wait their turn: until the caller's
@@ -206,6 +207,10 @@ impl<P: Pool> Connections for UserPool<P> {
         let caller = (budget.waiting_since().unwrap_or(now), state.next_caller);
         state.callers.insert(caller);
         Some(Box::new(Caller(self.0.clone(), caller)))
+    }
+
+    fn database(&self) -> Option<String> {
+        self.0.pool.configured_database()
     }
 
     async fn take(&self, environment: &Environment) -> Result<Self::Connection> {

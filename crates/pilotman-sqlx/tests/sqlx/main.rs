@@ -2,6 +2,7 @@
 
 mod advisory;
 mod busy_pool;
+mod current_database;
 mod fence;
 mod guard;
 mod lock;
