@@ -18,7 +18,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use examples::Error;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use pilotman::{Candidate, Fence, LeaderStatus, Locks};
+use pilotman::{Candidate, Fence, Held, LeaderStatus, Locks};
 use pilotman_sqlx::postgres::{admit, create_table};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS invoices (customer text, number int, sent_in_term int8, PRIMARY KEY (customer, number));
-    CREATE TABLE IF NOT EXISTS reports (written_at timestamptz DEFAULT now(), invoices int8)";
+    CREATE TABLE IF NOT EXISTS reports (night int8 PRIMARY KEY, invoices int8)";
 
 const HOUR: u64 = 60 * 60;
 
@@ -45,13 +45,21 @@ struct Service {
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     tracing_subscriber::fmt().with_env_filter("warn").init(); // shows lost locks and failed campaigns
-    let metrics = PrometheusBuilder::new().install_recorder()?;
-    let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
-    let night_starts: u64 = env::var("NIGHT_STARTS").map_or(Ok(0), |hour| hour.parse())?;
     let (database_url, locks_url) = examples::service_urls()?;
     // Otherwise the open transaction of a copy that has frozen or vanished would block its successor.
     let options = database_url.parse::<PgConnectOptions>()?.options([("idle_in_transaction_session_timeout", "10s")]);
-    let (pool, locks) = (PgPool::connect_with(options).await?, Locks::connect(&locks_url).await?);
+    let pool = PgPool::connect_with(options).await?;
+    // The locks open connections of their own, so they never wait behind the service's queries.
+    let locks = Locks::connect(&locks_url).await?;
+    let result = run(pool, locks.clone()).await;
+    locks.close().await; // also after an error
+    result
+}
+
+async fn run(pool: PgPool, locks: Locks) -> Result<(), Error> {
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
+    let night_starts: u64 = env::var("NIGHT_STARTS").map_or(Ok(0), |hour| hour.parse())?;
 
     let guard = locks.mutex("schema").acquire().await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
@@ -73,7 +81,6 @@ async fn main() -> Result<(), Error> {
 
     // After a signal, each part finishes what it has begun.
     tokio::try_join!(serve, service.lead(candidate), service.report_nightly(night_starts))?;
-    service.locks.close().await;
     Ok(())
 }
 
@@ -95,7 +102,8 @@ impl Service {
         let mutex = self.locks.mutex(format!("customer:{customer}")).fenced()?;
         let guard = mutex.acquire_timeout(Duration::from_secs(10)).await?;
         let mut transaction = self.pool.begin().await?;
-        // This fails if the process has stalled and lost the lock, and a later holder has written.
+        // A dropped request frees its lock while the database goes on with its statement, so this waits for the
+        // previous holder's transaction. It fails if this process has lost the lock, and a later holder has written.
         admit(&mut transaction, &guard.fence()).await?;
         let next = "INSERT INTO invoices SELECT $1, coalesce(max(number), 0) + 1 FROM invoices WHERE customer = $1
                     RETURNING number";
@@ -139,15 +147,24 @@ impl Service {
         while self.shutdown.run_until_cancelled(minutes.tick()).await.is_some() {
             let hour = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / HOUR;
             if (hour - night_starts) % 24 < 4 {
-                let report = sqlx::query("INSERT INTO reports (invoices) SELECT count(*) FROM invoices");
                 let night = (hour - night_starts) / 24;
-                match job.clone().tick(night.to_string()).run(|_held| report.execute(&self.pool)).await {
+                match job.clone().tick(night.to_string()).run(|held| self.write_report(night, held)).await {
                     Ok(outcome) => println!("report: {outcome}"),
                     Err(error) => eprintln!("report: {error}"),
                 }
             }
         }
         Ok(())
+    }
+
+    /// A run that reaches its time limit is dropped, but its commit may be on its way. So a repeat must change nothing.
+    async fn write_report(&self, night: u64, held: Held) -> Result<(), Error> {
+        let fence = held.fence().ok_or("a job with a tick has a fence")?;
+        let mut transaction = self.pool.begin().await?;
+        admit(&mut transaction, &fence).await?;
+        let report = sqlx::query("INSERT INTO reports SELECT $1, count(*) FROM invoices ON CONFLICT DO NOTHING");
+        report.bind(i64::try_from(night)?).execute(&mut *transaction).await?;
+        Ok(transaction.commit().await?)
     }
 }
 

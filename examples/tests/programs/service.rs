@@ -87,6 +87,7 @@ fn run(redis: Option<Node>) {
 
     let sql = |query: &str| deployment.database.sql(query).unwrap().trim().to_owned();
     assert_eq!(sql("SELECT count(*) FROM reports"), "1");
+    assert_eq!(deployment.count_lines("report: the job ran"), 1);
     // A request may commit and still fail, so the table can have more invoices than the clients know of.
     let count: u32 = sql("SELECT count(*) FROM invoices WHERE customer = 'ada'").parse().unwrap();
     numbers.sort_unstable();

@@ -21,26 +21,36 @@ const INVOICE: AdvisoryLock<'_> = AdvisoryLock::mutex("invoice:42", NameRule::Do
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
-    let mut client = pool.get().await?;
-    client.execute(SCHEMA, &[]).await?;
+    pool.get().await?.execute(SCHEMA, &[]).await?;
     create_table(&mut Adapter(pool.get().await?)).await?;
 
-    let locks = Locks::builder().use_backend(table_backend(Adapter(pool.clone()))).build()?;
-    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
-    let transaction = client.transaction().await?;
-    admit(&mut Adapter(&transaction), &guard.fence()).await?;
-    transaction.execute(PAY, &[]).await?;
-    transaction.commit().await?;
-    pause("table")?;
-    guard.finish().await?;
-    locks.close().await;
+    // With a pool of their own, the locks never wait behind the program's queries.
+    let lock_pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(4).build()?;
+    let locks = Locks::builder().use_backend(table_backend(Adapter(lock_pool))).build()?;
+    let paid = pay(&pool, &locks).await;
+    locks.close().await; // also after an error, while the runtime still runs
+    paid?;
 
+    // This lock ends with the transaction, so the write needs no fence.
+    let mut client = pool.get().await?;
     let transaction = client.transaction().await?;
     if advisory_lock_in(&mut Adapter(&transaction), INVOICE, Wait::No).await? {
         transaction.execute(PAY, &[]).await?;
         pause("advisory")?;
     }
     Ok(transaction.commit().await?)
+}
+
+async fn pay(pool: &Pool, locks: &Locks) -> Result<()> {
+    // The lock comes first, so that a task occupies no connection while it waits.
+    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+    let mut client = pool.get().await?;
+    let transaction = client.transaction().await?;
+    admit(&mut Adapter(&transaction), &guard.fence()).await?;
+    transaction.execute(PAY, &[]).await?;
+    transaction.commit().await?;
+    pause("table")?;
+    Ok(guard.finish().await?)
 }
 
 fn pause(lock: &str) -> std::io::Result<()> {

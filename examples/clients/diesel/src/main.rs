@@ -3,39 +3,28 @@
 //! Set `DATABASE_URL` to a `postgres://` URL, and use `cargo run`.
 //! The program pauses under each lock, so that you can try `pilotman run --no-wait invoice:42 -- true` on that database.
 
+mod billing;
+
 use anyhow::{Context, Result};
+use billing::Billing;
 use diesel::prelude::*;
-use diesel::r2d2::{ConnectionManager, Pool};
 use diesel::sql_query;
 use pilotman::NameRule;
-use pilotman::blocking::Locks;
-use pilotman_diesel::blocking::*;
+use pilotman_diesel::blocking::{AdvisoryLock, Wait, advisory_lock_in};
 
-const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
-const PAY: &str = "INSERT INTO example_payments VALUES (42)";
 /// Another lock than the table's mutex of this name. A real program uses only one of the two.
 const INVOICE: AdvisoryLock<'_> = AdvisoryLock::mutex("invoice:42", NameRule::DotNet);
 
 fn main() -> Result<()> {
-    let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
-    let pool = Pool::new(ConnectionManager::<PgConnection>::new(url))?;
-    let mut connection = pool.get()?;
-    sql_query(SCHEMA).execute(&mut connection)?;
-    create_table(&mut connection)?;
+    let billing = Billing::connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?)?;
+    let paid = billing.pay(42);
+    billing.locks.close(); // also after an error, so that no release is running when the program exits
+    paid?;
 
-    let locks = Locks::from(Locks::builder().use_backend(table_backend(pool.clone())).build()?);
-    let guard = locks.mutex("invoice:42").fenced()?.acquire()?;
-    connection.transaction(|transaction| {
-        admit(transaction, &guard.fence())?;
-        anyhow::Ok(sql_query(PAY).execute(transaction)?)
-    })?;
-    pause("table")?;
-    guard.finish()?;
-    locks.close();
-
-    connection.transaction(|transaction| {
+    // This lock ends with the transaction, so the write needs no fence.
+    billing.pool.get()?.transaction(|transaction| {
         if advisory_lock_in(transaction, INVOICE, Wait::No)? {
-            sql_query(PAY).execute(transaction)?;
+            sql_query("INSERT INTO example_payments VALUES (42)").execute(transaction)?;
             pause("advisory")?;
         }
         Ok(())

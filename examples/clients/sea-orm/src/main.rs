@@ -10,7 +10,8 @@ use anyhow::{Context, Result};
 use pilotman::{Locks, NameRule};
 use pilotman_session::sql::{AdvisoryLock, Wait, admit, advisory_lock_in};
 use pilotman_sqlx08::postgres::{create_table, table_backend};
-use sea_orm::{ConnectionTrait, Database, TransactionTrait};
+use sea_orm::sqlx::postgres::PgPoolOptions;
+use sea_orm::{ConnectionTrait, Database, DatabaseConnection, TransactionTrait};
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
 const PAY: &str = "INSERT INTO example_payments VALUES (42)";
@@ -20,27 +21,35 @@ const INVOICE: AdvisoryLock<'_> = AdvisoryLock::mutex("invoice:42", NameRule::Do
 #[tokio::main]
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL").context("set DATABASE_URL")?;
-    let database = Database::connect(url).await?;
-    let pool = database.get_postgres_connection_pool();
+    let database = Database::connect(&url).await?;
     database.execute_unprepared(SCHEMA).await?;
-    create_table(pool).await?;
+    create_table(database.get_postgres_connection_pool()).await?;
 
-    let locks = Locks::builder().use_backend(table_backend(pool.clone())).build()?;
-    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
-    let transaction = database.begin().await?;
-    admit(&mut Adapter(&transaction), &guard.fence()).await?;
-    transaction.execute_unprepared(PAY).await?;
-    transaction.commit().await?;
-    pause("table")?;
-    guard.finish().await?;
-    locks.close().await;
+    // With a pool of their own, the locks never wait behind the program's queries.
+    let lock_pool = PgPoolOptions::new().max_connections(4).connect(&url).await?;
+    let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
+    let paid = pay(&database, &locks).await;
+    locks.close().await; // also after an error, while the runtime still runs
+    paid?;
 
+    // This lock ends with the transaction, so the write needs no fence.
     let transaction = database.begin().await?;
     if advisory_lock_in(&mut Adapter(&transaction), INVOICE, Wait::No).await? {
         transaction.execute_unprepared(PAY).await?;
         pause("advisory")?;
     }
     Ok(transaction.commit().await?)
+}
+
+async fn pay(database: &DatabaseConnection, locks: &Locks) -> Result<()> {
+    // The lock comes first, so that a task occupies no connection while it waits.
+    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+    let transaction = database.begin().await?;
+    admit(&mut Adapter(&transaction), &guard.fence()).await?;
+    transaction.execute_unprepared(PAY).await?;
+    transaction.commit().await?;
+    pause("table")?;
+    Ok(guard.finish().await?)
 }
 
 fn pause(lock: &str) -> std::io::Result<()> {

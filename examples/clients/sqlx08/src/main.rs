@@ -6,6 +6,9 @@
 use anyhow::{Context, Result};
 use pilotman::{Locks, NameRule};
 use pilotman_sqlx08::postgres::{AdvisoryLock, Wait};
+use pilotman_sqlx08::{mysql, postgres};
+use sqlx::pool::PoolOptions;
+use sqlx::{MySqlPool, PgPool};
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
 const PAY: &str = "INSERT INTO example_payments VALUES (42)";
@@ -19,53 +22,69 @@ async fn main() -> Result<()> {
 }
 
 async fn on_postgres(url: &str) -> Result<()> {
-    use pilotman_sqlx08::postgres::{admit, advisory_lock_in, create_table, table_backend};
-
-    let pool = sqlx::PgPool::connect(url).await?;
+    let pool = PgPool::connect(url).await?;
     sqlx::query(SCHEMA).execute(&pool).await?;
-    create_table(&pool).await?;
+    postgres::create_table(&pool).await?;
 
-    let locks = Locks::builder().use_backend(table_backend(pool.clone())).build()?;
-    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
-    let mut transaction = pool.begin().await?;
-    admit(&mut transaction, &guard.fence()).await?;
-    sqlx::query(PAY).execute(&mut *transaction).await?;
-    transaction.commit().await?;
-    pause("table")?;
-    guard.finish().await?;
-    locks.close().await;
+    // With a pool of their own, the locks never wait behind the program's queries.
+    let lock_pool = PoolOptions::new().max_connections(4).connect(url).await?;
+    let locks = Locks::builder().use_backend(postgres::table_backend(lock_pool)).build()?;
+    let paid = pay_on_postgres(&pool, &locks).await;
+    locks.close().await; // also after an error, while the runtime still runs
+    paid?;
 
+    // This lock ends with the transaction, so the write needs no fence.
     let mut transaction = pool.begin().await?;
-    if advisory_lock_in(&mut transaction, INVOICE, Wait::No).await? {
+    if postgres::advisory_lock_in(&mut transaction, INVOICE, Wait::No).await? {
         sqlx::query(PAY).execute(&mut *transaction).await?;
         pause("advisory")?;
     }
     Ok(transaction.commit().await?)
 }
 
-async fn on_mysql(url: &str) -> Result<()> {
-    use pilotman_sqlx08::mysql::{admit, advisory_lock_on, create_table, table_backend};
-
-    let pool = sqlx::MySqlPool::connect(url).await?;
-    sqlx::query(SCHEMA).execute(&pool).await?;
-    create_table(&pool).await?;
-
-    let locks = Locks::builder().use_backend(table_backend(pool.clone())).build()?;
+async fn pay_on_postgres(pool: &PgPool, locks: &Locks) -> Result<()> {
+    // The lock comes first, so that a task occupies no connection while it waits.
     let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
     let mut transaction = pool.begin().await?;
-    admit(&mut transaction, &guard.fence()).await?;
+    postgres::admit(&mut transaction, &guard.fence()).await?;
     sqlx::query(PAY).execute(&mut *transaction).await?;
     transaction.commit().await?;
     pause("table")?;
-    guard.finish().await?;
-    locks.close().await;
+    Ok(guard.finish().await?)
+}
 
-    if let Some(mut guard) = advisory_lock_on(pool.acquire().await?, INVOICE, Wait::No).await? {
+async fn on_mysql(url: &str) -> Result<()> {
+    let pool = MySqlPool::connect(url).await?;
+    sqlx::query(SCHEMA).execute(&pool).await?;
+    mysql::create_table(&pool).await?;
+
+    // With a pool of their own, the locks never wait behind the program's queries.
+    let lock_pool = PoolOptions::new().max_connections(4).connect(url).await?;
+    // Without its database in the name, the table would follow each connection's `USE`.
+    let table = format!("{}.pilotman_lock", pool.connect_options().get_database().context("name a database")?);
+    let locks = Locks::builder().use_backend(mysql::table_backend_named(lock_pool, &table)?).build()?;
+    let paid = pay_on_mysql(&pool, &locks).await;
+    locks.close().await; // also after an error, while the runtime still runs
+    paid?;
+
+    // This lock ends with its connection, so a write on that connection needs no fence.
+    if let Some(mut guard) = mysql::advisory_lock_on(pool.acquire().await?, INVOICE, Wait::No).await? {
         sqlx::query(PAY).execute(&mut *guard).await?;
         pause("advisory")?;
         guard.finish().await?;
     }
     Ok(())
+}
+
+async fn pay_on_mysql(pool: &MySqlPool, locks: &Locks) -> Result<()> {
+    // The lock comes first, so that a task occupies no connection while it waits.
+    let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+    let mut transaction = pool.begin().await?;
+    mysql::admit(&mut transaction, &guard.fence()).await?;
+    sqlx::query(PAY).execute(&mut *transaction).await?;
+    transaction.commit().await?;
+    pause("table")?;
+    Ok(guard.finish().await?)
 }
 
 fn pause(lock: &str) -> std::io::Result<()> {

@@ -1,6 +1,7 @@
 //! Tests the adapters and the example projects on real servers.
 
 mod busy_pool;
+mod diesel_example;
 #[path = "../../../../../crates/pilotman-sqlx/tests/sqlx/guard.rs"]
 mod guard;
 mod pools;
