@@ -18,6 +18,10 @@ pub type AdvisoryGuard<T> = sql::AdvisoryGuard<Adapter<T>>;
 /// advisory locks of the same name.
 ///
 /// `pool` is diesel-async's bb8 or deadpool. Call this on its runtime. A hold occupies no connection.
+///
+/// Give the locks a small pool of their own, or take each lock before the connection that it protects. On MySQL, the
+/// table is in each connection's current database: if the program sends `USE`, call [`table_backend_named`] with
+/// `database.pilotman_lock`.
 pub fn table_backend<P>(pool: P) -> impl Backend + use<P>
 where
     Adapter<P>: sql::Pool,

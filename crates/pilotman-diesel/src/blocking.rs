@@ -42,7 +42,12 @@ type Pooled<C> = PooledConnection<ConnectionManager<C>>;
 ///
 /// The statements run on threads of their own, so async programs can use it too. A hold occupies no connection.
 ///
-/// Close the locks before the program ends: libpq can crash if a thread uses it, or r2d2 connects, during the exit.
+/// Give the locks a small pool of their own, or take each lock before the connection that it protects. On MySQL, the
+/// table is in each connection's current database: if the program sends `USE`, call [`table_backend_named`] with
+/// `database.pilotman_lock`.
+///
+/// Close the locks before the program ends, also after an error: libpq can crash if a thread uses it, or r2d2
+/// connects, during the exit.
 pub fn table_backend<C: Poolable>(pool: Pool<ConnectionManager<C>>) -> impl Backend + use<C> {
     sql::table_backend(Adapter(pool))
 }

@@ -7,7 +7,7 @@
 //! async fn pay(pool: &sqlx::PgPool, locks: &Locks) -> Result<(), Box<dyn std::error::Error>> {
 //!     create_table(pool).await?; // once, at startup
 //!
-//!     let guard = locks.mutex("invoice:42").fenced()?.acquire().await?;
+//!     let guard = locks.mutex("invoice:42").fenced()?.acquire().await?; // before the connection
 //!     let mut transaction = pool.begin().await?;
 //!     admit(&mut transaction, &guard.fence()).await?; // before any read
 //!     sqlx::query("UPDATE invoices SET paid = true WHERE id = 42").execute(&mut *transaction).await?;
@@ -36,7 +36,8 @@ pub type AdvisoryGuard = sql::AdvisoryGuard<Pooled<Postgres>>;
 /// Returns a backend that keeps leases in the table `public.pilotman_lock`, as `scope=lease` does. These locks don't
 /// exclude advisory locks of the same name.
 ///
-/// Call it on the pool's runtime, where its statements then run. A hold occupies no connection.
+/// Call it on the pool's runtime, where its statements then run. A hold occupies no connection. A small pool of
+/// their own keeps the locks from waiting behind the program's queries.
 pub fn table_backend(pool: PgPool) -> impl Backend {
     sql::table_backend(UserPool(pool))
 }

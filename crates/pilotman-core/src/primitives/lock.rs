@@ -297,7 +297,8 @@ impl Lock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the work and releases the lock in the background.
+    /// Dropping the future drops the work and releases the lock in the background. A database goes on with a statement
+    /// that the work has already sent, so use [`fenced`](Self::fenced) and admit the fence before each write.
     ///
     /// # Cost
     ///
