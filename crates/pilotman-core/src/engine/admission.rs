@@ -81,12 +81,15 @@ impl Admission {
     }
 }
 
-/// While there is a line, passes over the callers that have been woken but not polled. Their task may itself be waiting
+/// While the line stands still, passes over the callers that have been woken but not polled. Their task may itself be waiting
 /// in this line, as when a loop over a buffered stream of acquires takes another lock.
 impl Wake for Admission {
     fn wake(self: Arc<Self>) {
-        self.requests.stalled().iter().for_each(|request| request.free_slot());
-        self.slots.offer_again();
+        // On a runtime that is merely busy, more offers would only add to its load.
+        if !self.slots.has_moved() {
+            self.requests.stalled().iter().for_each(|request| request.free_slot());
+            self.slots.offer_again();
+        }
         self.is_alarm_set.store(false, Ordering::SeqCst);
         if self.slots.has_line() {
             self.set_alarm();

@@ -25,6 +25,8 @@ struct State {
     used: usize,
     /// The number of waiters that have been woken, and not polled since. It may be too low, but never too high.
     offered: usize,
+    /// Whether such a waiter has been polled since [`Slots::has_moved`].
+    has_moved: bool,
     waiting: BTreeMap<Rank, Waker>,
     next_number: u64,
     /// When a slot's request was last answered.
@@ -74,6 +76,7 @@ impl Slots {
             size,
             used: 0,
             offered: 0,
+            has_moved: false,
             waiting: BTreeMap::new(),
             next_number: 0,
             last_answer: Time::ZERO,
@@ -155,6 +158,11 @@ impl Slots {
         wake_all(woken);
     }
 
+    /// Returns whether a waiter has answered its offer since the last call.
+    pub(super) fn has_moved(&self) -> bool {
+        std::mem::take(&mut lock(&self.0).has_moved)
+    }
+
     /// Makes the open offers to the next waiters as well.
     pub(super) fn offer_again(&self) {
         let mut state = lock(&self.0);
@@ -221,7 +229,7 @@ impl Future for Place<'_> {
                 return Poll::Ready(true);
             }
         } else if !state.waiting.contains_key(&rank) {
-            state.offered = state.offered.saturating_sub(1);
+            (state.offered, state.has_moved) = (state.offered.saturating_sub(1), true);
             let is_turned_away = rank.since <= state.turned_away.0 && rank.number <= state.turned_away.1;
             if is_turned_away || state.used < state.size {
                 state.used += usize::from(!is_turned_away);

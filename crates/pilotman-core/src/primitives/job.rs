@@ -218,6 +218,8 @@ impl Job {
 
     /// Limits how long the job may run. At the limit, async work is dropped and the lock is released. Blocking work is
     /// asked to stop, and keeps the lock until it returns.
+    ///
+    /// A database goes on with a statement whose future was dropped, so fence the job's writes.
     #[must_use]
     pub fn at_most(self, limit: Duration) -> Self {
         Self { at_most: Some(limit), ..self }
