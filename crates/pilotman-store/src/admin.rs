@@ -7,9 +7,9 @@ use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
 use pilotman_core::retry::repeat;
 use pilotman_core::{Name, Result, Target};
 
+use crate::clock::stamp;
 use crate::lock::{Decision, View};
 use crate::record::{Entry, Stamp};
-use crate::requests::stamp;
 use crate::{Family, Store, StoreBackend};
 
 /// A page may need a request for each key.

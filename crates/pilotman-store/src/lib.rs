@@ -1,11 +1,13 @@
 #![doc = include_str!("../store.md")]
 #![forbid(unsafe_code)]
 
-// `record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store. `lock`
-// applies a change to a record with a conditional write. The other modules are the changes.
+// `record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store, and
+// `clock` follows its time. `lock` applies a change to a record with a conditional write. The other modules are
+// the changes.
 mod acquire;
 mod admin;
 mod backend;
+mod clock;
 mod contender;
 mod doctor;
 mod holds;

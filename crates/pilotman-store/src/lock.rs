@@ -11,9 +11,10 @@ use pilotman_core::retry::Backoff;
 use pilotman_core::{Error, Result};
 use tokio::sync::{MutexGuard, Notify};
 
+use crate::clock::{micros, stamp};
 use crate::queue::Claim;
 use crate::record::{LONG_LEASE, MAX_BYTES, Mode, Record, Stamp};
-use crate::requests::{Requests, Slot, micros, stamp};
+use crate::requests::{Requests, Slot};
 use crate::traffic::Traffic;
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 

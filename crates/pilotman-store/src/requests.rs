@@ -1,19 +1,17 @@
-//! Sends requests to the store: sets it up, limits their number and their time, and follows the store's clock.
+//! Sends requests to the store: sets it up, and limits their number and their time.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use pilotman_core::backend::{Budget, Environment, SlotPermit, Slots};
 use pilotman_core::clock::Time;
 use pilotman_core::retry::repeat;
 use pilotman_core::{Error, Result};
 
+use crate::clock::StoreClock;
 use crate::record::Stamp;
 use crate::{Put, PutOutcome, Snapshot, Store, locked};
-
-/// How long one reading of the store's clock is carried forward on this process's clock.
-const READING_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct Requests<S> {
@@ -25,8 +23,7 @@ pub(crate) struct Requests<S> {
     slots: Slots,
     shortest_request: Mutex<Option<Duration>>,
     last_write: Mutex<Option<Duration>>,
-    /// A time that the store's clock had reached at a time of this process.
-    reading: Mutex<Option<(Stamp, Time)>>,
+    pub(crate) store_clock: StoreClock,
 }
 
 /// One of the store's [`max_requests`](Store::max_requests), from its first request on. A write that uses the slot of its
@@ -40,14 +37,6 @@ pub(crate) struct Slot<'a, S> {
     took: Duration,
 }
 
-pub(crate) fn stamp(time: SystemTime) -> Stamp {
-    micros(time.duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-pub(crate) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
 impl<S: Store> Requests<S> {
     pub(crate) fn new(store: S) -> Self {
         Self {
@@ -58,7 +47,7 @@ impl<S: Store> Requests<S> {
             setup: tokio::sync::Mutex::default(),
             shortest_request: Mutex::default(),
             last_write: Mutex::default(),
-            reading: Mutex::default(),
+            store_clock: StoreClock::new(S::CLOCK_RESOLUTION),
         }
     }
 
@@ -139,17 +128,7 @@ impl<S: Store> Requests<S> {
 
     /// Returns a time that the store's clock has reached, if it was read recently.
     pub(crate) fn store_time(&self) -> Option<Stamp> {
-        let (reading, read_at) = (*locked(&self.reading))?;
-        let elapsed = self.now().since(read_at);
-        // This process's clock may be fast by the drift.
-        (elapsed < READING_LIFETIME).then(|| reading.saturating_add(micros(elapsed - elapsed / 100)))
-    }
-
-    fn note_time(&self, time: SystemTime) {
-        // The store rounds down, so an earlier reading can be the better one.
-        let (time, resolution) = (stamp(time), micros(S::CLOCK_RESOLUTION));
-        let better = self.store_time().filter(|known| *known > time && known - time < resolution);
-        *locked(&self.reading) = Some((better.unwrap_or(time), self.now()));
+        self.store_clock.time(self.now())
     }
 }
 
@@ -193,7 +172,7 @@ impl<S: Store> Slot<'_, S> {
 
     pub(crate) async fn get(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
         let snapshot = self.send(self.requests.store.get(key)).await.map_err(|error| error.no_effect(true))?;
-        self.requests.note_time(snapshot.now);
+        self.requests.store_clock.note(snapshot.now, self.requests.now());
         Ok(snapshot)
     }
 
@@ -201,7 +180,7 @@ impl<S: Store> Slot<'_, S> {
         let outcome = self.send(self.requests.store.put(key, put)).await?;
         *locked(&self.requests.last_write) = Some(self.took);
         if let PutOutcome::Written { time: Some(time), .. } = outcome {
-            self.requests.note_time(time);
+            self.requests.store_clock.note(time, self.requests.now());
         }
         Ok(outcome)
     }

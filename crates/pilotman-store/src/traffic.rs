@@ -14,8 +14,8 @@ use std::time::Duration;
 use pilotman_core::clock::Time;
 use serde::{Deserialize, Serialize};
 
+use crate::clock::micros;
 use crate::record::{Entry, Record, Stamp};
-use crate::requests::micros;
 
 /// Lets in a process that the record doesn't know yet, if its round trip is at most a third of this.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(300);
