@@ -9,6 +9,7 @@ use pilotman_core::{Error, Result};
 use crate::contender::{Contender, Look};
 use crate::lock::{Change, Lock, MAX_TIMEOUTS};
 use crate::queue::GRACE_MS;
+use crate::record::Stamp;
 use crate::{Object, Store, locked};
 
 /// The pauses of a waiter whose watch has ended without a change.
@@ -38,6 +39,7 @@ impl<S: Store> Lock<S> {
                     Budget::current().allow_pause(until.since(self.requests.now()));
                     Sleep::until(self.requests.environment().clock.clone(), until).await;
                 }
+                Look::Rewritten(sent) => contender.compare_clocks(sent).await?,
                 Look::Queued => unreachable!("only a waiter joins the queue"),
             }
         }
@@ -56,6 +58,10 @@ impl<S: Store> Lock<S> {
                 Look::Taken { version, until, interval, spare_time } => (version, until, interval, spare_time),
                 Look::Queued => {
                     contender.queued = self.requests.now();
+                    continue;
+                }
+                Look::Rewritten(sent) => {
+                    contender.compare_clocks(sent).await?;
                     continue;
                 }
                 Look::Deferred(resumes) => {
@@ -105,5 +111,18 @@ impl<S: Store> Contender<'_, S> {
             locked(&lock.writers).insert(self.attempt.id, true);
         }
         look.map_err(|error| if has_written { error.may_have_taken_effect() } else { error })
+    }
+
+    /// Reads the record that the attempt has written after the store's time `sent`.
+    async fn compare_clocks(&mut self, sent: Stamp) -> Result<()> {
+        let Lock { requests, key, .. } = self.lock;
+        // The timeout is meant for the requests of an ordinary attempt.
+        Budget::current().allow_pause(Duration::ZERO);
+        let snapshot = requests.get(key).await;
+        let snapshot = snapshot.map_err(|error| error.no_effect(self.writes.is_empty()))?;
+        requests.store_clock.compare(sent, &snapshot, requests.now());
+        self.has_compared_clocks = true;
+        Budget::current().allow_pause(Duration::ZERO);
+        Ok(())
     }
 }

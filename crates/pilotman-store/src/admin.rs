@@ -7,7 +7,7 @@ use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
 use pilotman_core::retry::repeat;
 use pilotman_core::{Name, Result, Target};
 
-use crate::clock::stamp;
+use crate::clock::{Comparison, stamp};
 use crate::lock::{Decision, View};
 use crate::record::{Entry, Stamp};
 use crate::{Family, Store, StoreBackend};
@@ -109,20 +109,40 @@ impl<S: Store> StoreBackend<S> {
         }
         let leftover = |Listed { key, view, written }: Listed<S::Version>| {
             let (mut record, version, store_time) = (view.record, view.version?, view.store_time);
-            let age = Duration::from_micros(store_time.saturating_sub(written?));
+            let (age, holds) = (Duration::from_micros(store_time.saturating_sub(written?)), record.holds.clone());
             record.remove_expired(self.requests.now());
             // A key without a nonce is another program's. After the delete, the next token is the store's time.
             let is_unused = record.entries().next().is_none() && !record.nonce.is_empty();
             (is_unused && age >= older_than && record.token < store_time)
-                .then(|| ((key.clone(), version), Leftover::new(record.name, key, age)))
+                .then(|| (holds, ((key.clone(), version), Leftover::new(record.name, key, age))))
         };
-        let Page { items, next, .. } = self.page(cursor, leftover).await?;
-        let (keys, mut items): (Vec<_>, Vec<_>) = items.into_iter().unzip();
+        let Page { mut items, next, .. } = self.page(cursor, leftover).await?;
+        if !S::HAS_ONE_CLOCK && !is_dry_run && items.iter().any(|(holds, _)| !holds.is_empty()) {
+            let proven = self.proven_time().await?;
+            items.retain(|(holds, _)| holds.iter().all(|hold| hold.lasts(proven, S::CLOCK_RESOLUTION).is_zero()));
+        }
+        let (keys, mut items): (Vec<_>, Vec<_>) = items.into_iter().map(|(_, item)| item).unzip();
         if !is_dry_run && !keys.is_empty() {
             let mut are_deleted = self.delete_unchanged(&keys).await?.into_iter();
             items.retain(|_| are_deleted.next() == Some(true));
         }
         Ok(Page::new(items, next))
+    }
+
+    /// Returns the time by which holds may be ended, which takes a write.
+    async fn proven_time(&self) -> Result<Stamp> {
+        let compared = async {
+            self.ready_to_write().await?;
+            self.compare_clocks().await
+        };
+        match compared.await {
+            Ok((Comparison::Agree(written), _)) => return Ok(written),
+            Ok(_) => {}
+            Err(error) if error.is_retryable() => return Err(error),
+            // The user may be allowed only to list and to delete.
+            Err(error) => tracing::warn!(%error, "can't compare the store's clocks; keeping the locks of dead holders"),
+        }
+        Ok(0)
     }
 
     /// Deletes each key that still has its version, and returns which ones had.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
-    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal,
+    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -229,7 +229,9 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn warnings(&self) -> Vec<Finding> {
-        self.store().warnings()
+        let mut warnings = self.store().warnings();
+        warnings.extend(self.requests.store_clock.last_offset().map(|offset| offset.finding(Severity::Warning)));
+        warnings
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

@@ -8,7 +8,7 @@ use pilotman_core::clock::Time;
 
 use crate::lock::{Decision, Draft, Lock};
 use crate::queue::{Claim, GRACE_MS, LAST, MAX_WAITERS};
-use crate::record::{Entry, Mode, Record, millis};
+use crate::record::{Entry, Mode, Record, Stamp, millis};
 use crate::{Store, locked};
 
 /// The shortest pause of a waiter in the queue.
@@ -39,6 +39,8 @@ pub(crate) struct Contender<'a, S: Store> {
     standing_back: Option<(Option<u32>, Time)>,
     /// Since when only waiters have kept this single attempt out.
     behind_queue: Option<Time>,
+    /// Whether the attempt has [compared the store's clocks](crate::clock).
+    pub(crate) has_compared_clocks: bool,
     /// The nonce and the time of each write that may have taken the lock.
     pub(crate) writes: Vec<(String, Time)>,
 }
@@ -60,6 +62,8 @@ pub(crate) enum Look<V> {
     Queued,
     /// The attempt has neither the lock nor a refusal, and looks again at this time.
     Deferred(Time),
+    /// The attempt has written the record after this time of the store, to compare the store's clocks.
+    Rewritten(Stamp),
 }
 
 impl<'a, S: Store> Contender<'a, S> {
@@ -84,6 +88,7 @@ impl<'a, S: Store> Contender<'a, S> {
             is_admitted: false,
             standing_back: None,
             behind_queue: None,
+            has_compared_clocks: false,
             writes: Vec::new(),
         }
     }
@@ -93,6 +98,10 @@ impl<'a, S: Store> Contender<'a, S> {
             && let Some((_, sent)) = self.writes.iter().find(|(nonce, _)| *nonce == hold.renewal)
         {
             return Decision::Keep(granted(hold.token, *sent));
+        }
+        if self.must_compare_clocks(draft) {
+            let look = Look::Rewritten(draft.store_time);
+            return if draft.is_current { Decision::Write(look) } else { Decision::Keep(look) };
         }
         draft.record.remove_expired(draft.now);
         self.deleted_holds.retain(|hold| draft.now < hold.expires);
@@ -120,6 +129,20 @@ impl<'a, S: Store> Contender<'a, S> {
             locked(&self.lock.writers).insert(self.attempt.id, false);
         }
         decision
+    }
+
+    /// Extends the holds that only the time of an answer has ended, or returns that the clocks must be compared first.
+    fn must_compare_clocks(&self, draft: &mut Draft<'_, S::Version>) -> bool {
+        let (clock, now) = (&self.lock.requests.store_clock, draft.now);
+        for hold in draft.record.holds.iter_mut().filter(|hold| !S::HAS_ONE_CLOCK && hold.expires <= now) {
+            let ends = hold.proven_end(clock.proven(draft.store_time, now), S::CLOCK_RESOLUTION, now);
+            let is_compared = clock.is_distrusted(now) || self.has_compared_clocks && clock.comparison(now).is_some();
+            if now < ends && !is_compared {
+                return true;
+            }
+            hold.expires = ends;
+        }
+        false
     }
 
     fn observe(&mut self, draft: &Draft<'_, S::Version>) {

@@ -1,10 +1,11 @@
-//! Checks that the store keeps the condition of a write, also in a race.
+//! Checks that the store keeps the condition of a write, also in a race, and that its clocks agree.
 
 use futures_util::future::{OptionFuture, join_all};
-use pilotman_core::backend::Finding;
+use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::retry::repeat;
-use pilotman_core::{Name, Result};
+use pilotman_core::{Error, Name, Result};
 
+use crate::clock::Comparison;
 use crate::lock::{Decision, Lock, View};
 use crate::{Family, Put, PutOutcome, Store, StoreBackend};
 
@@ -57,25 +58,35 @@ impl<S: Store> StoreBackend<S> {
             most_winners = most_winners.max(outcomes.iter().filter(|outcome| matches!(outcome, Ok(true))).count());
         }
         // Unlike a racer, this write must succeed.
-        lock.update(|_| Decision::Write(())).await?;
+        let (comparison, prune_error) = self.compare_clocks().await?;
         let mut findings = vec![match most_winners {
             0 | 1 => Finding::fine("conditions", format!("none of {RACES} races of {RACERS} writes had two winners")),
             _ => Finding::problem("conditions", format!("{most_winners} writes with the same condition all succeeded"))
                 .advice("two processes can hold a lock here; use a store with atomic conditional writes"),
         }];
-        if let Some(object) = self.requests.get(&lock.key).await?.object {
-            if object.written.is_none() {
-                let what =
-                    "the store doesn't say when a lock was written, so only a wait takes over from a dead holder";
-                findings.push(Finding::note("clock", what));
-            }
-            if S::DELETES
-                && let Err(error) = self.requests.delete(&lock.key, &object.version).await
-            {
-                findings.push(Finding::note("prune", format!("locks can't be pruned: {error}")));
-            }
-        }
+        findings.extend(match comparison {
+            Comparison::Agree(_) if S::HAS_ONE_CLOCK => None,
+            Comparison::Agree(_) => Some(Finding::fine("clock", "the store's answers and writes have the same time")),
+            Comparison::Differ(offset) => Some(offset.finding(Severity::Problem)),
+            // Another process may have just deleted the record.
+            Comparison::Deleted => None,
+            Comparison::Undated => Some(Finding::note(
+                "clock",
+                "the store doesn't say when a lock was written, so only a wait takes over from a dead holder",
+            )),
+        });
+        findings.extend(prune_error.map(|error| Finding::note("prune", format!("locks can't be pruned: {error}"))));
         Ok(findings)
+    }
+
+    /// Writes, reads and deletes the lock of the checks. Also returns the error of the delete.
+    pub(crate) async fn compare_clocks(&self) -> Result<(Comparison, Option<Error>)> {
+        let lock = self.lock(&Name::new(PROBE)?, Family::Mutex)?;
+        let sent = lock.update(|draft| Decision::Write(draft.store_time)).await?;
+        let snapshot = self.requests.get(&lock.key).await?;
+        let comparison = self.requests.store_clock.compare(sent, &snapshot, self.requests.now());
+        let Some(object) = snapshot.object.filter(|_| S::DELETES) else { return Ok((comparison, None)) };
+        Ok((comparison, self.requests.delete(&lock.key, &object.version).await.err()))
     }
 
     /// Writes the record of `view` again, with a new nonce. Returns whether the store accepted it.

@@ -90,7 +90,12 @@ impl<S: Store> Lock<S> {
             }
             None => Decision::Keep(draft.record.hold(&new.to_string()).is_some()),
         });
-        is_held.await
+        let is_held = is_held.await;
+        // No renewal follows, so only a read can give the new lease its time.
+        if !S::HAS_ONE_CLOCK {
+            self.forget_view();
+        }
+        is_held
     }
 
     /// An entry stays after its lease until somebody wants the lock, so only its age shows that the hold has ended.

@@ -114,17 +114,23 @@ impl<V> View<V> {
         let Some(object) = object else { return Ok(Self { record: Record::default(), version: None, store_time }) };
         let mut record = Record::parse(key, &object.body, object.foreign.as_ref())?;
         let written = object.written.map(stamp);
-        record.stamp(written, store_time);
+        let latest = requests.store_clock.latest_write(store_time);
+        record.stamp_published(written.unwrap_or(store_time).min(latest));
         if let Some(round) = &mut record.round {
             let age = Duration::from_micros(written.map_or(0, |written| store_time.saturating_sub(written)));
             let earlier = earlier.and_then(|view| view.record.round);
             round.observe(earlier, age.saturating_sub(S::CLOCK_RESOLUTION), requests.now());
         }
         let earlier = earlier.into_iter().flat_map(|view| view.record.holds.iter().chain(&view.record.queue));
-        let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry.expires)).collect();
+        let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry)).collect();
         for entry in record.entries() {
-            entry.expires = known.get(&(&*entry.id, &*entry.renewal)).copied().unwrap_or(Time::NEVER);
+            if let Some(known) = known.get(&(&*entry.id, &*entry.renewal)) {
+                (entry.expires, entry.outlasted) = (known.expires, known.outlasted);
+                // The text can't keep the time of a foreign hold over a write of this process.
+                entry.renewed = entry.renewed.or(known.renewed.filter(|_| entry.is_foreign));
+            }
         }
+        record.stamp_entries(written);
         Ok(Self::watching(requests, record, object.version, store_time))
     }
 
@@ -132,8 +138,10 @@ impl<V> View<V> {
     /// a waiter is not hours behind a newcomer.
     fn watching<S: Store>(requests: &Requests<S>, mut record: Record, version: V, store_time: Stamp) -> Self {
         let now = requests.now();
+        let judged_at = if requests.store_clock.is_distrusted(now) { 0 } else { store_time };
         for entry in record.entries().filter(|entry| entry.expires == Time::NEVER || entry.lease() > LONG_LEASE) {
-            entry.expires = entry.expires.min(now.after(entry.lasts(store_time, S::CLOCK_RESOLUTION)));
+            entry.expires = entry.expires.min(now.after(entry.lasts(judged_at, S::CLOCK_RESOLUTION)));
+            entry.outlasted = entry.outlasted.min(now.after(entry.lasts(0, S::CLOCK_RESOLUTION)));
         }
         Self { record, version: Some(version), store_time }
     }
@@ -319,6 +327,11 @@ impl<S: Store> Lock<S> {
         })
     }
 
+    /// Makes the next change begin with a read.
+    pub(crate) fn forget_view(&self) {
+        *locked(&self.last_view) = None;
+    }
+
     fn remember(&self, view: View<S::Version>) -> SharedView<S> {
         locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
     }
@@ -394,7 +407,9 @@ impl<S: Store> Lock<S> {
         record.round.iter_mut().for_each(|round| round.observe(view.record.round, Duration::ZERO, self.requests.now()));
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
         // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
-        record.stamp(time.map(stamp), store_time + micros(S::CLOCK_RESOLUTION));
+        record.stamp_published(time.map_or(store_time + micros(S::CLOCK_RESOLUTION), stamp));
+        // The next write would store the time of a proxy, by which others could end a hold too early.
+        record.stamp_entries(time.map(stamp).filter(|_| S::HAS_ONE_CLOCK));
         self.remember(View::watching(&self.requests, record, version, store_time));
         Ok(true)
     }

@@ -82,6 +82,9 @@ pub(crate) struct Entry {
     /// When this process may remove the entry, on its own clock.
     #[serde(skip, default = "never")]
     pub(crate) expires: Time,
+    /// When this process has watched the renewal for a whole lease. Unlike `expires`, it relies on no other clock.
+    #[serde(skip, default = "never")]
+    pub(crate) outlasted: Time,
     /// Whether the entry stands for a [`ForeignHold`], which is not part of the text.
     #[serde(skip)]
     pub(crate) is_foreign: bool,
@@ -137,6 +140,7 @@ impl Entry {
             limit: None,
             own_lease_ms: None,
             expires: Time::NEVER,
+            outlasted: Time::NEVER,
             is_foreign: false,
         }
     }
@@ -155,7 +159,8 @@ impl Entry {
 
     /// Starts a new lease with the write that has this nonce.
     pub(crate) fn renew(&mut self, nonce: &str) {
-        (self.renewal, self.renewed, self.expires) = (nonce.to_owned(), None, Time::NEVER);
+        (self.renewal, self.renewed) = (nonce.to_owned(), None);
+        (self.expires, self.outlasted) = (Time::NEVER, Time::NEVER);
     }
 
     /// Returns how long the entry lasts for a process that sees this renewal for the first time, when the store's clock
@@ -167,6 +172,11 @@ impl Entry {
         // This process's clock can drift only over the time that it measures.
         let measured = self.lease().saturating_sub(passed.saturating_sub(LONG_LEASE));
         (self.lease() + drift(measured)).saturating_sub(passed)
+    }
+
+    /// Returns when the entry expires at the latest, if the store's clock is sure to have reached `proven` by `now`.
+    pub(crate) fn proven_end(&self, proven: Stamp, resolution: Duration, now: Time) -> Time {
+        self.outlasted.min(now.after(self.lasts(proven, resolution)))
     }
 
     pub(crate) fn age(&self, now: Stamp) -> Option<Duration> {
@@ -235,13 +245,18 @@ impl Record {
             .map_err(|error| Error::new(pilotman_core::ErrorKind::Internal, "can't encode a lock").with_source(error))
     }
 
-    /// Fills in the times that the writer of this version couldn't know. It was written at `written`, and read at `now`.
-    pub(crate) fn stamp(&mut self, written: Option<Stamp>, now: Stamp) {
+    /// Fills in the time of each renewal that the writer of this version couldn't know.
+    pub(crate) fn stamp_entries(&mut self, written: Option<Stamp>) {
         for entry in self.entries() {
             entry.renewed = entry.renewed.or(written);
         }
+    }
+
+    /// The same for an election and a job. Their age is read from the clock of the answers, which dated their hold.
+    pub(crate) fn stamp_published(&mut self, written: Stamp) {
         for published in self.election.iter_mut().chain(&mut self.job) {
-            published.since.get_or_insert(written.unwrap_or(now));
+            let hold = self.holds.iter().find(|hold| hold.token == published.token);
+            published.since.get_or_insert(hold.map_or(written, |hold| written.max(hold.since)));
         }
     }
 

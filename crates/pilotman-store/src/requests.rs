@@ -47,7 +47,7 @@ impl<S: Store> Requests<S> {
             setup: tokio::sync::Mutex::default(),
             shortest_request: Mutex::default(),
             last_write: Mutex::default(),
-            store_clock: StoreClock::new(S::CLOCK_RESOLUTION),
+            store_clock: StoreClock::new::<S>(),
         }
     }
 

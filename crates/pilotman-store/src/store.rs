@@ -29,6 +29,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// How far a time of the store may be rounded down.
     const CLOCK_RESOLUTION: Duration = Duration::from_secs(1);
 
+    /// Whether [`Snapshot::now`] is sure to come from the clock of [`Object::written`], which an HTTP header isn't.
+    /// Otherwise a takeover from a dead holder first compares the two, with a write and a read.
+    #[doc(hidden)]
+    const HAS_ONE_CLOCK: bool = false;
+
     /// The shortest and the longest pause between two gets of a waiter. `None` if the store implements
     /// [`changed`](Self::changed).
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(20), Duration::from_secs(1)));

@@ -1,10 +1,10 @@
 //! Tests the backend on MinIO.
 
-use std::io::{self, Write};
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::{ErrorKind, LockOptions, Locks};
 use pilotman_s3::S3;
@@ -23,8 +23,9 @@ fn open(url: &str) -> Locks {
     Locks::builder(S3::from_url(url).unwrap().into_backend().unwrap()).options(limits).build()
 }
 
-/// Starts a proxy that logs the method of each request. Returns its port and the log.
-fn count_requests(port: u16) -> (u16, Arc<Mutex<Vec<String>>>) {
+/// Starts a proxy that logs the method of each request, and replaces `Date` as nginx does, with a clock that is `ahead`.
+/// Returns its port and the log.
+fn start_proxy(port: u16, ahead: Duration) -> (u16, Arc<Mutex<Vec<String>>>) {
     let (listener, log) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mutex::new(Vec::new())));
     let result = (listener.local_addr().unwrap().port(), log.clone());
     thread::spawn(move || {
@@ -34,7 +35,11 @@ fn count_requests(port: u16) -> (u16, Arc<Mutex<Vec<String>>>) {
             let mut server = TcpStream::connect(("127.0.0.1", port)).unwrap();
             let head = head.replace("\r\n\r\n", "\r\nconnection: close\r\n\r\n");
             server.write_all(&[head.as_bytes(), &body].concat()).unwrap();
-            io::copy(&mut server, &mut client).unwrap();
+            let mut answer = String::new();
+            server.read_to_string(&mut answer).unwrap();
+            let date = answer.lines().find(|line| line.starts_with("Date: ")).unwrap();
+            let own_date = format!("Date: {}", httpdate::fmt_http_date(SystemTime::now() + ahead));
+            client.write_all(answer.replacen(date, &own_date, 1).as_bytes()).unwrap();
         }
     });
     result
@@ -43,7 +48,7 @@ fn count_requests(port: u16) -> (u16, Arc<Mutex<Vec<String>>>) {
 #[tokio::test]
 async fn hold_takes_three_requests_for_a_new_name_and_two_for_a_used_one() {
     let Some(port) = port() else { return };
-    let ((proxy, log), prefix) = (count_requests(port), unique());
+    let ((proxy, log), prefix) = (start_proxy(port, Duration::ZERO), unique());
     open(&minio::url(proxy, &prefix)).check().await.unwrap();
     assert!(std::mem::take(&mut *log.lock().unwrap()).contains(&"PUT".to_owned()), "a check must probe");
     let locks = open(&minio::url(proxy, &prefix));
@@ -52,6 +57,18 @@ async fn hold_takes_three_requests_for_a_new_name_and_two_for_a_used_one() {
         locks.mutex(name).acquire().await.unwrap().finish().await.unwrap();
         assert_eq!(std::mem::take(&mut *log.lock().unwrap()).join(" "), expected);
     }
+}
+
+#[tokio::test]
+async fn proxy_whose_clock_is_ahead_ends_no_hold_and_is_reported() {
+    let Some(port) = port() else { return };
+    let ((proxy, _), prefix) = (start_proxy(port, Duration::from_secs(700)), unique());
+    let guard = open(&minio::url(port, &prefix)).mutex("a").acquire().await.unwrap();
+    let locks = open(&minio::url(proxy, &prefix));
+    assert!(locks.mutex("a").try_acquire().await.unwrap().is_none());
+    guard.finish().await.unwrap();
+    let findings = format!("{:?}", locks.diagnose().await.unwrap());
+    assert!(findings.contains("proxy_pass_header Date"), "{findings}");
 }
 
 #[tokio::test]
@@ -73,7 +90,7 @@ async fn doctor_runs_races_and_reports_that_minio_recreates_objects() {
     let Some(port) = port() else { return };
     let findings = open(&minio::url(port, &unique())).diagnose().await.unwrap();
     let summary: Vec<_> = findings.iter().map(|finding| format!("{} {}", finding.severity, finding.about)).collect();
-    assert_eq!(summary, ["note deleted-object", "fine conditions"], "{findings:?}");
+    assert_eq!(summary, ["note deleted-object", "fine conditions", "fine clock"], "{findings:?}");
 }
 
 #[tokio::test]

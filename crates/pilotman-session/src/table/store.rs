@@ -85,6 +85,7 @@ impl<C: Connections> Store for Table<C> {
 
     const KIND: &'static str = C::DIALECT.kind;
     const CLOCK_RESOLUTION: Duration = Duration::from_millis(1);
+    const HAS_ONE_CLOCK: bool = true;
     const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(10), Duration::from_millis(500)));
     const DELETES: bool = true;
     const PHYSICAL_NAMES: bool = true;

@@ -35,7 +35,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    fn now(&self) -> SystemTime {
+    pub(crate) fn now(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.started.map_or(self.time, |at| at.elapsed())
     }
 
@@ -56,11 +56,26 @@ pub(crate) struct Memory {
     /// How long a request and a reply each take.
     latency: Duration,
     has_many_requests: bool,
+    /// By how many seconds the time of an answer is ahead of the store's.
+    proxy_offset: i64,
 }
 
 impl Memory {
     pub(crate) fn with_many_requests() -> Self {
         Self { has_many_requests: true, ..Self::default() }
+    }
+
+    pub(crate) fn behind_proxy(&self, proxy_offset: i64) -> Self {
+        Self { proxy_offset, ..self.clone() }
+    }
+
+    fn date(&self, time: SystemTime) -> SystemTime {
+        let offset = Duration::from_secs(self.proxy_offset.unsigned_abs());
+        if self.proxy_offset < 0 { time - offset } else { time + offset }
+    }
+
+    fn snapshot(&self, server: &Server, key: &str) -> Snapshot<u64> {
+        Snapshot { object: server.objects.get(key).cloned(), now: self.date(server.now()) }
     }
 
     pub(crate) fn server(&self) -> MutexGuard<'_, Server> {
@@ -100,7 +115,7 @@ impl Store for Memory {
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
-        Ok(self.request("get", |server| Snapshot { object: server.objects.get(key).cloned(), now: server.now() }).await)
+        Ok(self.request("get", |server| self.snapshot(server, key)).await)
     }
 
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
@@ -127,17 +142,15 @@ impl Store for Memory {
                     }
                     Err(Error::unavailable("the connection was reset"))
                 }
-                false => Ok(PutOutcome::Written { version, time: server.objects[key].written }),
+                false => Ok(PutOutcome::Written { version, time: server.objects[key].written.map(|at| self.date(at)) }),
             }
         };
         self.request("put", write).await
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
-        let list = |server: &mut Server| {
-            let snapshot = |object: &Object<u64>| Snapshot { object: Some(object.clone()), now: server.now() };
-            server.objects.iter().map(|(key, object)| (key.clone(), snapshot(object))).collect()
-        };
+        let list =
+            |server: &mut Server| server.objects.keys().map(|key| (key.clone(), self.snapshot(server, key))).collect();
         Ok(self.request("list", list).await)
     }
 

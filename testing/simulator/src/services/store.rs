@@ -279,6 +279,7 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
     type Version = Version;
     const KIND: &'static str = "store";
     const CLOCK_RESOLUTION: Duration = if WATCHES { ms(1000) } else { Duration::from_micros(1) };
+    const HAS_ONE_CLOCK: bool = !WATCHES;
     const POLL: Option<(Duration, Duration)> = if WATCHES { None } else { Some((ms(40), LONGEST_POLL)) };
     const DEFAULT_LEASE: Duration = LEASE;
 
