@@ -194,7 +194,10 @@ impl<'a, S: Store> Contender<'a, S> {
     fn patience(&self, since: Time) -> Duration {
         let Attempt { id, spec, .. } = self.attempt;
         let time_left = self.lock.requests.environment().events.wait_ends(*id).since(since);
-        (time_left.min(spec.options.wait_limit.unwrap_or(Duration::MAX)) / 4).min(spec.operation_timeout() * 5)
+        // A wait that breaks a pause makes all others begin it again, so it gives as much as it safely can. The whole
+        // limit must cover both the waiters' time and a pause.
+        let share = (time_left / 2).min(spec.options.wait_limit.unwrap_or(Duration::MAX) / 4);
+        share.min(spec.operation_timeout() * 5)
     }
 
     fn take(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {

@@ -80,8 +80,9 @@ impl Traffic {
         store_time: Stamp,
     ) -> Self {
         let holds = || record.holds.iter().filter(|hold| now < hold.expires && !hold.is_foreign);
+        let lease = holds().map(Entry::lease).fold(lease, Ord::min);
         // A renewal may have to wait for the rest of a round, and for the pause.
-        let spare_time = holds().map(Entry::lease).fold(lease, Ord::min) / 6;
+        let spare_time = lease / 6;
         let farthest = holds().chain(&record.queue).filter_map(|entry| entry.write_ms).max().unwrap_or_default();
         let pause = Duration::from_millis(farthest.into()).max(round_trip) * ROUND_TRIPS_PER_PAUSE;
         let pause = pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(S::TURN).min(spare_time);
@@ -91,7 +92,15 @@ impl Traffic {
         };
         let write_time = |hold: &Entry| hold.write_ms.map_or(pause, |time| Duration::from_millis(time.into()));
         let overdue = holds().filter(is_overdue).map(write_time).max();
-        let length = if overdue.is_some() { pause } else { LONGEST_ROUND.min(spare_time) };
+        // Each pause leaves the lock idle. So rounds are short only for a hold that is halfway to its renewal.
+        let will_renew = |hold: &Entry| {
+            hold.expires.since(now) < hold.lease() * 5 / 6
+                || hold.age(store_time).is_some_and(|age| age > hold.lease() / 6)
+        };
+        let length = match overdue {
+            Some(_) => pause,
+            None => LONGEST_ROUND.min(if holds().any(will_renew) { spare_time } else { lease }),
+        };
         let is_over = |round: Round| {
             // The store's clock can be set back.
             let is_ahead = round.since.saturating_sub(store_time) > micros(LONGEST_ROUND);

@@ -3,6 +3,7 @@
 mod clocks;
 mod memory;
 mod retries;
+mod throughput;
 mod waiters;
 
 use std::time::Duration;
