@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use super::adapter::{Route, catch_panic};
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind, no_answer};
 use super::lock_queue::Waiter;
@@ -87,18 +87,17 @@ impl LockQueue {
     }
 
     async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait, entry: Entry) -> Result<Option<Ownership>> {
-        let engine = &*self.engine;
-        engine.check_open()?;
+        self.engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
         self.engine.random.check().map_err(|error| self.add_context(error))?;
         // Reading the clock would be much of the cost of an acquire on a local backend.
-        let is_timed = matches!(wait, Wait::For(_)) || engine.adapter.has_outages;
-        let started = if is_timed { engine.clock.now() } else { Time::ZERO };
+        let is_timed = matches!(wait, Wait::For(_)) || self.engine.adapter.has_outages;
+        let started = if is_timed { self.engine.clock.now() } else { Time::ZERO };
         let mut slot =
             if entry.is_admitted { self.readmit(started, started) } else { self.try_admit(started, started) };
         // A caller that will only join the lock queue stands in line too, or it would overtake earlier ones.
-        if slot.is_none() && engine.admission.is_some() && (wait != Wait::No || self.queue().can_reserve()) {
-            engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
+        if slot.is_none() && self.engine.admission.is_some() && (wait != Wait::No || self.queue().can_reserve()) {
+            self.engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
             slot = match Box::pin(self.admit(started, wait, entry.is_brief)).await {
                 Err(_) if self.is_timed_out_by_rival(wait, started) => return Ok(None),
                 admitted => admitted?,
@@ -106,11 +105,11 @@ impl LockQueue {
         }
         let had_slot = slot.is_some();
         // Box the optional paths to keep this future small: it is moved several times.
-        let first = match engine.route() {
+        let first = match self.engine.route() {
             Route::Local(local) => self.attempt_locally(local, wait)?,
             Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, entry, started, &mut slot)).await?,
             Route::IoThread => {
-                engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
+                self.engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
                 UNDECIDED
             }
         };
@@ -130,7 +129,7 @@ impl LockQueue {
             // that task would just repeat the failed system call, so queue only if the options ask for retries.
             FirstAttempt::Failed(error, attempt_guard)
                 if wait != Wait::No
-                    && (self.should_retry(&error) || error.is_outage() && engine.adapter.has_outages) =>
+                    && (self.should_retry(&error) || error.is_outage() && self.engine.adapter.has_outages) =>
             {
                 let reserved_ticket = attempt_guard.and_then(|attempt_guard| match error.has_no_effect() {
                     true => attempt_guard.disarm(),
@@ -143,11 +142,11 @@ impl LockQueue {
             FirstAttempt::Failed(error, attempt_guard) => {
                 if let Some(attempt_guard) = attempt_guard {
                     let time_left = match wait {
-                        Wait::For(limit) => started.after(limit).since(engine.clock.now()),
+                        Wait::For(limit) => started.after(limit).since(self.engine.clock.now()),
                         Wait::No | Wait::Forever => Duration::MAX,
                     };
                     // If this times out, the cleanup continues in the background.
-                    Box::pin(within(&engine.clock, time_left, attempt_guard.abandon_from_caller(&error))).await;
+                    Box::pin(within(&self.engine.clock, time_left, attempt_guard.abandon_from_caller(&error))).await;
                 }
                 return Err(error);
             }
@@ -159,9 +158,9 @@ impl LockQueue {
             lock.primitive = self.spec.target.primitive.as_str(),
         );
         let waited = async {
-            let started = if is_timed { started } else { engine.clock.now() };
+            let started = if is_timed { started } else { self.engine.clock.now() };
             let slot = if had_slot && slot.is_none() && step.is_none() {
-                let now = engine.clock.now();
+                let now = self.engine.clock.now();
                 self.readmit(if entry.is_brief { now } else { started }, now)
             } else {
                 slot
@@ -184,7 +183,7 @@ impl LockQueue {
         // If too few nodes could vote, report the missing quorum instead of contention.
         if is_failed_timed_wait && answer.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unavailable) {
             self.check_quorum()?;
-            if let Route::Local(local) = engine.route() {
+            if let Route::Local(local) = self.engine.route() {
                 catch_panic(|| local.confirm_contention()).map_err(|error| self.add_context(error))?;
             }
         }
@@ -248,7 +247,7 @@ impl LockQueue {
         wait: Wait,
         entry: Entry,
         started: Time,
-        slot: &mut Option<Slot>,
+        slot: &mut Option<AttemptSlot>,
     ) -> Result<FirstAttempt> {
         let engine = &*self.engine;
         engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
@@ -264,7 +263,7 @@ impl LockQueue {
                 // If this loop repeats, the new attempt gets only the rest of the wait.
                 Wait::For(wait) => started.after(wait).max(sent_at).after(GRACE),
                 Wait::No | Wait::Forever => {
-                    slot.as_ref().filter(|_| entry.is_brief).map_or(Time::NEVER, Slot::ends_briefly)
+                    slot.as_ref().filter(|_| entry.is_brief).map_or(Time::NEVER, AttemptSlot::ends_briefly)
                 }
             };
             let call = Call::ending_by(&engine.pace, CallKind::Limited, self.spec.operation_timeout(), ends);
@@ -318,7 +317,7 @@ impl LockQueue {
         self: &Arc<Self>,
         step: Option<Box<Step>>,
         started: Time,
-        slot: Option<Slot>,
+        slot: Option<AttemptSlot>,
         is_brief: bool,
     ) -> Result<Option<Ownership>> {
         let step = match step.map(|step| *step).or_else(|| AttemptGuard::reserve(self).map(Step::Ask)) {
@@ -390,7 +389,7 @@ impl QueuedWait {
         started: Time,
         reserved_ticket: Option<u64>,
         evidence: Evidence,
-        slot: Option<Slot>,
+        slot: Option<AttemptSlot>,
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
         engine.check_timer_and_io().map_err(|error| lock_queue.add_context(error))?;

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind, Queueing};
 use super::contention::WaitState;
@@ -39,7 +39,7 @@ impl LockQueue {
     }
 
     /// Like [`Self::apply`]. A new task uses `slot` for its first request.
-    pub(super) fn apply_with_slot(self: &Arc<Self>, action: TaskAction, slot: Option<Slot>) {
+    pub(super) fn apply_with_slot(self: &Arc<Self>, action: TaskAction, slot: Option<AttemptSlot>) {
         if action == TaskAction::Start {
             let task = AcquireTask { _pending: self.engine.releaser.begin(), lock_queue: self.clone(), ended: false };
             if let Err(error) = self.engine.spawn(task.run(slot)) {
@@ -82,7 +82,7 @@ enum Round {
 
 impl AcquireTask {
     /// The rare paths are boxed, because each waiting lock keeps one of these futures.
-    async fn run(mut self, mut slot: Option<Slot>) {
+    async fn run(mut self, mut slot: Option<AttemptSlot>) {
         let clock = self.lock_queue.engine.clock.clone();
         let (mut retry_until, mut resumed) = (Time::ZERO, None);
         loop {
@@ -136,7 +136,7 @@ impl AcquireTask {
     }
 
     /// Waits in the first waiter's place. Returns `None` if the waiters have left or failed, or the server is silent.
-    async fn wait_for_slot(&self, since: Time, retry_until: &mut Time) -> Option<Slot> {
+    async fn wait_for_slot(&self, since: Time, retry_until: &mut Time) -> Option<AttemptSlot> {
         self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await?.unwrap_or_else(|error| {
             if !self.outlasts(&error, retry_until) {
                 self.lock_queue.fail_all_waiters(&error);
@@ -219,7 +219,7 @@ impl AcquireTask {
         self.lock_queue.queue().needs_grant()
     }
 
-    async fn enqueue(&self, attempt: &Attempt, slot: Option<Slot>) -> Result<Round> {
+    async fn enqueue(&self, attempt: &Attempt, slot: Option<AttemptSlot>) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
         let queueing = Queueing::in_order(lock_queue.patience());
@@ -274,7 +274,7 @@ impl AcquireTask {
     }
 
     /// Repeats the attempt each time the watch fires or the poll interval elapses.
-    async fn watch_or_poll(&self, attempt: &mut AttemptGuard, mut slot: Option<Slot>) -> Result<Round> {
+    async fn watch_or_poll(&self, attempt: &mut AttemptGuard, mut slot: Option<AttemptSlot>) -> Result<Round> {
         let lock_queue = &self.lock_queue;
         let engine = &lock_queue.engine;
         // With a local backend, the caller has just tried and failed, so watch right away. With a remote backend, try

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Engine;
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::budget::{Call, CallKind, Queueing};
 use crate::backend::{Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec};
 use crate::clock::Time;
@@ -62,14 +62,14 @@ impl Engine {
     pub(super) async fn try_acquire(
         &self,
         attempt: &Attempt,
-        slot: Option<Slot>,
+        slot: Option<AttemptSlot>,
         patience: Duration,
     ) -> Result<Outcome> {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
             None => {
                 let (timeout, queueing) = (attempt.spec.operation_timeout(), Queueing::in_order(patience));
-                let ends = slot.as_ref().filter(|_| patience.is_zero()).map_or(Time::NEVER, Slot::ends_briefly);
+                let ends = slot.as_ref().filter(|_| patience.is_zero()).map_or(Time::NEVER, AttemptSlot::ends_briefly);
                 let call = Call::with(&self.pace, CallKind::Limited, timeout, queueing, ends);
                 let _slot = call.occupy(slot);
                 let outcome = call.answer(self.backend.try_acquire(attempt)).await;

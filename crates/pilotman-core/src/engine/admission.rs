@@ -1,8 +1,9 @@
 //! Admits new attempts to a server in bounded numbers, so that they can't delay renewals and releases, which are never
 //! held back. The other callers wait in line, before they have spent any memory on a request or a task.
 //!
-//! A [`Slot`] covers one request. It ends with the answer, or when the attempt begins to wait for a rival or to pause.
-//! The number of slots follows the server's speed, which keeps the requests in flight well within their timeout.
+//! An [`AttemptSlot`] covers one request. It ends with the answer, or when the attempt begins to wait for a rival
+//! or to pause. The number of slots follows the server's speed, which keeps the requests in flight well within their
+//! timeout.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -43,12 +44,13 @@ pub(super) struct Admission {
 }
 
 /// The right to send one request of an attempt.
-pub(super) struct Slot {
+pub(super) struct AttemptSlot {
     admission: Arc<Admission>,
     /// When the attempt began to wait for it.
     pub(super) since: Time,
     pub(super) admitted: Time,
-    times_out: Time,
+    /// In milliseconds, which keeps acquire futures small.
+    timeout: u32,
     pub(super) is_answered: bool,
 }
 
@@ -81,8 +83,8 @@ impl Admission {
     }
 }
 
-/// While the line stands still, passes over the callers that have been woken but not polled. Their task may itself be waiting
-/// in this line, as when a loop over a buffered stream of acquires takes another lock.
+/// While the line stands still, passes over the callers that have been woken but not polled. Their task may
+/// itself be waiting in this line, as when a loop over a buffered stream of acquires takes another lock.
 impl Wake for Admission {
     fn wake(self: Arc<Self>) {
         // On a runtime that is merely busy, more offers would only add to its load.
@@ -97,9 +99,9 @@ impl Wake for Admission {
     }
 }
 
-impl Slot {
+impl AttemptSlot {
     fn timeout(&self) -> Duration {
-        self.times_out.since(self.admitted)
+        Duration::from_millis(self.timeout.into())
     }
 
     /// Returns when a brief call must end, because its limit includes its wait in line.
@@ -111,7 +113,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for AttemptSlot {
     fn drop(&mut self) {
         let admission = &*self.admission;
         // In a forked child, a thread of the parent may have held the mutex.
@@ -136,19 +138,19 @@ impl Drop for Slot {
 }
 
 impl LockQueue {
-    fn slot(&self, admission: &Arc<Admission>, since: Time, admitted: Time) -> Slot {
-        let times_out = admitted.after(self.spec.operation_timeout());
-        Slot { admission: admission.clone(), since, admitted, times_out, is_answered: false }
+    fn slot(&self, admission: &Arc<Admission>, since: Time, admitted: Time) -> AttemptSlot {
+        let timeout = self.spec.operation_timeout().as_millis().try_into().unwrap_or(u32::MAX);
+        AttemptSlot { admission: admission.clone(), since, admitted, timeout, is_answered: false }
     }
 
     /// Takes a slot if one is free and nobody waits.
-    pub(super) fn try_admit(&self, since: Time, now: Time) -> Option<Slot> {
+    pub(super) fn try_admit(&self, since: Time, now: Time) -> Option<AttemptSlot> {
         let admission = self.engine.admission.as_ref().filter(|admission| admission.slots.try_take())?;
         Some(self.slot(admission, since, now))
     }
 
     /// Returns a slot for a caller that has had one, and goes on with another request. It doesn't stand in line twice.
-    pub(super) fn readmit(&self, since: Time, now: Time) -> Option<Slot> {
+    pub(super) fn readmit(&self, since: Time, now: Time) -> Option<AttemptSlot> {
         let admission = self.engine.admission.as_ref()?;
         admission.slots.overbook();
         Some(self.slot(admission, since, now))
@@ -158,7 +160,7 @@ impl LockQueue {
     ///
     /// A caller that `is_brief` waits only while the server answers, and within the limit of a call. The others wait
     /// until their timeout, or until an earlier attempt [finds the server silent](Self::report_silence).
-    pub(super) async fn admit(&self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<Slot>> {
+    pub(super) async fn admit(&self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<AttemptSlot>> {
         let (engine, timeout) = (&*self.engine, self.spec.operation_timeout());
         let Some(admission) = &engine.admission else { return Ok(None) };
         // Connecting has a time limit of its own, so a brief call's limit counts from its end.

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::budget::{Call, CallKind, Queueing};
 use super::lock_queue::Waiter;
 use super::queue::Queue;
@@ -119,7 +119,7 @@ impl AttemptGuard {
     pub(super) async fn try_once(
         &mut self,
         mut caller: Option<&mut Waiter>,
-        slot: Option<Slot>,
+        slot: Option<AttemptSlot>,
     ) -> Result<Option<Outcome>> {
         let lock_queue = self.lock_queue.clone();
         let (engine, is_brief) = (&lock_queue.engine, caller.as_ref().is_some_and(|caller| caller.is_brief));

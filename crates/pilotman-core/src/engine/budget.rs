@@ -14,7 +14,7 @@ pub(super) use queueing::Latest;
 pub(crate) use queueing::Queueing;
 use queueing::{Progress, Waits};
 
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::select::{until, within};
 use crate::clock::{Clock, Time};
 use crate::{Error, Result};
@@ -188,7 +188,7 @@ pub(crate) struct Call {
     restarted: Latest,
     waits: Waits,
     /// What [admission](super::admission) has given to an attempt.
-    slot: Mutex<Option<Slot>>,
+    slot: Mutex<Option<AttemptSlot>>,
     /// The shortest round trip that the backend has reported, in nanoseconds.
     shortest: AtomicU64,
     /// Whether the backend uses [`Budget::request`], and so ends the call by itself.

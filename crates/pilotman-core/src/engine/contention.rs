@@ -160,7 +160,8 @@ impl LockQueue {
 
     /// Returns whether this process's own holds keep a new caller from acquiring the lock.
     pub(super) fn is_held_here(&self) -> bool {
-        self.is_at_hold_limit() || self.engine.has_conflicting_hold(&self.spec.target)
+        self.is_at_hold_limit()
+            || self.engine.registry.has_namesakes(self.name()) && self.engine.has_conflicting_hold(&self.spec.target)
     }
 
     /// Returns whether the options ask waiters to retry after this error until their timeout.

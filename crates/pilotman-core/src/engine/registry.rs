@@ -3,6 +3,8 @@
 //! When the last handle of a lock is dropped, the registry keeps the lock's spec: what the backend prepared, such
 //! as an open file. So asking for a lock by name each time costs little more than keeping a handle.
 
+use std::collections::hash_map;
+use std::hash::BuildHasher;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
@@ -11,10 +13,10 @@ use foldhash::HashMap;
 
 use super::spec_key::{LockKey, SpecKey};
 use super::{Engine, LockQueue};
-use crate::Target;
 use crate::backend::Spec;
 use crate::clock::Clock;
 use crate::sync::lock;
+use crate::{Name, Target};
 
 /// The interval between *sweeps*, which drop the idle locks: those that no longer have a handle.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,6 +33,8 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct State {
     entries: HashMap<SpecKey, Entry>,
+    /// How many entries have a name with this hash. Nearly always one, which spares a search.
+    namesakes: HashMap<u64, u32>,
     idle_count: usize,
     is_sweep_scheduled: bool,
 }
@@ -41,6 +45,19 @@ enum Entry {
 }
 
 impl State {
+    fn hash(&self, name: &Name) -> u64 {
+        self.namesakes.hasher().hash_one(name)
+    }
+
+    fn forget_name(&mut self, name: &Name) {
+        if let hash_map::Entry::Occupied(mut count) = self.namesakes.entry(self.hash(name)) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
     fn get(&mut self, engine: &Arc<Engine>, key: &dyn LockKey) -> Option<Arc<LockQueue>> {
         let entry = self.entries.get_mut(key)?;
         match entry {
@@ -75,6 +92,8 @@ impl Registry {
         let queue = Arc::new(LockQueue::new(spec.clone(), engine));
         // Replace the key too: an entry left by a queue that is being dropped still holds the old spec.
         let replaced = state.entries.remove_entry(&key);
+        let hash = state.hash(&spec.target.name);
+        *state.namesakes.entry(hash).or_default() += u32::from(replaced.is_none());
         state.entries.insert(key, Entry::InUse(Arc::downgrade(&queue)));
         drop((state, replaced));
         queue
@@ -92,7 +111,7 @@ impl Registry {
         }
         if !(keep_spec && has_room) {
             state.entries.remove(key);
-            return;
+            return state.forget_name(queue.name());
         }
         *entry = Entry::Idle(queue.spec.clone());
         state.idle_count += 1;
@@ -100,6 +119,12 @@ impl Registry {
             drop(state);
             self.clock.arm(self.clock.now().after(SWEEP_INTERVAL), Waker::from(Arc::new(Sweep(Arc::downgrade(self)))));
         }
+    }
+
+    /// Returns whether there may be several locks of this name, with different primitives or options.
+    pub(super) fn has_namesakes(&self, name: &Name) -> bool {
+        let state = lock(&self.state);
+        state.namesakes.get(&state.hash(name)).is_some_and(|count| *count > 1)
     }
 
     /// Returns the queues in use whose targets match.
@@ -132,6 +157,7 @@ impl Wake for Sweep {
         let Some(registry) = self.0.upgrade() else { return };
         let mut state = lock(&registry.state);
         let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(_))).collect();
+        idle.iter().for_each(|(key, _)| state.forget_name(&key.0.target.name));
         (state.idle_count, state.is_sweep_scheduled) = (0, false);
         drop((state, idle));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::admission::Slot;
+use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
@@ -31,7 +31,7 @@ impl LockQueue {
         self: &Arc<Self>,
         mut step: Step,
         mut caller: Option<&mut Waiter>,
-        mut slot: Option<Slot>,
+        mut slot: Option<AttemptSlot>,
     ) -> Result<Option<Ownership>> {
         let (engine, mut deadline) = (&self.engine, None);
         let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
@@ -76,7 +76,7 @@ impl LockQueue {
         self: &Arc<Self>,
         mut attempt: AttemptGuard,
         mut caller: Option<&mut Waiter>,
-        slot: Option<Slot>,
+        slot: Option<AttemptSlot>,
     ) -> Result<Step> {
         let (grant, sent) = match attempt.try_once(caller.as_deref_mut(), slot).await {
             Ok(None) => return Ok(Step::Done(None)),

@@ -23,7 +23,7 @@ fn open(url: &str) -> Locks {
     Locks::builder(S3::from_url(url).unwrap().into_backend().unwrap()).options(limits).build()
 }
 
-/// Starts a proxy that logs the method of each request, and replaces `Date` as nginx does, with a clock that is `ahead`.
+/// Starts a proxy that logs the method of each request. Like nginx, it replaces `Date`, by a clock that is `ahead`.
 /// Returns its port and the log.
 fn start_proxy(port: u16, ahead: Duration) -> (u16, Arc<Mutex<Vec<String>>>) {
     let (listener, log) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mutex::new(Vec::new())));

@@ -1,7 +1,8 @@
 //! The rule for a call that waits inside this process: its timeout measures the server's silence, not our own queue.
 //!
 //! While a call waits in line, every answer to another request starts its timeout again. While this process waits for
-//! the program's pool, nothing shows whether the server is alive, so the timeout stands still for the call's *patience*.
+//! the program's pool, nothing shows whether the server is alive, so the timeout stands still. The call's *patience*
+//! limits that.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use super::{Budget, Call, CallKind, Pace, no_answer};
 use crate::clock::Time;
-use crate::engine::admission::Slot;
+use crate::engine::admission::AttemptSlot;
 use crate::engine::select::until;
 use crate::sync::lock;
 use crate::{Error, Result};
@@ -146,8 +147,8 @@ impl Call {
         self.is_in_line().then(|| self.pace.queue_error(is_line_moving, self.timeout))
     }
 
-    /// Returns whether the line has stood still for a timeout, and for much longer than the call has had to wait before.
-    /// That looks more like an outage than a busy pool.
+    /// Returns whether the line has stood still for a timeout, and for much longer than the call has had to wait
+    /// before. That looks more like an outage than a busy pool.
     pub(in crate::engine) fn is_stuck_in_line(&self) -> bool {
         let usual = Duration::from_nanos(self.waits.longest.load(Ordering::Relaxed));
         let since = self.waits.entered.get().max(self.pace.progress.last_answer.get());
@@ -170,7 +171,7 @@ impl Call {
     }
 
     /// Keeps `slot` until the returned value is dropped, or [`Self::free_slot`] is called.
-    pub(in crate::engine) fn occupy(&self, slot: Option<Slot>) -> Occupied<'_> {
+    pub(in crate::engine) fn occupy(&self, slot: Option<AttemptSlot>) -> Occupied<'_> {
         *lock(&self.slot) = slot;
         Occupied(self)
     }
