@@ -21,8 +21,9 @@ use crate::statements::{check_session, is_on, number, text};
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
 /// Overrides a server-wide limit on the rows of a result.
 pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=4294967295";
-/// The server's `init_connect` may have begun a transaction, in which no token or record would be committed.
-const END_TRANSACTION: &str = "COMMIT AND NO CHAIN NO RELEASE";
+/// The server's `init_connect` may have begun a transaction, in which no token or record would be committed. Turning
+/// `autocommit` off and on again ends it, whatever `completion_type` says.
+const STOP_AUTOCOMMIT: &str = "SET SESSION autocommit=0";
 const IDENTITY_QUERY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
                         UNIX_TIMESTAMP() LIMIT 1";
@@ -181,7 +182,7 @@ impl Connector {
              SESSION autocommit=1, SESSION lock_wait_timeout={lock_timeout}, \
              SESSION innodb_lock_wait_timeout={lock_timeout}{disable_statement_timeout}"
         );
-        [set, END_TRANSACTION.to_owned()]
+        [STOP_AUTOCOMMIT.to_owned(), set]
     }
 
     /// Rejects old versions, in which a second `GET_LOCK` releases the session's first lock.

@@ -93,8 +93,8 @@ pub const MYSQL: Dialect = Dialect {
                    version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
     is_postgres: false,
     // The server must report a locked table before the caller gives up. Its `init_connect` may have begun a
-    // transaction, which `autocommit` doesn't end.
-    setup: "SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1;COMMIT AND NO CHAIN NO RELEASE",
+    // transaction, which turning `autocommit` off and on again ends.
+    setup: "SET SESSION autocommit=0;SET SESSION autocommit=1,lock_wait_timeout=1,innodb_lock_wait_timeout=1",
     // ProxySQL judges a text by its first word. `SET` pins the connection to its host group, after which routed queries
     // fail, and `SELECT` usually goes to a replica.
     prefix: "DO 0",

@@ -13,7 +13,9 @@ use pilotman::{Locks, NameRule};
 use pilotman_session::sql::{AdvisoryLock, Wait, admit, advisory_lock_in, create_table, table_backend};
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
-const PAY: &str = "INSERT INTO example_payments VALUES (42)";
+/// A caller may repeat a payment whose commit it never saw, so the statement checks first.
+const PAY: &str = "INSERT INTO example_payments SELECT invoice FROM (SELECT 42 AS invoice) AS due \
+                   WHERE invoice NOT IN (SELECT invoice FROM example_payments)";
 /// Another lock than the table's mutex of this name. A real program uses only one of the two.
 const INVOICE: AdvisoryLock<'_> = AdvisoryLock::mutex("invoice:42", NameRule::DotNet);
 

@@ -9,6 +9,8 @@ use pilotman::blocking::Locks;
 use pilotman_diesel::blocking::{admit, create_table, table_backend};
 
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS example_payments (invoice INT)";
+/// A caller may repeat a payment whose commit it never saw, so the statement checks first.
+pub const PAY: &str = "INSERT INTO example_payments SELECT $1 WHERE $1 NOT IN (SELECT invoice FROM example_payments)";
 
 pub struct Billing {
     pub pool: Pool<ConnectionManager<PgConnection>>,
@@ -32,8 +34,7 @@ impl Billing {
         let guard = self.locks.mutex(format!("invoice:{invoice}")).fenced()?.acquire()?;
         self.pool.get()?.transaction(|transaction| {
             admit(transaction, &guard.fence())?;
-            let pay = sql_query("INSERT INTO example_payments VALUES ($1)").bind::<Integer, _>(invoice);
-            anyhow::Ok(pay.execute(transaction)?)
+            anyhow::Ok(sql_query(PAY).bind::<Integer, _>(invoice).execute(transaction)?)
         })?;
         super::pause("table")?;
         Ok(guard.finish()?)

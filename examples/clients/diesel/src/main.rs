@@ -24,7 +24,7 @@ fn main() -> Result<()> {
     // This lock ends with the transaction, so the write needs no fence.
     billing.pool.get()?.transaction(|transaction| {
         if advisory_lock_in(transaction, INVOICE, Wait::No)? {
-            sql_query("INSERT INTO example_payments VALUES (42)").execute(transaction)?;
+            sql_query(billing::PAY).bind::<diesel::sql_types::Integer, _>(42).execute(transaction)?;
             pause("advisory")?;
         }
         Ok(())

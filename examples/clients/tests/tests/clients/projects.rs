@@ -41,11 +41,13 @@ fn assert_project_works(project: &str, url: &str, sql: impl Fn(&str) -> String) 
         child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
     }
     assert!(child.wait().unwrap().success(), "{project}");
+    assert_eq!(sql("SELECT COUNT(*) FROM example_payments").trim(), "1", "{project}: the invoice is paid once");
 
+    sql("DELETE FROM example_payments");
     sql("UPDATE pilotman_fence SET epoch=1 WHERE lock_name='invoice:42'");
     let stale = cargo_run(project, url).output().unwrap();
     assert!(String::from_utf8_lossy(&stale.stderr).contains("the write was rejected"), "{project}: {stale:?}");
-    assert_eq!(sql("SELECT COUNT(*) FROM example_payments").trim(), "2", "{project}");
+    assert_eq!(sql("SELECT COUNT(*) FROM example_payments").trim(), "0", "{project}");
     sql("DROP TABLE example_payments, pilotman_fence, pilotman_lock");
 }
 
