@@ -52,13 +52,15 @@ struct CleanupSlot<C> {
 
 impl Engine {
     /// Runs a request within the budget of `call`. Drops `cleanup` unless the reply is received.
-    pub(super) async fn request<C: Send + 'static, T: 'static>(
-        &self,
+    ///
+    /// An `async fn` would keep room for its arguments, in a future that each acquire and release allocates.
+    pub(super) fn request<'a, C: Send + 'static, T: 'static>(
+        &'a self,
         id: AttemptId,
         call: &Arc<Call>,
         cleanup: C,
-        work: BoxFuture<'_, Result<T>>,
-    ) -> Answer<C, Result<T>> {
+        work: BoxFuture<'a, Result<T>>,
+    ) -> impl Future<Output = Answer<C, Result<T>>> + use<'a, C, T> {
         let request = Arc::new(Request {
             call: call.clone(),
             cleanup: Mutex::new(CleanupSlot { guard: Some(cleanup), is_given_up: false }),
@@ -69,14 +71,15 @@ impl Engine {
         });
         let timed: Weak<Request<C>> = Arc::downgrade(&request);
         self.request_deadlines.watch(id, timed, call.expiry());
-        let mut running = CancelOnDrop { engine: self, id, request: &request, work };
         let waker = Waker::from(request.clone());
-        poll_fn(|cx| {
+        let mut running = CancelOnDrop { engine: self, id, request, work };
+        poll_fn(move |cx| {
+            let CancelOnDrop { request, work, .. } = &mut running;
             request.begin_poll(cx.waker());
             let Some(cleanup) = lock(&request.cleanup).guard.take() else {
                 return Poll::Ready(request.expiry_answer());
             };
-            match catch_panic(|| Ok(call.enter(|| running.work.as_mut().poll(&mut Context::from_waker(&waker))))) {
+            match catch_panic(|| Ok(request.call.enter(|| work.as_mut().poll(&mut Context::from_waker(&waker))))) {
                 Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
                 Ok(Poll::Pending) => match request.store_guard(cleanup) {
                     None => Poll::Pending,
@@ -88,7 +91,6 @@ impl Engine {
                 Err(panicked) => Poll::Ready(Answer::Received(cleanup, Err(panicked))),
             }
         })
-        .await
     }
 }
 
@@ -177,7 +179,7 @@ impl<C: Send> Timed for Request<C> {
 struct CancelOnDrop<'a, C, T: 'static> {
     engine: &'a Engine,
     id: AttemptId,
-    request: &'a Request<C>,
+    request: Arc<Request<C>>,
     work: BoxFuture<'a, T>,
 }
 
