@@ -22,17 +22,17 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[4217, 102_997, 154_537, 508_717],
+        seeds: &[4217, 508_717],
     },
     KnownFailure {
         cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
         checker: Checker::Retries,
-        seeds: &[135_857],
+        seeds: &[604_277],
     },
     KnownFailure {
         cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
         checker: Checker::Ticks,
-        seeds: &[108_072, 244_612, 258_291],
+        seeds: &[108_072, 258_291],
     },
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
@@ -47,27 +47,17 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "the releases and failed waits of its own process keep a distant attempt in doubt until its timeout",
         checker: Checker::Served,
-        seeds: &[129_596, 547_256, 549_688, 557_508],
+        seeds: &[547_256, 604_028],
     },
     KnownFailure {
         cause: "two lost messages end a lease that a hand-off or lost races have left short",
         checker: Checker::Losses,
-        seeds: &[540_110, 545_116],
+        seeds: &[545_116],
     },
     KnownFailure {
         cause: "`close` takes more than two operation timeouts if sessions fall silent one after another",
         checker: Checker::Timeouts,
-        seeds: &[240_160, 286_318, 559_799],
-    },
-    KnownFailure {
-        cause: "beyond a store's capacity, a call that gets no turn blames the server",
-        checker: Checker::Served,
-        seeds: &[145_998],
-    },
-    KnownFailure {
-        cause: "beyond a store's capacity, a release loses races for most of a lease",
-        checker: Checker::Leftovers,
-        seeds: &[117_991],
+        seeds: &[240_160, 286_318],
     },
 ];
 
