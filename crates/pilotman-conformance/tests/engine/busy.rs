@@ -61,6 +61,12 @@ async fn acquire(mutex: Mutex) -> Result<Guard> {
     mutex.acquire().await
 }
 
+fn poll_once(world: &World, number: usize) -> Pin<Box<impl Future + use<>>> {
+    let mut future = Box::pin(acquire(world.locks.mutex(format!("n{number}"))));
+    assert!(future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    future
+}
+
 fn finished<T>(tasks: &[JoinHandle<T>]) -> usize {
     tasks.iter().filter(|task| task.is_finished()).count()
 }
@@ -190,16 +196,25 @@ fn lasting_overload_still_gets_locks() {
 fn futures_that_are_not_polled_block_nobody() {
     let world = world_with_inline_calls();
     delay_attempts(&world, MILLI);
-    let start = |number| {
-        let mut future: Pin<Box<_>> = Box::pin(acquire(world.locks.mutex(format!("n{number}"))));
-        assert!(future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        future
-    };
-    let _unpolled: Vec<_> = (0..CROWD).map(start).collect();
+    let _unpolled: Vec<_> = (0..CROWD).map(|number| poll_once(&world, number)).collect();
     let other = world.spawn(acquire(world.locks.mutex("other")));
     world.advance(100 * MILLI);
     assert!(other.is_finished());
     assert!(world.run(other).unwrap().is_ok());
+}
+
+/// A runtime with a long queue of new tasks polls each of them once before it returns to the first.
+#[test]
+fn runtime_that_is_behind_starts_few_attempts() {
+    let (world, mut unpolled) = (world_with_inline_calls(), Vec::new());
+    delay_attempts(&world, MILLI);
+    for number in 0..10 * CROWD {
+        unpolled.push(poll_once(&world, number));
+        if number % (2 * SLOTS) == 0 {
+            world.advance(50 * MILLI);
+        }
+    }
+    assert!(attempts(&world) <= 3 * SLOTS, "{} attempts", attempts(&world));
 }
 
 #[test]

@@ -306,7 +306,11 @@ impl LockQueue {
                 // Join the queue: the acquire task may find a working connection.
                 Answer::TimedOut => Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Asked)),
                 // The future was polled too late, and its attempt has already been abandoned.
-                Answer::PolledLate if matches!(engine.route(), Route::Direct(_)) => continue,
+                Answer::PolledLate if matches!(engine.route(), Route::Direct(_)) => {
+                    let now = engine.clock.now();
+                    *slot = self.readmit(now, now);
+                    continue;
+                }
                 Answer::PolledLate => Ok(UNDECIDED),
             };
         }

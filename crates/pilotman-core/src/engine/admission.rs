@@ -39,6 +39,8 @@ pub(super) struct Admission {
     shortest: AtomicU64,
     /// For how many operation timeouts a brief call lasts, if it has to wait in line.
     brief_timeouts: u32,
+    /// Whether slots were taken from stalled callers, and no caller has received an answer since.
+    has_passed_over: AtomicBool,
     is_alarm_set: AtomicBool,
     generation: u32,
 }
@@ -66,6 +68,7 @@ impl Admission {
                 answer_time: AtomicU64::new(0),
                 shortest: AtomicU64::new(u64::MAX),
                 brief_timeouts: if can.queues_single_attempts { MAX_TIMEOUTS } else { 1 },
+                has_passed_over: AtomicBool::new(false),
                 is_alarm_set: AtomicBool::new(false),
                 generation: crate::fork::generation(),
             })
@@ -89,7 +92,11 @@ impl Wake for Admission {
     fn wake(self: Arc<Self>) {
         // On a runtime that is merely busy, more offers would only add to its load.
         if !self.slots.has_moved() {
-            self.requests.stalled().iter().for_each(|request| request.free_slot());
+            // If the next callers stall too, their runtime is behind, and further grants would only expire unused.
+            if !self.has_passed_over.load(Ordering::Relaxed) {
+                let freed = self.requests.stalled().iter().filter(|request| request.free_slot()).count();
+                self.has_passed_over.store(freed > 0, Ordering::Relaxed);
+            }
             self.slots.offer_again();
         }
         self.is_alarm_set.store(false, Ordering::SeqCst);
@@ -124,6 +131,9 @@ impl Drop for AttemptSlot {
         let took = now.as_nanos().saturating_sub(self.admitted.as_nanos());
         if self.is_answered && took < admission.shortest.load(Ordering::Relaxed) {
             admission.shortest.fetch_min(took, Ordering::Relaxed);
+        }
+        if self.is_answered && admission.has_passed_over.load(Ordering::Relaxed) {
+            admission.has_passed_over.store(false, Ordering::Relaxed);
         }
         admission.slots.release(self.is_answered.then_some(now), |size| {
             if self.is_answered {

@@ -22,8 +22,10 @@ pub(super) trait Timed: Send + Sync {
         false
     }
 
-    /// Lets another attempt go, because this one's caller is slow to take its reply.
-    fn free_slot(&self) {}
+    /// Lets another attempt go, because this one's caller is slow to take its reply. Returns whether it had a slot.
+    fn free_slot(&self) -> bool {
+        false
+    }
 }
 
 /// A set of deadlines. An alarm is set for the earliest one.

@@ -168,10 +168,12 @@ impl<C: Send> Timed for Request<C> {
         self.is_woken.load(Ordering::Acquire)
     }
 
-    fn free_slot(&self) {
-        if self.has_reply.load(Ordering::Acquire) {
+    fn free_slot(&self) -> bool {
+        let is_freed = self.has_reply.load(Ordering::Acquire) && self.call.has_slot();
+        if is_freed {
             self.call.free_slot(true);
         }
+        is_freed
     }
 }
 
