@@ -23,6 +23,8 @@ use crate::sql::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 
 /// The time that a pool gets at least, because it may have to connect.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much sooner than the caller a pool gives up, because its own error says more.
+const REPORT_TIME: Duration = Duration::from_millis(750);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
 /// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
@@ -128,8 +130,7 @@ impl<P: Pool> UserPool<P> {
         let (lender, clock, limit) = (self.0.clone(), clock.clone(), patience.max(GET_TIMEOUT));
         let borrowed = self.runtime().spawn(async move {
             let (owner, mut is_closed) = (lender.clone(), lender.is_closed.subscribe());
-            // The pool's own error says more, so it comes first.
-            let get = call(P::BLOCKS, async move { owner.pool.get(limit.saturating_sub(GET_TIMEOUT / 4)).await });
+            let get = call(P::BLOCKS, async move { owner.pool.get(limit - REPORT_TIME).await });
             let connection = tokio::select! {
                 biased;
                 connection = get => connection??,
