@@ -16,6 +16,7 @@ use crate::{Error, Result};
 
 mod claim;
 mod history;
+mod listing;
 mod retries;
 mod run;
 mod status;
