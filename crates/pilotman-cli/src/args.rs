@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand};
-use pilotman::parse_duration;
+use pilotman::{Schedule, parse_duration};
 
 use crate::exit;
 use crate::labels::LabelOptions;
@@ -184,7 +184,7 @@ fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
 #[derive(Debug, Args)]
 #[command(
     after_help = exit::table(),
-    group = ArgGroup::new("schedule").multiple(true).conflicts_with_all(["shared", "exclusive", "permits", "all"]),
+    group = ArgGroup::new("record").multiple(true).conflicts_with_all(["shared", "exclusive", "permits", "all"]),
     override_usage = "pilotman run [OPTIONS] NAME [--] COMMAND [ARG]...\n       pilotman run [OPTIONS] --all NAMES -- COMMAND [ARG]..."
 )]
 pub(crate) struct Run {
@@ -204,24 +204,35 @@ pub(crate) struct Run {
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 
+    /// Run COMMAND once for the latest due time of this cron expression, on all machines. Give it the schedule that
+    /// starts pilotman, such as '0 3 * * * Europe/Berlin'. The default zone is the machine's. Waits until the next due
+    /// time at most, unless -w is set
+    #[arg(long, value_name = "TEXT", group = "record", conflicts_with_all = ["once_per", "tick"])]
+    #[arg(help_heading = "Scheduled jobs")]
+    pub(crate) schedule: Option<Schedule>,
+
     /// Run COMMAND once in each minute, hour, day, week or month, or in a part of a day such as 15m, on all machines.
     /// Days follow TZ. Waits for one period at most, unless -w or --skip-if-held is set
-    #[arg(long, value_name = "PERIOD", group = "schedule", conflicts_with = "tick", help_heading = "Scheduled jobs")]
+    #[arg(long, value_name = "PERIOD", group = "record", conflicts_with = "tick", help_heading = "Scheduled jobs")]
     pub(crate) once_per: Option<Period>,
 
     /// Run COMMAND once for this text, such as a date or a commit. A later call exits with 0 if that run succeeded
-    #[arg(long, value_name = "TEXT", value_parser = parse_tick, group = "schedule", help_heading = "Scheduled jobs")]
+    #[arg(long, value_name = "TEXT", value_parser = parse_tick, group = "record", help_heading = "Scheduled jobs")]
     pub(crate) tick: Option<String>,
 
     /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Must be shorter than the
     /// schedule's period. A skip exits with 75, or with 0 if --skip-if-held is set
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    #[arg(group = "schedule", help_heading = "Scheduled jobs")]
+    #[arg(group = "record", help_heading = "Scheduled jobs")]
     pub(crate) at_least: Option<Duration>,
 
     /// Let COMMAND run again for its tick, or within --at-least, if the last run did not succeed
-    #[arg(long, requires = "schedule", help_heading = "Scheduled jobs")]
+    #[arg(long, requires = "record", help_heading = "Scheduled jobs")]
     pub(crate) retry_failed: bool,
+
+    /// Run COMMAND even if its tick has already run, or within --at-least. It still takes the lock
+    #[arg(long, requires = "record", help_heading = "Scheduled jobs")]
+    pub(crate) force: bool,
 
     /// Keep the lock at least this long, even if COMMAND ends sooner
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "Scheduled jobs")]
@@ -282,7 +293,11 @@ fn parse_tick(tick: &str) -> pilotman::Result<String> {
 impl Run {
     /// Returns whether the backend keeps a record of this job's runs.
     pub(crate) fn has_record(&self) -> bool {
-        self.once_per.is_some() || self.tick.is_some() || self.at_least.is_some()
+        self.has_tick() || self.at_least.is_some()
+    }
+
+    pub(crate) fn has_tick(&self) -> bool {
+        self.schedule.is_some() || self.once_per.is_some() || self.tick.is_some()
     }
 
     /// With `--all` there is no NAME, so clap has stored the command's first word in `name`. This moves that word to
@@ -355,10 +370,12 @@ impl Elect {
             hold_at_least: None,
             hold_at_most: None,
             skip_if_held: false,
+            schedule: None,
             once_per: None,
             tick: None,
             at_least: None,
             retry_failed: false,
+            force: false,
             on_lost: OnLost::Kill,
             grace: self.grace,
             token: true,

@@ -6,7 +6,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+
+use crate::sync::lock;
 
 mod system;
 mod tokio_time;
@@ -90,6 +92,32 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn check(&self) -> crate::Result<()> {
         Ok(())
     }
+
+    /// Returns the date and the time of day. Only the schedules of jobs use it. Unlike [`now`](Self::now), it may jump.
+    fn wall_time(&self) -> SystemTime {
+        SystemTime::now()
+    }
+}
+
+/// The wall time of a clock for tests. Contains the wall time at which that clock started.
+#[derive(Debug)]
+pub(crate) struct Calendar(Mutex<SystemTime>);
+
+impl Default for Calendar {
+    /// Starts at midnight UTC on 1 January 2026, so that tests are repeatable.
+    fn default() -> Self {
+        Self(Mutex::new(SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600)))
+    }
+}
+
+impl Calendar {
+    fn at(&self, now: Time) -> SystemTime {
+        *lock(&self.0) + now.since(Time::ZERO)
+    }
+
+    pub(crate) fn set(&self, now: Time, wall_time: SystemTime) {
+        *lock(&self.0) = wall_time - now.since(Time::ZERO);
+    }
 }
 
 /// The alarms of a clock, earliest first.
@@ -122,6 +150,7 @@ impl Alarms {
 pub struct ManualClock {
     /// The current time in nanoseconds, and the alarms.
     state: Mutex<(u64, Alarms)>,
+    pub(crate) calendar: Calendar,
 }
 
 impl ManualClock {
@@ -175,6 +204,10 @@ impl Clock for ManualClock {
     fn disarm(&self, alarm: Alarm) {
         let waker = self.state.lock().unwrap().1.wakers.remove(&alarm);
         drop(waker);
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        self.calendar.at(self.now())
     }
 }
 

@@ -51,6 +51,8 @@ pub mod random;
 mod redact;
 #[doc(hidden)]
 pub mod retry;
+#[cfg(feature = "schedule")]
+mod schedule;
 mod sync;
 mod target;
 pub mod testing;
@@ -65,12 +67,16 @@ pub use loss::LossReason;
 pub use name::{Name, NameRule};
 #[doc(hidden)]
 pub use primitives::JobClaim;
+#[cfg(feature = "schedule")]
+pub use primitives::ScheduledRun;
 pub use primitives::{
     Candidate, Election, Fenced, FencedGuard, Guard, Held, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart,
     JobState, JobStatus, LastRun, Leader, LeaderStatus, Leadership, LeaseId, Lock, Lost, MultiGuard, Mutex, Observer,
     Release, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 pub use provider::LockProvider;
+#[cfg(feature = "schedule")]
+pub use schedule::Schedule;
 pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
 

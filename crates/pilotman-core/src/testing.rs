@@ -44,9 +44,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use crate::clock::{ManualClock, TokioClock};
+use crate::clock::{Clock, ManualClock, TokioClock};
 use crate::memory::MemoryBackend;
 use crate::sync::lock;
 use crate::{Error, Guard, Locks, LocksBuilder, Primitive};
@@ -144,6 +144,15 @@ impl TestLocks {
         match &self.clock {
             TestClock::Manual(clock) => clock.advance(time),
             TestClock::Tokio(clock) => clock.advance(time),
+        }
+    }
+
+    /// Sets the date and the time of day that the schedules of jobs follow. No time passes for leases and timeouts.
+    /// Test locks start at midnight UTC on Thursday, 1 January 2026.
+    pub fn set_wall_time(&self, time: SystemTime) {
+        match &self.clock {
+            TestClock::Manual(clock) => clock.calendar.set(clock.now(), time),
+            TestClock::Tokio(clock) => clock.calendar.set(clock.now(), time),
         }
     }
 }

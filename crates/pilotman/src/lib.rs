@@ -13,6 +13,8 @@ pub use pilotman_core::{
     Mutex, Name, NameRule, Observer, Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting,
     address, clock, memory, random, testing,
 };
+#[cfg(feature = "schedule")]
+pub use pilotman_core::{Schedule, ScheduledRun};
 
 #[cfg(feature = "azure")]
 pub use pilotman_azure as azure;

@@ -20,7 +20,7 @@ If the lock is held (default: wait without a limit):
   -w, --wait DURATION      Wait at most this long, such as 10s; then exit 75
   --skip-if-held           Exit with 0
 Scheduled jobs:
-  --once-per PERIOD        Run once per hour, day, 15m, ... on all machines
+  --schedule TEXT          Run each due time of a cron expression only once
   --at-most DURATION       Stop COMMAND after this long, and exit with 76
 Which lock (default: a mutex in a per-user directory):
   --backend URL            Such as redis://10.0.0.5 [env: PILOTMAN_BACKEND]
@@ -31,7 +31,7 @@ Output:
   --label KEY=VALUE        Show this next to the holder in `pilotman status`
 
 Example:
-  TZ=UTC pilotman run --once-per day --at-most 2h nightly -- ./backup.sh
+  pilotman run --schedule '0 3 * * * UTC' --at-most 2h nightly -- ./backup.sh
 
 `pilotman run --help` lists all options and the exit statuses.";
 

@@ -21,17 +21,20 @@ use super::record::{self, Record};
 use super::release::Cleanup;
 use super::restart::{Backoff, with_jitter};
 use super::supervise::{Outcome, Rules, Supervisor};
+use super::tick::Tick;
 use crate::backend::{Backend, CHOSEN_VARIABLE, Inheritance, Origin, VARIABLE, WITHHELD_VARIABLE};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::holder::holders_of_lock;
 use crate::on_lost::OnLost;
-use crate::period::Period;
 use crate::platform::{self, Job, Launch, StartError, Suspend, now};
 
 /// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
 /// risky: the server may still record the start, and then every machine skips a job that never ran.
 const MIN_START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long after its start a single attempt waits for the winner to record its own. `-n` may take a second in all.
+const WINNER_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The library sends the first renewal of a short lease within 100 ms of the grant.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(150);
@@ -77,6 +80,7 @@ struct Setup<'a> {
     client: Client<'a>,
     file: PathBuf,
     tick: Option<String>,
+    job: Option<pilotman::Job>,
     lease: Option<Duration>,
     /// The hold limit in the URL, which the library enforces.
     url_limit: Option<Duration>,
@@ -95,16 +99,17 @@ impl<'a> Setup<'a> {
     ) -> Result<(Self, WaitPlan), Stop> {
         let args = &plan.args;
         plan.check()?;
-        let tick = args.once_per.map(Period::current_tick).transpose()?.or_else(|| args.tick.clone());
+        let tick = Tick::choose(args)?;
         let name = args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
         let labels = args.label_options.labels(&args.command).map_err(|error| Failure::usage(error.to_string()))?;
         let backend = Backend::choose_for_job(backend, name, labels)?;
-        let slips = backend.slips(plan.request.names.iter().map(String::as_str));
+        let mut slips = backend.slips(plan.request.names.iter().map(String::as_str));
+        slips.extend(crate::backend::tick_warning(args.tick.as_deref(), args.once_per));
         backend.warning().iter().chain(&slips).for_each(|warning| reporter.warn(warning));
         nested::check_size(&plan.request)?;
         let file = program::resolve(name)?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
-        let wait = plan.wait(now());
+        let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
         let (kind, url_limit) = (client.locks.backend_kind(), client.locks.default_options().hold_at_most);
         // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
@@ -123,7 +128,9 @@ impl<'a> Setup<'a> {
         }
         let (lease, at_most) = (client.lease(args.lease), args.hold_at_most.into_iter().chain(url_limit).min());
         let grace = plan.grace(lease, at_most)?;
-        Ok((Self { plan, client, file, tick, lease, url_limit, at_most, grace }, wait))
+        let job = record::job(plan, tick.as_ref(), &client.locks, main_loop.host.pid())?;
+        let tick = tick.map(|tick| tick.text);
+        Ok((Self { plan, client, file, tick, job, lease, url_limit, at_most, grace }, wait))
     }
 }
 
@@ -157,8 +164,8 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
         setup.client.is_contended.set(false);
-        let claim =
-            record::claim(setup.plan, setup.tick.as_deref(), &setup.client.locks, setup.client.main_loop.host.pid());
+        let has_own_limit = setup.plan.args.wait_options.wait.is_some();
+        let claim = setup.job.clone().map(|job| JobClaim::new(job).with_own_limit(has_own_limit));
         let patience = claim.as_ref().and_then(JobClaim::end_timeout);
         Self {
             setup,
@@ -179,7 +186,7 @@ impl<'a> Round<'a> {
     async fn work(&mut self) -> Result<Outcome, Stop> {
         let Setup { plan, client, grace, .. } = self.setup;
         interruptible(client.main_loop, client.main_loop.sleep(self.wait.start)).await?;
-        let Started { job, waited, at_most } = self.start().await?;
+        let Started { job, waited, at_most } = self.start().await.inspect_err(|_| self.report_warning())?;
 
         let on_lost = plan.args.on_lost;
         let watchdog =
@@ -199,6 +206,12 @@ impl<'a> Round<'a> {
             self.keep_lock(self.acquired.after(least), &mut outcome).await?;
         }
         Ok(outcome)
+    }
+
+    fn report_warning(&mut self) {
+        if let Some(warning) = self.claim.as_mut().and_then(JobClaim::take_warning) {
+            self.setup.client.reporter.warn(&warning);
+        }
     }
 
     /// Acquires the lock and starts the job, and begins again after each error that the claim allows.
@@ -241,6 +254,7 @@ impl<'a> Round<'a> {
         interruptible(client.main_loop, self.await_full_lease()).await??;
         self.record_start(limit_end).await?;
         let waited = now().since(self.wait.start);
+        self.report_warning();
         let job = self.start_job(held_variable, waited, limit_end)?;
         Ok(Started { job, waited, at_most })
     }
@@ -252,8 +266,10 @@ impl<'a> Round<'a> {
             return Ok(stop);
         };
         // Only the record can tell a skip from a missed tick.
+        let winner = client.allow_for_distance(self.wait.start.after(WINNER_TIMEOUT));
+        let winner = self.wait.limit.map_or(winner, |_| self.wait.overrun(1).min(winner));
         let least = if tick.is_some() { client.allow_for_distance(now().after(MIN_START_TIMEOUT)) } else { Time::ZERO };
-        let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal());
+        let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal(winner));
         let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
         match (interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?, tick) {
             (Ok(None), _) => Ok(stop),
@@ -312,9 +328,6 @@ impl<'a> Round<'a> {
             }
         };
         self.record = written.map_err(|run| skip(self.setup, self.wait, &run))?;
-        if let Record::Job(run) = &self.record {
-            run.warning().inspect(|warning| client.reporter.warn(warning));
-        }
         Ok(())
     }
 

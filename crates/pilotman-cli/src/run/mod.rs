@@ -47,6 +47,7 @@ mod record;
 pub(crate) mod release;
 mod restart;
 mod supervise;
+mod tick;
 
 use main_loop::MainLoop;
 use plan::Plan;

@@ -7,11 +7,11 @@ use pilotman::clock::Time;
 
 use super::lock_request::LockRequest;
 use super::loss;
+use super::tick::Tick;
 use crate::args::{Run, WaitOptions};
 use crate::duration::format_duration;
 use crate::exit::{Code, Ending, Failure};
 use crate::on_lost::OnLost;
-use crate::period::Period;
 
 /// How long after the `-w` limit `pilotman` may still work. It promises to have exited after 250 ms.
 const WAIT_OVERRUN: Duration = Duration::from_millis(200);
@@ -84,12 +84,12 @@ impl Plan {
         Ok(Self { args, request, leader_value, restarts })
     }
 
-    pub(super) fn wait(&self, start: Time) -> WaitPlan {
-        let Run { wait_options, skip_if_held, once_per, ref tick, .. } = self.args;
+    pub(super) fn wait(&self, start: Time, tick: Option<&Tick>) -> WaitPlan {
+        let Run { wait_options, skip_if_held, .. } = self.args;
         // A winner records its start after its grant. Without a wait, a loser would report a miss in between.
-        let awaits_start = skip_if_held && (once_per.is_some() || tick.is_some());
+        let awaits_start = skip_if_held && tick.is_some();
         // The claim limits that wait, from the refusal on. During an outage, only the period keeps ticks from piling up.
-        let period = once_per.filter(|_| !skip_if_held || wait_options.retry_unreachable).map(Period::length);
+        let period = tick.filter(|_| !skip_if_held || wait_options.retry_unreachable).and_then(|tick| tick.wait);
         let wait = wait_options.wait.or(period).or(awaits_start.then_some(Duration::MAX));
         let no_wait = wait_options.no_wait && !awaits_start;
         WaitPlan::new(WaitOptions { wait, no_wait, ..wait_options }, skip_if_held, start)

@@ -1,9 +1,10 @@
 //! Stores the start and end of a scheduled run or leadership term in the backend.
 
-use pilotman::{JobClaim, JobRun, JobStart, LastRun, Locks, Result, Term};
+use pilotman::{Job, JobClaim, JobRun, JobStart, LastRun, Locks, Result, Term};
 
 use super::hold::Hold;
 use super::plan::Plan;
+use super::tick::Tick;
 use crate::exit::Ending;
 
 /// What the backend has on record while the command runs.
@@ -15,21 +16,22 @@ pub(super) enum Record {
     Term(Term),
 }
 
-/// Returns the claim of a command that others skip for, or of a candidate that has only one round. A plain `run` has
+/// Returns the job of a command that others skip for, or of a candidate that has only one round. A plain `run` has
 /// none, and so ends at its first error.
 ///
 /// `pid` is that of the wrapper: once the guardian has exited, readers can't find the wrapper from the guardian's.
-pub(super) fn claim(plan: &Plan, tick: Option<&str>, locks: &Locks, pid: u32) -> Option<JobClaim> {
+pub(super) fn job(plan: &Plan, tick: Option<&Tick>, locks: &Locks, pid: u32) -> Result<Option<Job>> {
     let args = &plan.args;
-    (args.skip_if_held || args.has_record() || plan.leader_value.is_some() && !plan.restarts).then(|| {
-        let mutex = locks.mutex(plan.request.shown());
-        let job = if let Some(lease) = args.lease { mutex.lease(lease) } else { mutex }.job().owner_pid(pid);
-        let job = if let Some(tick) = tick { job.tick(tick) } else { job };
-        let job = if args.skip_if_held { job.skip_if_held() } else { job };
-        let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
-        JobClaim::new(if args.retry_failed { job.retry_failed() } else { job })
-            .with_own_limit(args.wait_options.wait.is_some())
-    })
+    if !(args.skip_if_held || args.has_record() || plan.leader_value.is_some() && !plan.restarts) {
+        return Ok(None);
+    }
+    let mutex = locks.mutex(plan.request.shown());
+    let job = if let Some(lease) = args.lease { mutex.lease(lease) } else { mutex }.job().owner_pid(pid);
+    let job = if let Some(tick) = tick { tick.give_to(job)? } else { job };
+    let job = if args.skip_if_held { job.skip_if_held() } else { job };
+    let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
+    let job = if args.force { job.force() } else { job };
+    Ok(Some(if args.retry_failed { job.retry_failed() } else { job }))
 }
 
 impl Record {

@@ -33,6 +33,8 @@ pub struct Job {
 impl Job {
     setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed(), owner_pid(pid: u32));
     setters!(Job: tick(tick: impl Into<String>));
+    #[cfg(feature = "schedule")]
+    setters!(Job: schedule(schedule: crate::Schedule), start_within(limit: Duration));
 
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
     /// [`at_least`](Self::at_least) skips the run.
@@ -58,10 +60,64 @@ impl Job {
             }
             cancelled()
         };
-        let (guard, run) = match block_on(self.inner.begin(cancellation))? {
-            BeginOutcome::Skipped(outcome) => return Ok(outcome),
-            BeginOutcome::Running(guard, run) => (guard, run),
-        };
+        match block_on(self.inner.begin(cancellation))? {
+            BeginOutcome::Skipped(outcome) => Ok(outcome),
+            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work),
+        }
+    }
+
+    /// Runs `work` at each due time of the job's [`schedule`](Self::schedule), as [`crate::Job::run_on_schedule`]
+    /// does. The shutdown signal is the cancel token passed to [`Mutex::with_cancel`].
+    ///
+    /// The work gets a [`CancelToken`] that is cancelled at shutdown, when [`at_most`](Self::at_most) elapses, or when
+    /// the lock is lost.
+    ///
+    /// # Errors
+    ///
+    /// Any error of [`crate::Job::run_on_schedule`]. A shutdown is not an error.
+    #[cfg(feature = "schedule")]
+    pub fn run_on_schedule<R: JobReturn>(
+        &self,
+        mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
+        mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
+    ) -> Result<()> {
+        use crate::primitives::{Scheduler, Step};
+
+        struct CancelOnWake(CancelToken);
+
+        impl Wake for CancelOnWake {
+            fn wake(self: Arc<Self>) {
+                self.0.cancel();
+            }
+        }
+
+        let shutdown = self.cancel.clone().unwrap_or_default();
+        let signal = shutdown.clone();
+        let mut scheduler = Scheduler::new(&self.inner, async move { signal.cancelled().await })?;
+        loop {
+            let result = match block_on(scheduler.next())? {
+                Step::Shutdown => return Ok(()),
+                Step::Run(guard, run, handle) => self.do_work(guard, run, |_, cancel| {
+                    let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
+                    let mut signal = pin!(shutdown.cancelled());
+                    if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
+                        cancel.cancel();
+                    }
+                    work(handle, cancel)
+                }),
+                Step::Report(result) => result,
+            };
+            report(scheduler.conclude(&result)?, result);
+        }
+    }
+
+    /// Does the work of a run that has begun, records its end, and releases the lock.
+    fn do_work<R: JobReturn>(
+        &self,
+        guard: crate::Guard,
+        run: crate::JobRun,
+        work: impl FnOnce(Held, CancelToken) -> R,
+    ) -> Result<JobOutcome<R::Value>> {
         let watchdog = JobWatchdog::new(&guard.held(), self.inner.at_most);
         let done = work(guard.held(), watchdog.token.clone()).into_result();
         let overran = watchdog.has_timed_out();
@@ -82,6 +138,12 @@ impl Job {
     /// See [`crate::Job::status`].
     pub fn status(&self) -> Result<JobStatus> {
         block_on(self.inner.status())
+    }
+
+    /// Retires the job, for `pilotman jobs --forget`.
+    #[doc(hidden)]
+    pub fn retire(&self) -> Result<bool> {
+        block_on(self.inner.retire())
     }
 
     /// See [`crate::Job::start`].

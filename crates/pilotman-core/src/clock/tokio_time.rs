@@ -3,13 +3,13 @@
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{Alarm, Alarms, Clock, Time};
+use super::{Alarm, Alarms, Calendar, Clock, Time};
 use crate::engine::select::either;
 use crate::sync::lock;
 
@@ -21,6 +21,7 @@ pub(crate) struct TokioClock {
     skipped: Mutex<Duration>,
     alarms: Mutex<Alarms>,
     changed: Notify,
+    pub(crate) calendar: Calendar,
 }
 
 impl TokioClock {
@@ -32,6 +33,7 @@ impl TokioClock {
             skipped: Mutex::default(),
             alarms: Mutex::default(),
             changed: Notify::new(),
+            calendar: Calendar::default(),
         });
         // The task ends with the runtime.
         drop(tokio::spawn(clock.clone().run()));
@@ -85,5 +87,9 @@ impl Clock for TokioClock {
         drop(waker);
         // A paused runtime would jump to the cancelled alarm.
         self.changed.notify_one();
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        self.calendar.at(self.now())
     }
 }

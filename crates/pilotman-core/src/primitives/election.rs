@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use super::observer::{Leader, Observer};
 use super::records::{Records, mutex_holders};
+use super::shutdown::Shutdown;
 use super::{FencedGuard, Held, Mutex};
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::clock::{Clock, Sleep};
@@ -20,13 +21,10 @@ use crate::engine::select::{Either, either, within};
 use crate::{Error, ErrorKind, Result};
 
 mod candidate;
-mod retries;
-mod shutdown;
 mod status;
 mod term;
 
 pub use candidate::Candidate;
-use shutdown::Shutdown;
 pub use status::LeaderStatus;
 pub use term::{Leadership, Term};
 

@@ -1,6 +1,6 @@
 //! Scheduled jobs that run in one process at a time.
 //!
-//! With a tick or `at_least`, the last run is kept in the mutex's *record*, a small entry that the backend stores.
+//! With a tick, a schedule or `at_least`, the runs are kept in the mutex's *record*, a small entry at the backend.
 
 use std::fmt;
 use std::future::{Future, pending};
@@ -10,20 +10,29 @@ use std::time::Duration;
 use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, RecordKind};
-use crate::clock::Sleep;
+use crate::clock::{Sleep, Time};
 use crate::engine::select::{Either, either};
 use crate::{Error, Result};
 
 mod claim;
+#[cfg(feature = "schedule")]
+mod due;
 mod history;
 mod listing;
+mod retire;
 mod retries;
 mod run;
+#[cfg(feature = "schedule")]
+mod scheduler;
 mod status;
 
 pub use claim::JobClaim;
-use history::{History, MAX_TICK_BYTES, is_tick};
+use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
 pub use run::JobRun;
+#[cfg(feature = "schedule")]
+pub use scheduler::ScheduledRun;
+#[cfg(feature = "schedule")]
+pub(crate) use scheduler::{Scheduler, Step};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// The pause between attempts while too many nodes of a quorum are quarantined.
@@ -63,10 +72,29 @@ pub struct Job {
     mutex: Mutex,
     skip_if_held: bool,
     tick: Option<String>,
+    #[cfg(feature = "schedule")]
+    schedule: Option<crate::Schedule>,
+    start_within: Option<Duration>,
+    /// Set together with `tick`, once a run of the schedule begins.
+    due: Option<Due>,
     at_least: Option<Duration>,
     pub(crate) at_most: Option<Duration>,
     retry_failed: bool,
+    /// How long ago a failed run must have ended to be retried.
+    retry_pause: Duration,
+    force: bool,
     owner_pid: Option<u32>,
+}
+
+/// What a schedule says about one run.
+#[derive(Debug, Clone)]
+#[cfg_attr(not(feature = "schedule"), expect(dead_code, reason = "only schedules have due times"))]
+struct Due {
+    recorded: RecordedSchedule,
+    /// The time for which the tick was chosen.
+    time: std::time::SystemTime,
+    start_by: Time,
+    wait_end: Time,
 }
 
 /// The outcome of a [`Job`].
@@ -164,9 +192,15 @@ impl Job {
             mutex: mutex.clone(),
             skip_if_held: false,
             tick: None,
+            #[cfg(feature = "schedule")]
+            schedule: None,
+            start_within: None,
+            due: None,
             at_least: None,
             at_most: None,
             retry_failed: false,
+            retry_pause: Duration::ZERO,
+            force: false,
             owner_pid: None,
         }
     }
@@ -190,7 +224,13 @@ impl Job {
     /// | hasn't started | waits for the lock | waits for one lease plus 5 s, then fails with `TimedOut` |
     #[must_use]
     pub fn tick(self, tick: impl Into<String>) -> Self {
-        Self { tick: Some(tick.into()), ..self }
+        Self {
+            tick: Some(tick.into()),
+            #[cfg(feature = "schedule")]
+            schedule: None,
+            due: None,
+            ..self
+        }
     }
 
     /// Fails if `tick` is invalid. The command asks before it locks.
@@ -233,6 +273,13 @@ impl Job {
         Self { retry_failed: true, ..self }
     }
 
+    /// Lets the job run whatever runs have ended before, for the command's `--force`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn force(self) -> Self {
+        Self { force: true, ..self }
+    }
+
     /// Sets the pid shown in [`LastRun::owner`], which defaults to the current process. Use this when holding the lock
     /// on behalf of another process on the same host.
     #[must_use]
@@ -265,13 +312,26 @@ impl Job {
         let refuse = |why: &'static str, advice: &'static str| {
             Err(Error::misconfigured(why).with_advice(advice).with_lock(self.mutex.name()))
         };
-        match (self.at_least, self.at_most) {
-            (Some(Duration::ZERO), _) => refuse("at_least is zero, so it would skip nothing", "leave it out"),
-            (_, Some(Duration::ZERO)) => {
+        match (self.at_least, self.at_most, self.start_within) {
+            (Some(Duration::ZERO), ..) => refuse("at_least is zero, so it would skip nothing", "leave it out"),
+            (_, Some(Duration::ZERO), _) => {
                 refuse("at_most is zero, so the job could never run", "leave it out for no limit")
+            }
+            (.., Some(Duration::ZERO)) => {
+                refuse("start_within is zero, so the job could never run", "leave it out for no limit")
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns the job of a run that begins now. A schedule gives it its tick.
+    fn for_run(&self) -> Result<Self> {
+        self.check()?;
+        #[cfg(feature = "schedule")]
+        if self.schedule.is_some() && self.due.is_none() {
+            return self.clone().due_at(self.mutex.engine().clock.wall_time());
+        }
+        Ok(self.clone())
     }
 
     /// Fails if the job has a time limit, but the clock can't set an alarm for it.
@@ -283,7 +343,6 @@ impl Job {
 
     /// Acquires the lock. Returns `None` if the job stops waiting for its holder.
     async fn acquire(&self, claim: &mut JobClaim) -> Result<Option<Guard>> {
-        self.check()?;
         let lock = match self.has_record() {
             // Fail before acquiring the lock if the backend can't store records.
             true => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
@@ -308,9 +367,10 @@ impl Job {
     /// Acquires the lock and records the start, or returns the reason for skipping the job. `cancelled` ends only the
     /// wait for the lock: a job that holds it goes on, because the other machines skip for it.
     pub(crate) async fn begin<T>(&self, cancelled: impl Future<Output = Error> + Send) -> Result<BeginOutcome<T>> {
-        let (mut claim, mut cancelled) = (JobClaim::new(self.clone()), pin!(cancelled));
+        let job = self.for_run()?;
+        let (mut claim, mut cancelled) = (JobClaim::new(job.clone()), pin!(cancelled));
         let (result, guard) = loop {
-            let acquired = match either(cancelled.as_mut(), pin!(self.acquire(&mut claim))).await {
+            let acquired = match either(cancelled.as_mut(), pin!(job.acquire(&mut claim))).await {
                 Either::First(error) => break (Err(error), None),
                 Either::Second(acquired) => acquired,
             };
@@ -320,7 +380,7 @@ impl Job {
                     Ok(JobStart::Recent(last)) => break (Ok(last), Some(guard)),
                     Err(error) => (error, Some(guard)),
                 },
-                Ok(None) => match claim.confirm_refusal().await {
+                Ok(None) => match claim.confirm_refusal(Time::ZERO).await {
                     Ok(Some(last)) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
                         break (Ok(last), None);
                     }
@@ -366,9 +426,8 @@ impl Job {
     ///
     /// A read and a durable write; nothing without a tick or `at_least`.
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
-        self.check()?;
+        let mut claim = JobClaim::new(self.for_run()?);
         self.mutex.check_guard(guard)?;
-        let mut claim = JobClaim::new(self.clone());
         let started = claim.start(guard).await;
         if started.is_err() {
             claim.withdraw_or_log().await;
@@ -390,7 +449,7 @@ impl Job {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the work and releases the lock in the background. The run counts as failed.
+    /// Dropping the future drops the work and releases the lock in the background. The run counts as crashed.
     ///
     /// # Cost
     ///
@@ -402,10 +461,19 @@ impl Job {
         Fut: Future + Send,
         Fut::Output: JobReturn<Value: Send> + Send,
     {
-        let (guard, run) = match Box::pin(self.begin(pending())).await? {
-            BeginOutcome::Skipped(outcome) => return Ok(outcome),
-            BeginOutcome::Running(guard, run) => (guard, run),
-        };
+        match Box::pin(self.begin(pending())).await? {
+            BeginOutcome::Skipped(outcome) => Ok(outcome),
+            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await,
+        }
+    }
+
+    /// Does the work of a run that has begun, records its end, and releases the lock.
+    async fn do_work<F, Fut, T>(&self, guard: Guard, run: JobRun, work: F) -> Result<JobOutcome<T>>
+    where
+        F: FnOnce(Held) -> Fut + Send,
+        Fut: Future<Output: JobReturn<Value = T> + Send> + Send,
+        T: Send,
+    {
         let limit = self.at_most.unwrap_or(Duration::MAX);
         let ended = {
             let clock = self.mutex.engine().clock.clone();
@@ -418,9 +486,7 @@ impl Job {
             either(pin!(guard.lost()), pin!(limited)).await
         };
         let outcome = match ended {
-            Either::First(reason) => {
-                return Err(Error::lost(reason).with_lock(guard.name()).with_backend(guard.backend_kind()));
-            }
+            Either::First(reason) => JobOutcome::Failed(Error::lost(reason).into()),
             Either::Second(Some(Ok(done))) => JobOutcome::Ran(done),
             Either::Second(Some(Err(error))) => JobOutcome::Failed(error),
             Either::Second(None) => JobOutcome::Overran(None),

@@ -10,8 +10,10 @@ mod lease;
 mod lock;
 mod observer;
 mod records;
+mod retries;
 mod run;
 mod rw_lock;
+mod shutdown;
 
 pub(crate) use acquire_all::acquire_all;
 pub use all::MultiGuard;
@@ -19,7 +21,11 @@ pub use election::{Candidate, Election, LeaderStatus, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
 pub use guard::{Guard, Held, HoldState, Lost, Release};
 pub(crate) use job::BeginOutcome;
+#[cfg(feature = "schedule")]
+pub use job::ScheduledRun;
 pub use job::{Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
+#[cfg(feature = "schedule")]
+pub(crate) use job::{Scheduler, Step};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

@@ -1,6 +1,10 @@
 //! Tests that the record of a scheduled job says what really happened.
 
 mod retries;
+#[cfg(feature = "schedule")]
+mod scheduler;
+#[cfg(feature = "schedule")]
+mod schedules;
 pub(crate) mod ticks;
 
 use std::time::Duration;

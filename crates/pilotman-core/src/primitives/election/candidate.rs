@@ -5,12 +5,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::retries::CampaignRetries;
-use super::shutdown::Shutdown;
 use super::status::{CurrentTerm, StatusGuard};
 use super::{Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
 use crate::clock::{Sleep, Time};
 use crate::engine::select::{Either, either};
+use crate::primitives::retries::LoopRetries;
+use crate::primitives::shutdown::Shutdown;
 use crate::{Error, Result};
 
 /// The maximum factor by which consecutive short terms lengthen the pause.
@@ -22,7 +22,7 @@ pub struct Candidate {
     value: String,
     shutdown: Arc<Shutdown>,
     current: CurrentTerm,
-    retries: CampaignRetries,
+    retries: LoopRetries,
     /// When the last term began, if the pause after it hasn't started yet.
     term_began: Option<Time>,
     pause_factor: u32,
@@ -37,7 +37,7 @@ impl Candidate {
             value,
             shutdown,
             current: CurrentTerm::new(None),
-            retries: CampaignRetries::default(),
+            retries: LoopRetries::default(),
             term_began: None,
             pause_factor: 1,
             next_campaign: Time::ZERO,

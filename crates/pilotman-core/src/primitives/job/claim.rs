@@ -43,6 +43,7 @@ pub struct JobClaim {
     had_unsettled: bool,
     /// The starts that may be on record, oldest first.
     starts: Vec<JobRun>,
+    warning: Option<String>,
 }
 
 impl JobClaim {
@@ -58,6 +59,7 @@ impl JobClaim {
             loss: None,
             had_unsettled: false,
             starts: Vec::new(),
+            warning: None,
         }
     }
 
@@ -65,6 +67,18 @@ impl JobClaim {
     #[must_use]
     pub fn with_own_limit(self, has_own_limit: bool) -> Self {
         Self { has_own_limit, ..self }
+    }
+
+    /// Returns what the record has shown that an operator should know, whether or not the job has started.
+    pub fn take_warning(&mut self) -> Option<String> {
+        self.warning.take()
+    }
+
+    fn warn(&mut self, warning: String) {
+        if self.warning.as_ref() != Some(&warning) {
+            tracing::warn!(lock.name = self.job.mutex.name(), lock.backend = self.job.mutex.engine().kind, "{warning}");
+            self.warning = Some(warning);
+        }
     }
 
     /// Runs a wait for the lock. A job with a tick reads its record before and during the wait, and ends the wait with
@@ -83,6 +97,8 @@ impl JobClaim {
         if self.look_for_skip().await? {
             return Ok(None);
         }
+        let due = self.job.due.as_ref().filter(|_| !self.has_own_limit);
+        let limit = due.map_or(limit, |due| limit.min(due.wait_end.since(clock.now())));
         let watch = async {
             let (mut pause, longest) = READ_INTERVALS;
             loop {
@@ -128,12 +144,25 @@ impl JobClaim {
 
     /// Returns the run that keeps this one from starting: that of its tick, or one within the interval.
     fn run_in_the_way(&mut self, history: &History, waited: Duration) -> Result<Option<LastRun>> {
-        let Job { tick, at_least, retry_failed, .. } = &self.job;
+        #[cfg(feature = "schedule")]
+        {
+            self.job.schedule_warning(history).into_iter().for_each(|warning| self.warn(warning));
+            if let Some(later) = self.job.later_due_run(history).filter(|_| !self.job.force) {
+                return Ok(Some(later.clone()));
+            }
+        }
+        let Job { tick, at_least, retry_failed, retry_pause, force, .. } = &self.job;
         let of_tick = history.runs_with_ticks().map(|(_, run)| run).find(|run| run.tick == *tick);
         // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
         let is_recent = |run: &&LastRun| at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited));
-        let recent = history.last.as_ref().filter(|_| !history.is_withdrawn).filter(is_recent);
-        let is_retried = |run: &LastRun| *retry_failed && matches!(run.state, JobState::Failed | JobState::Crashed);
+        let recent = history.last.as_ref().filter(is_recent);
+        let is_retried = |run: &LastRun| match run.state {
+            JobState::Running | JobState::Unfinished => false,
+            JobState::Succeeded => *force,
+            JobState::Failed | JobState::Crashed => {
+                *force || *retry_failed && run.ago.saturating_sub(run.duration.unwrap_or_default()) >= *retry_pause
+            }
+        };
         let run = of_tick.into_iter().chain(recent).find(|run| !is_retried(run));
         // A later holder has carried a crash forward. It may be this claim's own start, whose work never began.
         if !self.starts.is_empty()
@@ -171,9 +200,8 @@ impl JobClaim {
         let (records, waited) = (Records::new(&self.job.mutex, RecordKind::Job)?.of_holder(), self.waited());
         let record = records.read().await?;
         let is_in_future = record.as_ref().is_some_and(|record| record.age == Duration::MAX);
-        let warning = (is_in_future && self.job.at_least.is_some()).then_some(FUTURE_RUN_WARNING);
-        if let Some(warning) = warning {
-            tracing::warn!(lock.name = guard.name(), lock.backend = guard.backend_kind(), "{warning}");
+        if is_in_future && self.job.at_least.is_some() {
+            self.warn(FUTURE_RUN_WARNING.into());
         }
         let (history, time) = match record.as_ref().and_then(|record| Some((record, self.own_start(record)?))) {
             // A second write with the same token keeps the record's age.
@@ -184,12 +212,15 @@ impl JobClaim {
                 if let Some(last) = self.run_in_the_way(&history, waited)? {
                     return Ok(JobStart::Recent(last));
                 }
+                if self.job.due.as_ref().is_some_and(|due| records.engine.clock.now() >= due.start_by) {
+                    return Err(self.missed("it could not start within the limit of start_within"));
+                }
                 (history, records.engine.clock.now())
             }
         };
         guard.ensure_held()?;
         let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time }));
-        let run = JobRun { start, warning, ..run };
+        let run = JobRun { start, warning: self.warning.clone(), ..run };
         // Remember the start first, because the caller may drop this future.
         self.starts.push(run.clone());
         let written = run.write(State::Running).await;
@@ -216,17 +247,21 @@ impl JobClaim {
 
     /// Fails if a refusal is no reason to skip the job, and with `TimedOut` if that misses its tick. Returns the run
     /// for which a job with a tick is skipped, or `None` if all there is to say is that others hold the lock.
-    pub async fn confirm_refusal(&mut self) -> Result<Option<LastRun>> {
+    ///
+    /// A winner records its start after its grant. A caller that hasn't waited gives it until `deadline` for that.
+    pub async fn confirm_refusal(&mut self, deadline: Time) -> Result<Option<LastRun>> {
         if let Some(run) = self.skipped_for.take() {
             return Ok(Some(run));
         }
-        if let Some(tick) = self.job.tick.clone() {
-            let run = self.read_without_lock().await?.ok_or_else(|| {
-                Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because others kept the lock"))
-                    .with_advice("check whether an earlier run hangs")
-                    .with_lock(self.job.mutex.name())
-            })?;
-            return Ok(Some(run).filter(|run| !self.waits_for(run)));
+        let clock = self.job.mutex.engine().clock.clone();
+        while self.job.tick.is_some() {
+            if let Some(run) = self.read_without_lock().await? {
+                return Ok(Some(run).filter(|run| !self.waits_for(run)));
+            }
+            if clock.now() >= deadline {
+                return Err(self.missed("others kept the lock").with_advice("check whether an earlier run hangs"));
+            }
+            Sleep::until(clock.clone(), deadline.min(clock.now().after(READ_INTERVALS.0))).await;
         }
         // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
         // of a later run counts.
@@ -243,6 +278,12 @@ impl JobClaim {
             Some(record) if record.version.token > own.token && is_run(&record) => Ok(None),
             _ => Err(loss.clone()),
         }
+    }
+
+    fn missed(&self, why: &str) -> Error {
+        let tick = self.job.tick.as_deref().unwrap_or_default();
+        Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because {why}"))
+            .with_lock(self.job.mutex.name())
     }
 
     fn has_unsettled(&self) -> bool {

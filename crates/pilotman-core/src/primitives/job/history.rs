@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 ok=85000 s:86400:b f:172800:a
+//! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
 //! ```
 //!
@@ -23,9 +24,20 @@ pub(super) const MAX_TICK_BYTES: usize = 64;
 const MAX_RUN_BYTES: usize = NewRecord::MAX_BYTES - 256;
 const UNKNOWN_OWNER: &str = "another process";
 const WITHDRAWN: &str = "withdrawn";
+const RETIRED: &str = " retired=1";
+
+/// What the last run of a schedule has left for the runs after it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct RecordedSchedule {
+    pub(super) text: String,
+    /// The tick of that run.
+    pub(super) due: String,
+    /// How long the record must last. A writer without the feature `schedule` couldn't work that out.
+    pub(super) keep: Duration,
+}
 
 /// The runs that a record shows.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct History {
     /// The last run whose start was not withdrawn.
     pub(super) last: Option<LastRun>,
@@ -37,6 +49,10 @@ pub(super) struct History {
     pub(super) name: Option<String>,
     /// Whether a withdrawn start has followed the last run.
     pub(super) is_withdrawn: bool,
+    pub(super) schedule: Option<RecordedSchedule>,
+    /// Whether the last run is unfinished, and the due run before it has not succeeded.
+    pub(super) follows_failure: bool,
+    pub(super) is_retired: bool,
     /// The record of the last run.
     text: String,
 }
@@ -77,12 +93,19 @@ impl History {
             JobState::Succeeded => Some(age.saturating_sub(last.duration.unwrap_or_default())),
             _ => field("ok=").and_then(ago),
         };
+        let schedule = || {
+            let (text, due) = (unescape(field("schedule=")?), field("due=")?.to_owned());
+            Some(RecordedSchedule { text, due, keep: parse_millis(field("keep=")?)? })
+        };
         Self {
             last: Some(last),
             earlier: fields.split(' ').filter_map(earlier_tick).collect(),
             last_success,
-            name: field("name=").map(|name| name.replace("%20", " ").replace("%25", "%")),
+            name: field("name=").map(unescape),
             is_withdrawn: false,
+            schedule: schedule(),
+            follows_failure: field("after=") == Some("failure"),
+            is_retired: field("retired=").is_some(),
             text: text.to_owned(),
         }
     }
@@ -97,29 +120,66 @@ impl History {
         self.last.iter().chain(&self.earlier).filter_map(|run| Some((run.tick.as_deref()?, run)))
     }
 
+    /// Returns the runs whose tick is a due time, up to the tick `latest`. Such ticks sort by their text.
+    pub(super) fn due_runs<'a>(&'a self, latest: &str) -> impl Iterator<Item = &'a LastRun> {
+        self.runs_with_ticks().filter(move |(tick, _)| is_due_time(tick) && *tick <= latest).map(|(_, run)| run)
+    }
+
     /// Returns the record of `run`, which has started when this history was read.
-    pub(super) fn text_with(&self, run: &LastRun, name: &Name) -> String {
+    pub(super) fn text_with(&self, run: &LastRun, schedule: Option<&RecordedSchedule>, name: &Name) -> String {
+        let running = run.tick.as_deref().filter(|tick| run.state == JobState::Running && is_due_time(tick));
+        let previous = running.and_then(|tick| self.due_runs(tick).max_by_key(|run| &run.tick));
         let own = [
             run.tick.as_ref().map(|tick| format!("tick={tick}")),
             run.duration.map(|duration| format!("took={}", millis(duration))),
             run.exit_status.map(|status| format!("exit={status}")),
             self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
+            previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
+            schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
         ];
-        let earlier = self.runs_with_ticks().filter(|(_, earlier)| earlier.tick != run.tick);
-        let earlier = earlier.take(REMEMBERED_TICKS - usize::from(run.tick.is_some()));
-        let earlier = earlier.map(|(tick, run)| format!("{}:{}:{tick}", letter(run.state), millis(run.ago)));
         let mut text = format!("{} {}{SEPARATOR}", run.state.as_str(), run.owner);
-        text.extend(own.into_iter().flatten().chain(earlier).map(|field| field + " "));
+        text.extend(own.into_iter().flatten().map(|field| field + " "));
+        text.extend(self.earlier_fields(run, schedule, MAX_RUN_BYTES.saturating_sub(text.len())));
         text.extend(name_field(name).filter(|field| text.len() + field.len() <= MAX_RUN_BYTES));
         text.trim_end_matches(' ').to_owned()
     }
 
+    /// Returns the fields of the ticks before `run`, in at most `room` bytes. Beside the latest ticks, they include the
+    /// schedule's last run and its last success, which a long backfill would otherwise push out.
+    fn earlier_fields(&self, run: &LastRun, schedule: Option<&RecordedSchedule>, room: usize) -> Vec<String> {
+        let due_runs = || self.due_runs(schedule.map_or("", |schedule| &schedule.due));
+        let successes = due_runs().filter(|run| run.state == JobState::Succeeded);
+        let pinned = [due_runs().max_by_key(|run| &run.tick), successes.max_by_key(|run| &run.tick)];
+        let remembered = REMEMBERED_TICKS - usize::from(run.tick.is_some());
+        let earlier = self.runs_with_ticks().filter(|(_, earlier)| earlier.tick != run.tick).enumerate();
+        let mut fields: Vec<_> = earlier
+            .map(|(index, (tick, run))| (index, tick, run, pinned.contains(&Some(run))))
+            .filter(|&(index, .., is_pinned)| is_pinned || index < remembered)
+            .map(|(_, tick, run, is_pinned)| (format!("{}:{}:{tick} ", letter(run.state), millis(run.ago)), is_pinned))
+            .collect();
+        // Only the longest ticks together with a long schedule don't fit.
+        while fields.iter().map(|(field, _)| field.len()).sum::<usize>() > room
+            && let Some(oldest) = fields.iter().rposition(|(_, is_pinned)| !is_pinned)
+        {
+            fields.remove(oldest);
+        }
+        fields.into_iter().map(|(field, _)| field).collect()
+    }
+
     /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
     pub(super) fn text_withdrawn(&self, owner: &str) -> String {
-        match self.last.as_ref().filter(|_| self.text.len() <= MAX_RUN_BYTES) {
+        match self.last.as_ref().filter(|_| self.text.trim_end_matches(RETIRED).len() <= MAX_RUN_BYTES) {
             Some(last) => format!("{WITHDRAWN} {owner}{SEPARATOR}{}{SEPARATOR}{}", millis(last.ago), self.text),
             None => format!("{WITHDRAWN} {owner}"),
         }
+    }
+
+    /// Returns the record of a job that `owner` retires. Earlier releases read it as a withdrawn start.
+    pub(super) fn text_retired(&self, owner: &str) -> String {
+        // A run without fields has no separator yet.
+        let gap = if self.text.contains(SEPARATOR) { "" } else { " " };
+        let mark = if self.is_retired { "" } else { RETIRED };
+        format!("{}{gap}{mark}", self.text_withdrawn(owner))
     }
 }
 
@@ -127,11 +187,24 @@ pub(super) fn is_tick(text: &str) -> bool {
     (1..=MAX_TICK_BYTES).contains(&text.len()) && !text.contains(|c: char| c.is_whitespace() || c.is_control())
 }
 
+/// Returns whether a tick has the form `2026-03-29T18:00:00Z`.
+fn is_due_time(tick: &str) -> bool {
+    tick.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00T00:00:00Z")
+}
+
+fn escape(text: &str) -> String {
+    text.replace('%', "%25").replace(' ', "%20")
+}
+
+fn unescape(text: &str) -> String {
+    text.replace("%20", " ").replace("%25", "%")
+}
+
 /// Backends hash or clean unusual names, so the record keeps those for the list of jobs.
 fn name_field(name: &Name) -> Option<String> {
     let text = name.as_str();
     let is_plain = text.len() <= 200 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c));
-    (!is_plain && !name.is_physical()).then(|| format!("name={}", text.replace('%', "%25").replace(' ', "%20")))
+    (!is_plain && !name.is_physical()).then(|| format!("name={}", escape(text)))
 }
 
 fn letter(state: JobState) -> &'static str {
@@ -171,9 +244,46 @@ mod tests {
         assert_eq!((&*last.owner, last.exit_status), (r#"pid 7 on a x="b tick=d""#, Some(3)));
         let next = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
         assert_eq!(
-            history.text_with(&next, &Name::new(history.name.as_deref().unwrap()).unwrap()),
+            history.text_with(&next, None, &Name::new(history.name.as_deref().unwrap()).unwrap()),
             "running pid 9 on c  tick=d ok=6085 f:6000:c s:6086:b:1 c:?:a name=a%20%25"
         );
+    }
+
+    /// Later releases must keep reading these texts too.
+    #[test]
+    fn schedule_and_retirement_are_read_and_written() {
+        let (due, name) = ("2026-03-29T03:00:00Z", Name::new("x").unwrap());
+        let schedule = RecordedSchedule { text: "@daily UTC".into(), due: due.into(), keep: Duration::from_secs(9) };
+        let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some(due));
+        let failed = read("failed pid 7 on a  tick=2026-03-28T03:00:00Z", Duration::from_secs(1));
+        let text = failed.text_with(&run, Some(&schedule), &name);
+        let fields = format!("after=failure schedule=@daily%20UTC due={due} keep=9000 f:1000:2026-03-28T03:00:00Z");
+        assert_eq!(text, format!("running pid 9 on c  tick={due} {fields}"));
+        let history = read(&text, Duration::ZERO);
+        assert_eq!((history.schedule, history.follows_failure, history.is_retired), (Some(schedule), true, false));
+
+        let retired = read("succeeded pid 7 on a", Duration::from_secs(2)).text_retired("pid 8 on b");
+        assert_eq!(retired, "withdrawn pid 8 on b  2000  succeeded pid 7 on a  retired=1");
+        let history = read(&retired, Duration::ZERO);
+        assert_eq!((history.is_retired, &*history.last.as_ref().unwrap().owner), (true, "pid 7 on a"));
+        assert_eq!(history.text_retired("pid 8 on b"), retired);
+    }
+
+    #[test]
+    fn longest_schedule_fits_and_its_runs_outlast_a_backfill() {
+        let owner = format!("pid {} on {} {}", u32::MAX, "h".repeat(64), "l".repeat(crate::Labels::MAX_LENGTH));
+        let (success, due) = ("2026-03-28T03:00:00Z", "2026-03-29T03:00:00Z");
+        let century = Duration::from_secs(100 * 365 * 86_400);
+        let schedule = RecordedSchedule { text: "1".repeat(260), due: due.into(), keep: century };
+        let mut history = read(&format!("failed pid 7 on a  tick={due} s:1:{success}"), century);
+        for number in 1..40 {
+            let run = LastRun::new(JobState::Failed, &owner, Duration::ZERO, Some(&format!("{number:064}")));
+            let text = history.text_with(&run, Some(&schedule), &Name::new("x").unwrap());
+            let text = read(&read(&text, century).text_retired(&owner), century).text_withdrawn(&owner);
+            assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");
+            history = read(&text, century);
+            assert_eq!(Vec::from_iter(history.due_runs(due).map(|run| run.succeeded)), [Some(false), Some(true)]);
+        }
     }
 
     #[test]
@@ -183,7 +293,7 @@ mod tests {
         for number in 1..400 {
             let run = LastRun::new(JobState::Succeeded, &owner, Duration::ZERO, Some(&format!("{number:064}")));
             let run = LastRun { duration: Some(century), exit_status: Some(u32::MAX), ..run };
-            let text = history.text_with(&run, &Name::new("/".repeat(number)).unwrap());
+            let text = history.text_with(&run, None, &Name::new("/".repeat(number)).unwrap());
             let text = read(&text, century).text_withdrawn(&owner);
             assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");
             history = read(&text, century);

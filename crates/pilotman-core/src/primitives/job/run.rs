@@ -13,7 +13,7 @@ use crate::{Guard, Result};
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The same for a record with ticks. It outlasts a quarter of a year.
-const TICK_LIFETIME: Duration = Duration::from_secs(100 * 24 * 60 * 60);
+pub(super) const TICK_LIFETIME: Duration = Duration::from_secs(100 * 24 * 60 * 60);
 
 /// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
 #[derive(Debug, Clone)]
@@ -21,7 +21,7 @@ pub struct JobRun {
     /// `None` if the job has neither a tick nor an interval.
     pub(super) start: Option<Arc<Start>>,
     pub(super) token: u64,
-    pub(super) warning: Option<&'static str>,
+    pub(super) warning: Option<String>,
     pub(super) exit_status: Option<u32>,
 }
 
@@ -39,7 +39,7 @@ impl JobRun {
     /// Returns what an operator should know about this start, such as a last run that was ignored because it is dated
     /// in the future. The warning is also logged.
     pub fn warning(&self) -> Option<&str> {
-        self.warning
+        self.warning.as_deref()
     }
 
     /// Sets the exit status that [`finish`](Self::finish) records, for the command.
@@ -75,12 +75,11 @@ impl JobRun {
         self.record_end(State::Withdrawn).await
     }
 
-    /// Records the outcome and releases the lock. Fails if the lock was lost.
+    /// Records the outcome and releases the lock. If the lock was lost, records a failure and returns that error.
     pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
-        guard.ensure_held()?;
-        let succeeded = matches!(outcome, JobOutcome::Ran(_));
+        let succeeded = matches!(outcome, JobOutcome::Ran(_)) && guard.ensure_held().is_ok();
         if let Err(error) = self.clone().finish(succeeded).await {
-            tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as failed");
+            tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as crashed");
         }
         let released = guard.release_after_work().await;
         if succeeded
@@ -122,11 +121,13 @@ impl JobRun {
 
     pub(super) fn to_record(&self, state: State) -> Option<NewRecord> {
         let Start { job, records, history, time } = self.start.as_deref()?;
-        let pid = job.owner_pid.unwrap_or_else(std::process::id);
-        let owner = crate::labels::describe_pid(pid, records.engine.labels.as_str());
+        let owner = job.owner();
+        // A backfill keeps the schedule. A job that was retired starts afresh.
+        let carried = history.schedule.as_ref().filter(|_| !history.is_retired);
+        let schedule = job.due.as_ref().map(|due| &due.recorded).or(carried);
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
-            history.text_with(&LastRun { duration, exit_status: self.exit_status, ..run }, &records.key.name)
+            history.text_with(&LastRun { duration, exit_status: self.exit_status, ..run }, schedule, &records.key.name)
         };
         let duration = Some(records.engine.clock.now().since(*time));
         let value = match state {
@@ -137,7 +138,16 @@ impl JobRun {
         };
         let has_ticks = job.tick.is_some() || history.runs_with_ticks().next().is_some();
         let keep = Some(if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME }).max(job.at_least);
+        let keep = keep.max(schedule.map(|schedule| schedule.keep));
         Some(NewRecord { version: RecordVersion { token: self.token, revision: state as u32 }, value, keep })
+    }
+}
+
+impl Job {
+    /// Describes this process for the record.
+    pub(super) fn owner(&self) -> String {
+        let pid = self.owner_pid.unwrap_or_else(std::process::id);
+        crate::labels::describe_pid(pid, self.mutex.engine().labels.as_str())
     }
 }
 

@@ -95,11 +95,18 @@ pub struct JobStatus {
     pub last_run: Option<LastRun>,
     /// The time since the last successful run ended, by the server's clock.
     pub last_success: Option<Duration>,
+    /// The schedule of the last run that had one, with its time zone. `Schedule` parses this text.
+    pub schedule: Option<String>,
+    /// Whether `pilotman jobs --forget` has retired the job since its last run.
+    pub is_retired: bool,
+    pub(super) history: History,
 }
 
 impl JobStatus {
     pub(super) fn new(name: String, history: History) -> Self {
-        Self { name, last_run: history.last, last_success: history.last_success }
+        let schedule = history.schedule.as_ref().map(|schedule| schedule.text.clone());
+        let History { last_success, is_retired, .. } = history;
+        Self { name, last_run: history.last.clone(), last_success, schedule, is_retired, history }
     }
 }
 

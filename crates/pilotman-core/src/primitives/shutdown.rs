@@ -1,4 +1,4 @@
-//! A program's shutdown signal, shared by a candidate and its terms.
+//! A program's shutdown signal, shared by a loop and its work.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;

@@ -1,0 +1,88 @@
+//! Names a run by the time at which it was due, and compares that time with the record.
+
+use std::time::{Duration, SystemTime};
+
+use super::history::{History, RecordedSchedule};
+use super::run::TICK_LIFETIME;
+use super::{Job, JobState, JobStatus, LastRun};
+use crate::clock::Time;
+use crate::error::printable_name;
+use crate::schedule::MAX_LEAD;
+use crate::{Result, Schedule};
+
+impl Job {
+    /// Names each run by the time at which `schedule` made it due, so that it happens once on all machines.
+    ///
+    /// [`run_on_schedule`](Self::run_on_schedule) waits for each due time. If something else starts your program, such
+    /// as cron, call [`run`](Self::run). It takes as its [tick](Self::tick) the latest due time, such as
+    /// `2026-03-29T18:00:00Z`, so a late start can't use up the next run. A start up to 5 s early counts for the due
+    /// time ahead. A wait for the lock ends at the next due time.
+    ///
+    /// The job's record keeps the schedule, so `pilotman jobs --check` can tell when a run is overdue. This method and
+    /// [`tick`](Self::tick) replace each other.
+    #[must_use]
+    pub fn schedule(self, schedule: Schedule) -> Self {
+        Self { schedule: Some(schedule), tick: None, due: None, ..self }
+    }
+
+    /// Limits how long after its due time a run of the [`schedule`](Self::schedule) may start. A run that would start
+    /// later is missed, and fails with `TimedOut`. By default, a run may start until the next one is due.
+    #[must_use]
+    pub fn start_within(self, limit: Duration) -> Self {
+        Self { start_within: Some(limit), ..self }
+    }
+
+    /// Gives a job with a schedule the tick of a start at `time`.
+    #[doc(hidden)]
+    pub fn due_at(self, time: SystemTime) -> Result<Self> {
+        let Some(schedule) = &self.schedule else { return Ok(self) };
+        let (due, next) = schedule.due(time).map_err(|error| error.with_lock(self.mutex.name()))?;
+        let clock = &self.mutex.engine().clock;
+        // A step of the wall clock must not prolong a wait.
+        let deadline = |time: SystemTime| clock.now().after(time.duration_since(clock.wall_time()).unwrap_or_default());
+        let start_by = self.start_within.and_then(|limit| due.checked_add(limit)).map_or(Time::NEVER, deadline);
+        let two_gaps = schedule.next_after(next).unwrap_or(next).duration_since(due).unwrap_or_default();
+        let (text, tick) = (schedule.to_string(), Schedule::tick(due));
+        let recorded = RecordedSchedule { text, due: tick.clone(), keep: two_gaps + TICK_LIFETIME };
+        let due = super::Due { recorded, time, start_by, wait_end: start_by.min(deadline(next)) };
+        Ok(Self { tick: Some(tick), due: Some(due), ..self })
+    }
+
+    /// Returns the oldest remembered due time, if this run's is older still. The record may have forgotten that one.
+    pub(super) fn later_due_run<'a>(&self, history: &'a History) -> Option<&'a LastRun> {
+        let own = &self.due.as_ref()?.recorded.due;
+        let now = Schedule::tick(self.mutex.engine().clock.wall_time() + MAX_LEAD);
+        history.due_runs(&now).min_by_key(|run| &run.tick).filter(|oldest| oldest.tick.as_ref() > Some(own))
+    }
+
+    /// Returns a warning if the recorded schedule would give this run another tick.
+    pub(super) fn schedule_warning(&self, history: &History) -> Option<String> {
+        let (due, recorded) = (self.due.as_ref()?, &history.schedule.as_ref()?.text);
+        let RecordedSchedule { text, due: own, .. } = &due.recorded;
+        let other = Some(recorded).filter(|recorded| *recorded != text)?.parse::<Schedule>().ok()?;
+        let other = Some(Schedule::tick(other.due(due.time).ok()?.0)).filter(|other| other != own)?;
+        Some(format!(
+            "the job last ran on the schedule '{}', which is due at {other}, but '{text}' is due at {own}; unless you \
+             have just changed it, give all machines the same schedule and time zone",
+            printable_name(recorded)
+        ))
+    }
+}
+
+impl JobStatus {
+    /// Returns the latest due time that is at least `grace` ago, unless its run or a later one has succeeded, or is
+    /// running and didn't follow a failure. Fails if the recorded schedule can't be read here.
+    #[doc(hidden)]
+    pub fn overdue(&self, grace: Duration, now: SystemTime) -> Result<Option<SystemTime>> {
+        let Some(text) = self.schedule.as_ref().filter(|_| !self.is_retired) else { return Ok(None) };
+        let schedule: Schedule = text.parse()?;
+        let Some(due) = now.checked_sub(grace).and_then(|time| schedule.latest_at(time)) else { return Ok(None) };
+        let (tick, now) = (Some(Schedule::tick(due)), Schedule::tick(now + MAX_LEAD));
+        let is_in_order = self.history.due_runs(&now).filter(|run| run.tick >= tick).any(|run| match run.state {
+            JobState::Succeeded => true,
+            JobState::Running | JobState::Unfinished => !self.history.follows_failure,
+            JobState::Failed | JobState::Crashed => false,
+        });
+        Ok((!is_in_order).then_some(due))
+    }
+}

@@ -1,0 +1,34 @@
+//! Retires a job, for `pilotman jobs --forget`.
+
+use super::Job;
+use super::history::History;
+use super::run::{State, TICK_LIFETIME};
+use crate::Result;
+use crate::backend::{NewRecord, RecordKind, RecordVersion};
+use crate::primitives::election::newer_record_error;
+use crate::primitives::records::Records;
+
+impl Job {
+    /// Marks the job's record as retired, until its next run. Returns `false` if the job has never run. Fails with
+    /// `TimedOut` if its lock is held.
+    #[doc(hidden)]
+    pub async fn retire(&self) -> Result<bool> {
+        let records = Records::new(&self.mutex, RecordKind::Job)?.of_holder();
+        // A mistyped name must leave nothing behind.
+        if History::of(records.read().await?.as_ref()).last.is_none() {
+            return Ok(false);
+        }
+        let guard = self.mutex.fenced()?.0.attempt_in_turn().await?.ok_or_else(|| self.mutex.timed_out(None))?;
+        let (history, token) = (History::of(records.read().await?.as_ref()), guard.token().unwrap_or_default());
+        let record = NewRecord {
+            version: RecordVersion { token, revision: State::Withdrawn as u32 },
+            value: history.text_retired(&self.owner()),
+            keep: Some(history.schedule.map_or(TICK_LIFETIME, |schedule| schedule.keep)),
+        };
+        guard.ensure_held()?;
+        if !records.write(record).await? {
+            return Err(newer_record_error(token).with_lock(guard.name()));
+        }
+        guard.release_after_work().await.map(|()| true)
+    }
+}

@@ -1,0 +1,258 @@
+//! Cron expressions with a time zone.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
+
+use crate::error::printable_name;
+use crate::{Error, Result};
+
+/// A start this long before a due time counts for it, because this clock may be behind the scheduler's.
+pub(crate) const MAX_LEAD: Duration = Duration::from_secs(5);
+/// A job's record has to hold the expression.
+const MAX_EXPRESSION_BYTES: usize = 200;
+const EXAMPLE: &str = "write five fields as in a crontab, and then a time zone: '0 20 * * mon-fri Europe/Berlin'";
+
+/// The times at which a [`Job`](crate::Job) is due: a cron expression, and the time zone in which to read it.
+///
+/// | text | due |
+/// |---|---|
+/// | `0 20 * * mon-fri Europe/Berlin` | on weekdays at 20:00 in Berlin |
+/// | `*/15 * * * *` | every quarter of an hour |
+/// | `*/10 * * * * *` | every ten seconds: a sixth field, in front, is the second |
+/// | `@daily America/New_York` | at midnight in New York |
+///
+/// The five fields are those of a crontab: minute, hour, day of the month, month, and day of the week. `@hourly`,
+/// `@daily`, `@weekly`, `@monthly` and `@yearly` can stand for them. Without a zone, the times are in UTC.
+///
+/// Clock changes follow the rules of Debian's cron. A fixed time that a change skips is due at the end of the gap, and
+/// one that it repeats is due only the first time. A schedule whose minute or hour begins with `*` follows the clock,
+/// so it is also due during the repeated hour.
+///
+/// ```
+/// # use pilotman_core as pilotman;
+/// use std::time::SystemTime;
+///
+/// let schedule: pilotman::Schedule = "0 20 * * mon-fri Europe/Berlin".parse()?;
+/// assert!(schedule.next_after(SystemTime::now()).is_some());
+/// # Ok::<(), pilotman::Error>(())
+/// ```
+///
+/// # Errors
+///
+/// Parsing fails with `Misconfigured` for a bad expression, an unknown zone, or a schedule that is never due.
+#[derive(Clone)]
+pub struct Schedule {
+    cron: Arc<Cron>,
+    expression: String,
+    /// `None` if the text names no zone.
+    zone: Option<TimeZone>,
+}
+
+impl Schedule {
+    /// Returns the first due time after `time`, or `None` if `time` is thousands of years away.
+    pub fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
+        self.cron.find_next_occurrence(&self.local(time)?, false).ok()?.try_into().ok()
+    }
+
+    /// Returns the latest due time at or before `time`, or `None` if `time` is thousands of years away.
+    pub fn latest_at(&self, time: SystemTime) -> Option<SystemTime> {
+        self.cron.find_previous_occurrence(&self.local(time)?, true).ok()?.try_into().ok()
+    }
+
+    /// Due times are whole seconds, so the searches drop the fraction.
+    fn local(&self, time: SystemTime) -> Option<ZonedDateTime> {
+        let second = Timestamp::from_second(Timestamp::try_from(time).ok()?.as_second()).ok()?;
+        Some(second.to_zoned_datetime(self.zone.clone().unwrap_or(TimeZone::UTC)))
+    }
+
+    /// Returns the due times on both sides of `time`.
+    pub(crate) fn around(&self, time: SystemTime) -> Result<(SystemTime, SystemTime)> {
+        self.latest_at(time).zip(self.next_after(time)).ok_or_else(|| {
+            Error::misconfigured(format!("the schedule '{self}' has no due time near the current date"))
+                .with_advice("check the clock of this machine")
+        })
+    }
+
+    /// Returns the due time to which a start at `time` belongs, and the one after it.
+    #[doc(hidden)]
+    pub fn due(&self, time: SystemTime) -> Result<(SystemTime, SystemTime)> {
+        let (latest, next) = self.around(time)?;
+        let lead = MAX_LEAD.min(next.duration_since(latest).unwrap_or_default() / 10);
+        if time + lead >= next { self.around(next) } else { Ok((latest, next)) }
+    }
+
+    /// Returns the tick of a due time. Machines compare these texts, so they must never change.
+    #[doc(hidden)]
+    pub fn tick(due: SystemTime) -> String {
+        Timestamp::try_from(due).unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    }
+
+    /// Returns whether the text has named a zone.
+    #[doc(hidden)]
+    pub fn names_zone(&self) -> bool {
+        self.zone.is_some()
+    }
+
+    /// Returns the same expression in the zone `name`.
+    #[doc(hidden)]
+    pub fn in_zone(&self, name: &str) -> Result<Self> {
+        let zone = find_zone(name).ok_or_else(|| {
+            Error::misconfigured(format!("the time zone '{}' is unknown", printable_name(name)))
+                .with_advice("use a name such as Europe/Berlin or UTC")
+        })?;
+        Ok(Self { zone: Some(zone), ..self.clone() })
+    }
+
+    /// Parses an expression without a zone.
+    fn from_fields(fields: &[&str]) -> Result<Self> {
+        let expression = fields.join(" ").to_ascii_lowercase();
+        let refuse = |why: &str, advice: &'static str| {
+            let text = printable_name(&expression);
+            Error::misconfigured(format!("the schedule '{text}' {why}")).with_advice(advice)
+        };
+        let follows_clock = match *fields {
+            _ if expression.len() > MAX_EXPRESSION_BYTES => {
+                let why = format!("has more than {MAX_EXPRESSION_BYTES} bytes");
+                return Err(refuse(&why, "use ranges and steps instead of lists"));
+            }
+            [nickname] if nickname.starts_with('@') => expression == "@hourly",
+            [minute, hour, day, _, weekday] | [_, minute, hour, day, _, weekday] => {
+                // Debian's cron then demands both days, and Kubernetes either.
+                let days = [day, weekday];
+                if days.iter().any(|it| it.starts_with("*/")) && !days.iter().any(|it| ["*", "?"].contains(it)) {
+                    let why = "has a day and a weekday, one with '*/', which schedulers read in different ways";
+                    return Err(refuse(why, "write a range instead, such as 1-31/2, to be due when either matches"));
+                }
+                minute.starts_with('*') || hour.starts_with('*')
+            }
+            _ => return Err(refuse("needs five fields, or six with seconds", EXAMPLE)),
+        };
+        let rule = if follows_clock { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
+        let cron = CronParser::builder().year(Year::Disallowed).fixed_time_rule(rule).build().parse(&expression);
+        let cron = cron.map_err(|error| {
+            let error = error.to_string();
+            refuse(&format!("is invalid ({})", printable_name(error.trim_end_matches('.'))), EXAMPLE)
+        })?;
+        let schedule = Self { cron: Arc::new(cron), expression: expression.clone(), zone: None };
+        match schedule.next_after(SystemTime::UNIX_EPOCH) {
+            Some(_) => Ok(schedule),
+            None => Err(refuse("is never due", "check its day and its month")),
+        }
+    }
+}
+
+fn find_zone(name: &str) -> Option<TimeZone> {
+    // A system's database may list "localtime", which is another zone on each machine.
+    TimeZone::get(name).ok().filter(|zone| zone.iana_name().is_some_and(|name| name != "localtime"))
+}
+
+impl FromStr for Schedule {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let words: Vec<_> = text.split_whitespace().collect();
+        // No field looks like a zone, so the last word is one if the words before it are complete without it.
+        Self::from_fields(&words).or_else(|error| match words.split_last() {
+            Some((zone, fields)) if find_zone(zone).is_some() => Self::from_fields(fields)?.in_zone(zone),
+            Some((zone, fields)) if zone.starts_with(char::is_alphabetic) => {
+                Self::from_fields(fields).map_err(|_| error)?.in_zone(zone)
+            }
+            _ => Err(error),
+        })
+    }
+}
+
+/// Always names the zone. Parsing the text gives an equal schedule.
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.expression, self.zone.as_ref().and_then(TimeZone::iana_name).unwrap_or("UTC"))
+    }
+}
+
+impl fmt::Debug for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Schedule").field(&self.to_string()).finish()
+    }
+}
+
+/// Compares the texts, apart from case and spacing.
+impl PartialEq for Schedule {
+    fn eq(&self, other: &Self) -> bool {
+        self.to_string() == other.to_string()
+    }
+}
+
+impl Eq for Schedule {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn start_belongs_to_the_latest_due_time() {
+        for (text, start, tick) in [
+            ("0 20 * * * Europe/Berlin", "2026-03-03T07:00:00Z", "2026-03-02T19:00:00Z"),
+            // 02:30 doesn't exist, and then it comes twice.
+            ("30 2 * * * Europe/Berlin", "2026-03-29T01:00:01Z", "2026-03-29T01:00:00Z"),
+            ("30 2 * * * Europe/Berlin", "2026-10-25T01:31:00Z", "2026-10-25T00:30:00Z"),
+            ("30 0-23/2 * * * Europe/Berlin", "2026-10-25T01:31:00Z", "2026-10-25T00:30:00Z"),
+            ("*/45 * * * * Europe/Berlin", "2026-10-25T01:10:00Z", "2026-10-25T01:00:00Z"),
+            ("@hourly Europe/Berlin", "2026-10-25T01:10:00Z", "2026-10-25T01:00:00Z"),
+            ("@daily America/Santiago", "2026-09-06T12:00:00Z", "2026-09-06T04:00:00Z"),
+            ("*/7 * * * *", "2026-01-01T00:59:00Z", "2026-01-01T00:56:00Z"),
+            ("0 6 * * 1-5", "2026-03-08T12:00:00Z", "2026-03-06T06:00:00Z"),
+            ("0 0 6 * * fri", "2026-03-08T12:00:00Z", "2026-03-06T06:00:00Z"),
+            ("0 0 13 * 5", "2026-04-14T00:00:00Z", "2026-04-13T00:00:00Z"),
+            ("0 0 29 2 *", "2026-03-05T00:00:00Z", "2024-02-29T00:00:00Z"),
+            ("0 0 1 */3 *", "2026-06-30T00:00:00Z", "2026-04-01T00:00:00Z"),
+            // An early start counts within 5 s, and within a tenth of the gap.
+            ("0 3 * * *", "2026-01-02T02:59:54.9Z", "2026-01-01T03:00:00Z"),
+            ("0 3 * * *", "2026-01-02T02:59:55Z", "2026-01-02T03:00:00Z"),
+            ("0 3 * * *", "2026-01-02T03:00:00.5Z", "2026-01-02T03:00:00Z"),
+            ("*/10 * * * * *", "2026-01-01T00:00:08.9Z", "2026-01-01T00:00:00Z"),
+            ("*/10 * * * * *", "2026-01-01T00:00:09Z", "2026-01-01T00:00:10Z"),
+        ] {
+            let schedule: Schedule = text.parse().unwrap();
+            let (due, next) = schedule.due(start.parse::<Timestamp>().unwrap().try_into().unwrap()).unwrap();
+            assert_eq!(Schedule::tick(due), tick, "{text} at {start}");
+            assert_eq!(schedule.latest_at(next - Duration::from_millis(1)), Some(due), "{text} at {start}");
+        }
+    }
+
+    #[test]
+    fn text_is_canonical() {
+        for (text, shown) in [(" 0  3\t* * MON europe/berlin", "0 3 * * mon Europe/Berlin"), ("@daily", "@daily UTC")] {
+            let schedule: Schedule = text.parse().unwrap();
+            assert_eq!((schedule.to_string().as_str(), shown.parse::<Schedule>().unwrap()), (shown, schedule));
+        }
+    }
+
+    #[test]
+    fn bad_text_is_refused_with_its_reason() {
+        for (text, reason) in [
+            ("", "needs five fields"),
+            ("0 3 * * Europe/Berlin", "needs five fields"),
+            ("0 0 3 * * * 2027", "needs five fields"),
+            ("0 25 * * *", "is invalid"),
+            ("0 25 * * * UTC", "'0 25 * * *' is invalid"),
+            ("@reboot", "not a time"),
+            ("@dayly", "is invalid"),
+            ("0 3 * * * Europe/Berln", "'Europe/Berln' is unknown"),
+            ("@daily UTC+2", "'UTC+2' is unknown"),
+            ("@daily localtime", "'localtime' is unknown"),
+            ("0 0 30 2 *", "never due"),
+            ("0 0 */2 * 1", "different ways"),
+            (&format!("{}0 * * * *", "1,".repeat(100)), "more than 200 bytes"),
+        ] {
+            let error = text.parse::<Schedule>().unwrap_err();
+            assert!(error.to_string().contains(reason), "{text}: {error}");
+        }
+    }
+}

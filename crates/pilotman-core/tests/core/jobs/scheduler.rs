@@ -1,0 +1,232 @@
+//! The loop that runs a job in each replica of a service. Time is paused, and starts at midnight on 1 January 2026.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::blocking::{self, CancelToken};
+use pilotman_core::testing::TestLocks;
+use pilotman_core::{Error, ErrorKind, Job, JobOutcome, Result, Schedule};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::schedules::time;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Short texts, such as the hour and minute of each run's due time.
+#[derive(Clone, Default)]
+struct Log(Arc<Mutex<Vec<String>>>);
+
+impl Log {
+    fn add(&self, text: impl Into<String>) {
+        self.0.lock().unwrap().push(text.into());
+    }
+
+    fn take(&self) -> Vec<String> {
+        std::mem::take(&mut self.0.lock().unwrap())
+    }
+}
+
+struct Service {
+    test: TestLocks,
+    runs: Log,
+    /// The errors and failures that the replicas have reported.
+    problems: Log,
+}
+
+impl Service {
+    fn new() -> Self {
+        Self { test: TestLocks::with_tokio_time(), runs: Log::default(), problems: Log::default() }
+    }
+
+    fn job(&self, schedule: &str) -> Job {
+        self.test.locks().mutex("report").job().schedule(schedule.parse().unwrap())
+    }
+
+    /// Starts a replica for `minutes`. Its work takes `took`, and then fails if `fails` is set.
+    fn replica(&self, job: &Job, minutes: u32, took: Duration, fails: bool) -> JoinHandle<Result<()>> {
+        let (job, runs, problems) = (job.clone(), self.runs.clone(), self.problems.clone());
+        tokio::spawn(async move {
+            let work = async |run: pilotman_core::ScheduledRun| {
+                runs.add(&run.tick()[11..16]);
+                sleep(took).await;
+                if fails { Err("no") } else { Ok(()) }
+            };
+            let report = |due, outcome: Result<JobOutcome<()>>| match (&Schedule::tick(due)[11..16], outcome) {
+                (due, Ok(JobOutcome::Failed(_))) => problems.add(format!("{due} failed")),
+                (due, Err(error)) => problems.add(format!("{due} {:?}", error.kind())),
+                _ => {}
+            };
+            job.run_on_schedule(sleep(MINUTE * minutes), work, report).await
+        })
+    }
+
+    /// Runs three replicas for `minutes`, and returns their runs.
+    async fn serve_with(&self, job: &Job, minutes: u32, took: Duration, fails: bool) -> Vec<String> {
+        for replica in [(); 3].map(|()| self.replica(job, minutes, took, fails)) {
+            replica.await.unwrap().unwrap();
+        }
+        self.runs.take()
+    }
+
+    async fn serve(&self, job: &Job, minutes: u32) -> Vec<String> {
+        self.serve_with(job, minutes, Duration::from_secs(1), false).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_job_waits_for_its_first_due_time_and_each_runs_once() {
+    let service = Service::new();
+    assert_eq!(service.serve(&service.job("30 * * * *"), 200).await, ["00:30", "01:30", "02:30"]);
+    assert_eq!(service.problems.take(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_latest_due_time_is_made_up_for() {
+    let service = Service::new();
+    let job = service.job("30 * * * *");
+    assert_eq!(service.serve(&job, 40).await, ["00:30"]);
+    assert_eq!(service.serve(&job, 5).await, [""; 0]);
+    sleep(MINUTE * 180).await;
+    assert_eq!(service.serve(&job, 5).await, ["03:30"]);
+
+    sleep(MINUTE * 60).await;
+    assert_eq!(service.serve(&job.clone().start_within(MINUTE * 19), 1).await, [""; 0]);
+    assert_eq!(service.problems.take(), ["04:30 TimedOut"; 3]);
+    assert_eq!(service.serve(&job.start_within(MINUTE * 22), 1).await, ["04:30"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_schedule_makes_up_only_for_a_due_time_after_the_last_run() {
+    let service = Service::new();
+    assert_eq!(service.serve(&service.job("30 * * * *"), 40).await, ["00:30"]);
+    assert_eq!(service.serve(&service.job("20 * * * *"), 1).await, [""; 0]);
+    assert_eq!(service.serve(&service.job("35 * * * *"), 1).await, ["00:35"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_without_a_schedule_counts_even_if_it_started_early() {
+    let service = Service::new();
+    sleep(MINUTE * 30 - Duration::from_secs(2)).await;
+    assert!(!service.job("@daily").tick("old").run(async |_| ()).await.unwrap().is_skipped());
+    sleep(MINUTE).await;
+    assert_eq!(service.serve(&service.job("30 * * * *"), 1).await, [""; 0]);
+    sleep(MINUTE * 60).await;
+    assert_eq!(service.serve(&service.job("30 * * * *"), 1).await, ["01:30"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_is_reported_and_only_delays_the_latest_run() {
+    for error in [Error::unavailable("down"), Error::misconfigured("read-only")] {
+        let (service, problem) = (Service::new(), format!("00:10 {:?}", error.kind()));
+        let replica = service.replica(&service.job("*/10 * * * *"), 45, Duration::ZERO, false);
+        sleep(MINUTE).await;
+        service.test.fail("report", error);
+        sleep(MINUTE * 34).await;
+        service.test.restore("report");
+        replica.await.unwrap().unwrap();
+        assert_eq!(
+            (service.runs.take(), &service.problems.take()[0]),
+            (vec!["00:30".into(), "00:40".into()], &problem)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_run_is_repeated_only_on_request_and_with_one_backoff_for_all() {
+    let service = Service::new();
+    let job = service.job("10,20 * * * *");
+    assert_eq!(service.serve_with(&job, 30, Duration::ZERO, true).await, ["00:10", "00:20"]);
+    assert_eq!(service.problems.take(), ["00:10 failed", "00:20 failed"]);
+
+    let service = Service::new();
+    let runs = service.serve_with(&service.job("10,20 * * * *").retry_failed(), 21, Duration::ZERO, true).await;
+    // After 0, 1, 3, 7, … 511 s, and then after 0, 1, 3, … 31 s.
+    assert_eq!(runs, [&["00:10"; 10][..], &["00:20"; 6]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_run_makes_the_others_miss_a_tick_but_not_the_latest() {
+    let service = Service::new();
+    let runs = service.serve_with(&service.job("*/10 * * * *"), 36, MINUTE * 25, false).await;
+    assert_eq!(runs, ["00:10", "00:30"]);
+    assert_eq!(service.problems.take(), ["00:20 TimedOut"; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_run_is_recorded_as_failed_and_not_repeated() {
+    let service = Service::new();
+    let job = service.job("10 * * * *");
+    let replica = service.replica(&job, 60, MINUTE * 5, false);
+    sleep(MINUTE * 11).await;
+    service.test.lose("report");
+    replica.await.unwrap().unwrap();
+    assert_eq!([service.runs.take(), service.problems.take()], [["00:10"], ["00:10 Lost"]]);
+    assert_eq!(job.status().await.unwrap().last_run.unwrap().state, pilotman_core::JobState::Failed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loop_follows_a_suspend_and_steps_of_the_wall_clock() {
+    let service = Service::new();
+    let replica = service.replica(&service.job("* * * * *"), 1000, Duration::ZERO, false);
+    let runs_after = async |seconds| {
+        sleep(Duration::from_secs(seconds)).await;
+        service.runs.take()
+    };
+    assert_eq!(runs_after(30 * 60 + 30).await.len(), 30);
+    // The record has forgotten these runs, but the loop hasn't.
+    service.test.set_wall_time(time("2026-01-01T00:00:30Z"));
+    assert_eq!(runs_after(31 * 60).await, ["00:31"]);
+    service.test.set_wall_time(time("2027-01-01T12:00:10Z"));
+    assert_eq!(runs_after(60).await, ["12:00", "12:01"]);
+    service.test.set_wall_time(time("2026-01-01T01:03:10Z"));
+    assert_eq!(runs_after(60).await, ["01:03", "01:04"]);
+    service.test.advance(MINUTE * 600);
+    assert_eq!(runs_after(60).await, ["11:04", "11:05"]);
+    replica.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_sees_the_shutdown_and_may_finish() {
+    let (service, start) = (Service::new(), Instant::now());
+    let work = async |run: pilotman_core::ScheduledRun| {
+        assert_eq!((run.due(), Some(run.fence().token())), (time("2026-01-01T00:10:00Z"), run.token()));
+        run.stopping().await;
+        sleep(MINUTE * 20).await;
+        run.ensure_held()
+    };
+    let mut outcomes = Vec::new();
+    let job = service.job("*/10 * * * *");
+    job.run_on_schedule(sleep(MINUTE * 15), work, |_, outcome| outcomes.push(outcome)).await.unwrap();
+    assert!(matches!(outcomes[..], [Ok(JobOutcome::Ran(()))]), "{outcomes:?}");
+    assert_eq!(start.elapsed(), MINUTE * 35);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loop_ends_without_a_schedule_and_after_close() {
+    let service = Service::new();
+    let error = service.replica(&service.job("@daily").tick("x"), 1, MINUTE, false).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("has no schedule"), "{error}");
+    let replica = service.replica(&service.job("* * * * *"), 5, MINUTE, false);
+    service.test.locks().close().await;
+    assert_eq!(replica.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[test]
+fn blocking_loop_runs_until_its_token_is_cancelled() {
+    let (test, shutdown) = (TestLocks::new(), CancelToken::new());
+    let locks = blocking::Locks::from(test.locks());
+    let job = locks.mutex("report").with_cancel(&shutdown).job().schedule("@hourly".parse().unwrap());
+    assert!(!job.run(|_, _| ()).unwrap().is_skipped());
+    test.advance(MINUTE * 130);
+    let mut runs = Vec::new();
+    let work = |run: pilotman_core::ScheduledRun, cancel: CancelToken| {
+        test.advance(MINUTE * 60);
+        if run.tick().contains("T03") {
+            shutdown.cancel();
+        }
+        Ok::<_, Error>((run.tick(), cancel.is_cancelled()))
+    };
+    job.run_on_schedule(work, |_, outcome| runs.push(format!("{:?}", outcome.unwrap()))).unwrap();
+    assert_eq!(runs, [r#"Ran(("2026-01-01T02:00:00Z", false))"#, r#"Ran(("2026-01-01T03:00:00Z", true))"#]);
+}
