@@ -8,15 +8,15 @@ use crate::exit::{Ending, Failure, NOTE, STATUSES};
 use crate::output::print;
 
 /// The revision date of the manual pages.
-const REVISED: &str = "2026-12-25";
+const REVISED: &str = "2026-12-29";
 
 const EXAMPLES: &str = "\
 Run a job, first waiting for any other run of it to finish:
     pilotman run nightly ./backup.sh --full
-Run it once a day, for two hours at most:
-    TZ=UTC pilotman run --once-per day --at-most 2h nightly ./backup.sh
-Exit with 1 if it has not succeeded for 25 hours:
-    pilotman jobs --max-age 25h nightly
+Run it once for each due time, however many machines start it. Each job needs its own name:
+    pilotman run --schedule '0 3 * * * UTC' --at-most 2h nightly ./backup.sh
+Exit with 1 if its last due run has failed or has never started:
+    pilotman jobs --check nightly
 Wait at most ten minutes, then exit with 75:
     pilotman run -w 10m nightly ./backup.sh
 Run a shell pipeline, at most four at a time:
@@ -33,9 +33,9 @@ PILOTMAN_NAME, PILOTMAN_OWNER, PILOTMAN_TOKEN, PILOTMAN_BACKEND_KIND
     Set for the job: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
     backend.
 PILOTMAN_TICK
-    Set for a job with --once-per or --tick: the name of this run.
+    Set for a job with --schedule, --once-per or --tick: the name of this run.
 TZ
-    The time zone of --once-per.
+    The time zone of --once-per. --schedule uses the zone in its text, or the machine's.
 PILOTMAN_HELD, PILOTMAN_BACKEND_CHOSEN, PILOTMAN_BACKEND_WITHHELD
     Set for the job. Nested calls of pilotman read them.";
 

@@ -193,10 +193,10 @@ fn help_man_pages_and_docs_list_same_exit_statuses() {
     for status in ["64", "69", "70", "75", "76", "78", "126", "127", "128+n"] {
         assert!(documented.contains(&status.into()), "{status} is missing");
     }
-    let jobs = words(include_str!("../../../../docs/jobs.md"), "| exit status |", "\n\n");
+    let jobs = words(include_str!("../../../../docs/job-rules.md"), "| exit status |", "\n\n");
     // 1 is the alert of `jobs`, and no status of `run`.
     for status in jobs.iter().filter(|word| word.parse::<u8>().is_ok_and(|status| status > 1)) {
-        assert!(documented.contains(status), "docs/jobs.md lists the unknown status {status}");
+        assert!(documented.contains(status), "docs/job-rules.md lists the unknown status {status}");
     }
     print(&["--version"]);
 }

@@ -86,7 +86,8 @@ fn systemd_accepts_the_unit() {
 fn run_cron_job(retries: u32, statuses: &[i32]) -> Vec<i32> {
     let (_, recipe) = GUIDE.split_once(&format!("backoffLimit: {retries}\n")).expect("the guide has the recipe");
     let (_, command) = recipe.split_once("command: [pilotman, ").unwrap();
-    let arguments: Vec<&str> = command.split_once(", backup.sh]").unwrap().0.split(", ").collect();
+    let arguments = command.split_once(", backup.sh]").unwrap().0.split(", ");
+    let arguments: Vec<&str> = arguments.map(|word| word.trim_matches('"')).collect();
     let scratch = Scratch::new();
     let pod = |status| code(&scratch.run(&[&arguments[..], &["sh", "-c", &format!("exit {status}")]].concat()));
     statuses.iter().map(pod).collect()
