@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 
 use crate::context::STEP_TIMEOUT;
 
+mod detach;
 mod hold;
 mod settle;
 

@@ -24,7 +24,7 @@ pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
     /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also contain
-    /// any of three conditions that aren't claims; see [`is_met`].
+    /// any of four conditions that aren't claims; see [`is_met`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -159,7 +159,7 @@ impl Case {
                 exclusive,
                 needs,
                 // In the named cases, a holder dies, and its lock is freed only when the lease expires.
-                waits_for_leases: self.group == "lease"
+                waits_for_leases: ["lease", "detach"].contains(&self.group)
                     || ["exit_without_release", "kill", "kill_in_real_time"].contains(&self.name),
                 case: self.run,
             }
@@ -174,10 +174,11 @@ pub(crate) fn all_variants() -> Vec<Variant> {
 }
 
 /// Returns whether the backend meets a requirement of a case. `need` is either the name of a claim or one of the
-/// conditions `no fencing`, `no lease` and `lose`. `lose` means that the suite can force a loss.
+/// conditions `no fencing`, `no lease`, `detach` and `lose`. `lose` means that the suite can force a loss.
 fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
+        "detach" => capabilities.detach,
         "no fencing" => capabilities.fencing == pilotman_core::Fencing::None,
         "no lease" => capabilities.lease.is_none(),
         claim => capabilities.claims().into_iter().any(|(name, claimed)| name == claim && claimed),

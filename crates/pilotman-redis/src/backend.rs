@@ -315,6 +315,11 @@ impl Backend for RedisBackend {
         )
     }
 
+    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        // The server hides an expired key, so this can't revive a hold. Waiters read its time once a second.
+        self.detach(hold, hold.attempt.id, duration)
+    }
+
     fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(async move {
             // Several callers can have this id, and only the first ends the hold.

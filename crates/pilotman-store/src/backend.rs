@@ -183,6 +183,10 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(hold.attempt.spec.prepared::<Lock<S>>().detach(hold.attempt.id, id, duration))
     }
 
+    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().renew_detached(hold.attempt.id, duration))
+    }
+
     fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(hold.attempt.spec.prepared::<Lock<S>>().release_detached(hold.attempt.id))
     }

@@ -6,7 +6,7 @@ use pilotman_core::backend::{AttemptId, Budget, Released, Renewal};
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::lock::{Change, Decision, Lock};
-use crate::record::millis;
+use crate::record::{Entry, Stamp, millis};
 use crate::{Store, locked};
 
 fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
@@ -90,8 +90,25 @@ impl<S: Store> Lock<S> {
             }
             None => Decision::Keep(draft.record.hold(&new.to_string()).is_some()),
         });
-        let is_held = is_held.await;
-        // No renewal follows, so only a read can give the new lease its time.
+        self.start_long_lease(is_held).await
+    }
+
+    pub(crate) async fn renew_detached(&self, id: AttemptId, lease: Duration) -> Result<bool> {
+        let is_held = self.update(|draft| match draft.record.hold(&id.to_string()) {
+            // Only a read has the store's time. An estimate may be too early, and so revive the hold.
+            Some(hold) if draft.is_current && Self::is_live(hold, draft.store_time) => {
+                hold.lease_ms = millis(lease);
+                hold.renew(draft.nonce);
+                Decision::Write(true)
+            }
+            _ => Decision::Keep(false),
+        });
+        self.start_long_lease(is_held).await
+    }
+
+    /// No renewal follows `write`, so only a read can give the new lease its time.
+    async fn start_long_lease(&self, write: impl Future<Output = Result<bool>>) -> Result<bool> {
+        let is_held = write.await;
         if !S::HAS_ONE_CLOCK {
             self.forget_view();
         }
@@ -99,11 +116,15 @@ impl<S: Store> Lock<S> {
     }
 
     /// An entry stays after its lease until somebody wants the lock, so only its age shows that the hold has ended.
+    fn is_live(hold: &Entry, now: Stamp) -> bool {
+        hold.age(now).is_none_or(|age| age < hold.lease() + S::CLOCK_RESOLUTION)
+    }
+
     pub(crate) async fn release_detached(&self, id: AttemptId) -> Result<Released> {
         let (id, mut was_live) = (id.to_string(), false);
         let was_held = self.update(|draft| {
             was_live = match draft.record.hold(&id) {
-                Some(hold) => hold.age(draft.store_time).is_none_or(|age| age < hold.lease() + S::CLOCK_RESOLUTION),
+                Some(hold) => Self::is_live(hold, draft.store_time),
                 None => was_live && draft.follows_failure,
             };
             write_if(draft.record.remove(&id), was_live)

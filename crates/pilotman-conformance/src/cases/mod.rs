@@ -7,6 +7,7 @@ use crate::context::Ctx;
 mod all;
 mod cancel;
 mod close;
+mod detach;
 mod input;
 mod inspect;
 mod lease;
@@ -46,6 +47,7 @@ pub(crate) fn all() -> Vec<Case> {
         runtime::CASES,
         inspect::CASES,
         close::CASES,
+        detach::CASES,
     ]
     .concat()
 }

@@ -463,6 +463,14 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async move { self.release(std::slice::from_ref(hold)).await.pop().ok_or_else(no_result)? })
     }
 
+    /// Atomically gives a [detached](Self::detach) hold a lease of `duration` from now, and keeps its id and token.
+    /// Waiters must notice a shorter lease. Returns `false` if the hold has ended, even if nobody has taken the lock
+    /// since. The engine may repeat this call.
+    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        let _ = (hold, duration);
+        Box::pin(async { Err(Error::unsupported("this backend can't renew the lease of a detached hold")) })
+    }
+
     /// Returns whether the lock is in a [free turn](FreeTurns): an interval in which waiters leave the lock free, so
     /// that programs that poll can get it. The engine then skips local hand-offs and lets non-waiting attempts overtake
     /// waiters. Must not block.

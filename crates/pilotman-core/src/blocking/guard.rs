@@ -54,6 +54,11 @@ impl Guard {
 }
 
 impl Mutex {
+    /// Makes a detached hold last for `duration` from now, or fails if it has ended; see [`crate::Mutex::renew_lease`].
+    pub fn renew_lease(&self, id: &LeaseId, duration: Duration) -> Result<()> {
+        block_on(self.inner.renew_lease(id, duration))
+    }
+
     /// Ends the hold that [`Guard::detach`] has left; see [`crate::Mutex::release_lease`].
     pub fn release_lease(&self, id: &LeaseId) -> Result<Release> {
         block_on(self.inner.release_lease(id))

@@ -1,4 +1,4 @@
-//! Turns a hold into one long lease that no process renews, and ends such a lease.
+//! Turns a hold into one long lease that outlives its process. Any process can then renew or end that lease.
 //!
 //! The hold gets a new id. So a renewal that is still on its way can't shorten the lease, and the id, which others will
 //! see, reveals nothing about this process's other holds.
@@ -95,6 +95,22 @@ impl LockQueue {
             }
         };
         self.engine.call_backend(release).await
+    }
+
+    pub(crate) async fn renew_detached(self: &Arc<Self>, id: AttemptId, duration: Duration) -> Result<()> {
+        self.engine.check_open()?;
+        self.check_detach(Some(duration))?;
+        let (lock_queue, lease) = (self.clone(), self.holding_of(id));
+        let renew = async move {
+            let request = || lock_queue.engine.backend.renew_detached(&lease, duration);
+            let error = match lock_queue.repeat_in_outage(request).await {
+                (Ok(true), _) => return Ok(()),
+                (Ok(false), _) => Error::lost(LossReason::Gone),
+                (Err(error), is_uncertain) => error.no_effect(!is_uncertain),
+            };
+            Err(lock_queue.add_context(error))
+        };
+        self.engine.call_backend(renew).await
     }
 
     fn holding_of(&self, id: AttemptId) -> Arc<Holding> {

@@ -209,7 +209,8 @@ impl Entry<'_> {
 
     pub(super) fn detach(&mut self, old: AttemptId, new: AttemptId, lease: Duration) -> bool {
         if let Some(holder) = self.state.holder(old) {
-            (holder.id, holder.expires) = (new, self.context.lease_start.after(lease));
+            // Not `lease_start`: no holder renews this lease, so it runs out under test locks too.
+            (holder.id, holder.expires) = (new, self.context.now.after(lease));
         }
         self.holds(new)
     }

@@ -287,6 +287,11 @@ impl Backend for MemoryBackend {
         })
     }
 
+    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        // An expired hold is removed before any access, so this can't revive one.
+        self.detach(hold, hold.attempt.id, duration)
+    }
+
     fn records(&self) -> Option<&dyn RecordStore> {
         Some(self)
     }

@@ -11,7 +11,7 @@ use crate::{Error, Result};
 /// Names the format, so that a later release can add another.
 const PREFIX: &str = "pm1-";
 
-/// Identifies a hold that was [detached](Guard::detach). Anybody who has the id can end that hold.
+/// Identifies a hold that was [detached](Guard::detach). Anybody who has the id can renew or end that hold.
 ///
 /// Its text is one shell word, which later releases accept too. Use `to_string` and `parse` to pass it on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -44,7 +44,8 @@ impl FromStr for LeaseId {
 
 impl Guard {
     /// Leaves the mutex held for `duration` from now, at most seven days, and gives up the guard. Nothing renews or
-    /// watches that hold. Any process can end it sooner with [`Mutex::release_lease`]. The fencing token stays valid.
+    /// watches that hold. Any process can change its time with [`Mutex::renew_lease`], or end it with
+    /// [`Mutex::release_lease`]. The fencing token stays valid.
     ///
     /// ```
     /// # use pilotman_core as pilotman;
@@ -88,6 +89,38 @@ impl FencedGuard {
 }
 
 impl Mutex {
+    /// Makes the hold that [`Guard::detach`] has left last for `duration` from now, at most seven days. That may be
+    /// longer or shorter than before. The mutex stays held throughout, and the hold keeps its id and fencing token.
+    ///
+    /// ```
+    /// # use pilotman_core as pilotman;
+    /// # use std::time::Duration;
+    /// # async fn example() -> pilotman::Result<()> {
+    /// # let locks = pilotman::Locks::memory();
+    /// let mutex = locks.mutex("video:42");
+    /// let id = mutex.acquire().await?.detach(Duration::from_secs(600)).await?;
+    ///
+    /// // Before each step: stop if the hold has ended, and otherwise give the step an hour.
+    /// mutex.renew_lease(&id, Duration::from_secs(3600)).await?;
+    /// # Ok(())
+    /// # }
+    /// # pollster::block_on(example()).unwrap();
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `Lost` if the hold has ended, even if the mutex is free, or if it is not a hold of this mutex. `Misconfigured`
+    /// if `duration` is out of range or exceeds [`hold_at_most`](crate::Lock::hold_at_most). `Unsupported` without the
+    /// [capability](crate::Capabilities::detach). `Unavailable` after an outage of 5 s: the hold then has either its
+    /// old time or the new one. Repeating the call is safe.
+    ///
+    /// # Cost
+    ///
+    /// One write, and on stores a read.
+    pub async fn renew_lease(&self, id: &LeaseId, duration: Duration) -> Result<()> {
+        self.lock_queue()?.renew_detached(id.0, duration).await
+    }
+
     /// Ends the hold that [`Guard::detach`] has left, and no other. Returns [`Release::AlreadyLost`] if that hold had
     /// already ended, or is not a hold of this mutex.
     ///

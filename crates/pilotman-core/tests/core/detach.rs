@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pilotman_core::testing::TestLocks;
 use pilotman_core::{ErrorKind, HoldState, LeaseId, LossReason, Release, blocking};
 use tokio::time::{Instant, sleep};
 
@@ -38,6 +39,21 @@ fn refused_detach_releases_the_lock() {
     assert_eq!(locks.rw_lock("a").write().unwrap().detach(HOUR).unwrap_err().kind(), ErrorKind::Unsupported);
     let id = mutex.fenced().unwrap().try_acquire().unwrap().unwrap().detach(168 * HOUR).unwrap();
     assert_eq!(mutex.release_lease(&id).unwrap(), Release::Released);
+}
+
+#[test]
+fn lease_under_test_locks_ends_at_its_renewed_time() {
+    let test = TestLocks::new();
+    let mutex = blocking::Locks::from(test.locks()).mutex("a");
+    let id = mutex.try_acquire().unwrap().unwrap().detach(HOUR).unwrap();
+    for refused in [Duration::ZERO, 169 * HOUR] {
+        assert_eq!(mutex.renew_lease(&id, refused).unwrap_err().kind(), ErrorKind::Misconfigured);
+    }
+    mutex.renew_lease(&id, 3 * HOUR).unwrap();
+    test.advance(2 * HOUR);
+    assert!(mutex.try_acquire().unwrap().is_none());
+    test.advance(HOUR);
+    assert_eq!(mutex.renew_lease(&id, HOUR).unwrap_err().kind(), ErrorKind::Lost);
 }
 
 /// Later releases must keep reading this text.

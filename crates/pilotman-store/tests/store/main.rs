@@ -300,6 +300,22 @@ async fn a_lease_of_a_week_ends_within_a_minute_of_its_time() {
 }
 
 #[tokio::test]
+async fn a_renewed_lease_counts_from_its_renewal_even_if_the_reply_is_lost() {
+    let store = Memory::default();
+    let mutex = store.locks().mutex("x");
+    let id = mutex.acquire().await.unwrap().detach(HOUR).await.unwrap();
+    store.server().time = HOUR / 2;
+    store.server().loses_next_reply = true;
+    mutex.renew_lease(&id, 2 * HOUR).await.unwrap();
+    store.server().time = 2 * HOUR;
+    // This read leaves the client with a time at which the hold was live.
+    assert!(mutex.try_acquire().await.unwrap().is_none());
+    store.server().time = 3 * HOUR;
+    assert_eq!(mutex.renew_lease(&id, HOUR).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
 async fn a_cancelled_detach_releases_the_lock() {
     let store = Memory::default();
     let locks = store.locks_at(Duration::from_millis(20));
