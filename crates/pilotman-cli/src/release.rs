@@ -19,12 +19,7 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         if locks.mutex(&args.name).release_lease(id)? == pilotman::Release::Released {
             return Ok(Ending::Success);
         }
-        let name = printable(&args.name);
-        let message = format!(
-            "this lease of '{name}' had already ended, so others may have held the lock; if --for was long enough, \
-             check the name and the backend"
-        );
-        return Err(Failure::new(Code::Lost, message));
+        return Err(lease_has_ended(&args.name));
     }
     if !args.force {
         return Err(Failure::usage(
@@ -89,6 +84,16 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             return Ok(Code::NotAcquired.into());
         }
     }
+}
+
+/// Returns the failure for a `--lease-id` that names no hold of this lock.
+pub(crate) fn lease_has_ended(name: &str) -> Failure {
+    let name = printable(name);
+    let message = format!(
+        "this lease of '{name}' had already ended, so others may have held the lock; if --for was long enough, check \
+         the name and the backend"
+    );
+    Failure::new(Code::Lost, message)
 }
 
 /// Says that nobody holds the lock, and names the held locks of other types that share its name.

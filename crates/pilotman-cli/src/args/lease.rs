@@ -14,8 +14,12 @@ pub(crate) struct Acquire {
     pub(crate) name: String,
 
     /// Hold the lock this long, such as 30m, unless it is released. At most 7d
-    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
-    pub(crate) duration: Duration,
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_hold_time)]
+    pub(crate) time: HoldTime,
+
+    /// Don't take the lock, but set the remaining time of the hold with this id. Exits with 76 if it has ended
+    #[arg(long, value_name = "ID", conflicts_with_all = ["labels", "retry_unreachable"])]
+    pub(crate) lease_id: Option<LeaseId>,
 
     /// Show KEY=VALUE, such as reason=freeze, next to the lock's holder. Can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::labels::parse)]
@@ -26,6 +30,21 @@ pub(crate) struct Acquire {
 
     #[command(flatten)]
     pub(crate) verbosity: Verbosity,
+}
+
+/// The value of `--for`.
+#[derive(Debug, Clone)]
+pub(crate) struct HoldTime {
+    pub(crate) duration: Duration,
+    /// Set if the value has no unit, because whoever writes `--for 30` may well mean minutes.
+    pub(crate) warning: Option<String>,
+}
+
+fn parse_hold_time(text: &str) -> pilotman::Result<HoldTime> {
+    let (duration, text) = (parse_duration(text)?, text.trim());
+    let warning = (!text.contains(char::is_alphabetic))
+        .then(|| format!("--for {text} means {text} seconds; add a unit, such as {text}s or {text}m"));
+    Ok(HoldTime { duration, warning })
 }
 
 #[derive(Debug, Args)]

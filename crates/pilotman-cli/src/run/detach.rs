@@ -1,8 +1,9 @@
-//! `pilotman acquire`: waits as `run` does, and exits with the mutex held under one long lease.
+//! `pilotman acquire`: waits as `run` does, and exits with the mutex held under one long lease. With
+//! `--lease-id`, it renews such a lease instead.
 
 use std::ffi::OsStr;
 
-use pilotman::{Guard, Labels, Mutex, Primitive};
+use pilotman::{ErrorKind, Guard, Labels, LeaseId, Mutex, Primitive};
 
 use super::client::{Client, Stop, interruptible};
 use super::hold::Hold;
@@ -12,10 +13,11 @@ use super::plan::WaitPlan;
 use super::release::Cleanup;
 use crate::args::{Acquire, Kind};
 use crate::backend::Backend;
-use crate::events::{Event, Reporter};
+use crate::events::{Event, Reporter, printable};
 use crate::exit::{Code, Ending, Failure};
-use crate::output::try_print;
+use crate::output::{print, try_print};
 use crate::platform::{Host, now};
+use crate::release::lease_has_ended;
 
 pub(crate) fn acquire(args: &Acquire, backend: Option<String>) -> Ending {
     let reporter = Reporter::new(args.name.clone(), args.verbosity, None);
@@ -36,14 +38,18 @@ async fn lock(
     let labels = Labels::of(args.labels.iter().cloned()).map_err(|error| Failure::usage(error.to_string()))?;
     let backend = Backend::choose_for_job(backend, OsStr::new("pilotman"), labels)?;
     backend.warning().iter().chain(&backend.slips([args.name.as_str()])).for_each(|warning| reporter.warn(warning));
+    args.time.warning.iter().for_each(|warning| reporter.warn(warning));
     let wait = WaitPlan::new(args.wait_options, false, now());
     let client = Client::open(main_loop, reporter, backend, Kind::default(), wait).await?;
     let mutex = client.locks.mutex(&args.name);
-    mutex.check_detach(args.duration)?;
+    mutex.check_detach(args.time.duration)?;
     if !client.capabilities.cross_process {
         let kind = client.locks.backend_kind();
         let message = format!("a {kind} lock ends with this process; use `run`, or a database URL with scope=lease");
         return Err(Failure::new(Code::Misconfigured, message).into());
+    }
+    if let Some(id) = &args.lease_id {
+        return renew(args, &client, &mutex, id, wait).await.map(|()| Ending::Success);
     }
     let request = LockRequest::one(args.name.clone(), Primitive::Mutex);
     let mut cleanup = Cleanup::new(&client, &request, Some(wait));
@@ -59,12 +65,29 @@ async fn lock(
     result.map(|()| Ending::Success)
 }
 
+/// Sets the remaining time of a hold, and prints its id. The caller has that id, so no failure releases the hold.
+async fn renew(args: &Acquire, client: &Client<'_>, mutex: &Mutex, id: &LeaseId, wait: WaitPlan) -> Result<(), Stop> {
+    let main_loop = client.main_loop;
+    let renewal = main_loop.within(wait.overrun(1), mutex.renew_lease(id, args.time.duration));
+    match interruptible(main_loop, renewal).await? {
+        Some(Err(error)) if error.kind() == ErrorKind::Lost => return Err(lease_has_ended(&args.name).into()),
+        Some(renewed) => renewed?,
+        None => {
+            let name = printable(&args.name);
+            let message = format!("the backend did not answer in time, so '{name}' may have its old lease; try again");
+            return Err(Failure::new(Code::Unavailable, message).into());
+        }
+    }
+    interruptible(main_loop, async { print(&format!("{id}\n")) }).await??;
+    Ok(())
+}
+
 /// Extends the lease and prints its id. A signal takes effect only between the two: if it cut the request short, the
 /// lock could stay held for days with nobody knowing the id.
 async fn detach(args: &Acquire, client: &Client<'_>, mutex: &Mutex, guard: Guard, wait: WaitPlan) -> Result<(), Stop> {
     let Client { main_loop, reporter, locks, .. } = client;
     let (granted, token) = (now(), guard.token());
-    let id = guard.detach(args.duration).await?;
+    let id = guard.detach(args.time.duration).await?;
     let stop = match interruptible(main_loop, async { try_print(&format!("{id}\n")) }).await {
         Ok(Ok(true)) => {
             let (backend, waited) = (locks.backend_kind(), granted.since(wait.start));

@@ -1,4 +1,4 @@
-//! Tests `acquire` and `release --lease-id`.
+//! Tests `acquire`, `acquire --lease-id` and `release --lease-id`.
 
 use std::process::{Command, Stdio};
 use std::thread::sleep;
@@ -53,6 +53,44 @@ fn lease_id_ends_its_own_hold_and_no_other() {
         lock.expect(&format!("release --lease-id {first}"), 76);
         lock.expect(&format!("release --lease-id {}", &second[..20]), 64);
         lock.expect(&format!("release --lease-id {second}"), 0);
+    }
+}
+
+#[test]
+fn lease_id_sets_the_time_of_its_own_hold_and_no_other() {
+    for lock in Lock::on_redis_and_table("operation-timeout=30s") {
+        let status = || serde_json::from_str::<serde_json::Value>(&lock.expect("status --json", 0)).unwrap();
+        let id = lock.expect("acquire --for 1h --label reason=freeze", 0);
+        let token = status()["holders"][0]["token"].as_u64().unwrap();
+        for (time, shown) in [("7d", "6 d 23 h"), ("3d --no-wait", "2 d 23 h")] {
+            assert_eq!(lock.expect(&format!("acquire --lease-id {id} --for {time}"), 0), id);
+            let text = lock.expect("status", 0);
+            assert!(text.contains("reason=freeze") && text.contains(shown), "{text}");
+        }
+        assert_eq!(status()["holders"][0]["token"], token);
+        lock.expect(&format!("acquire --lease-id {id} --for 7d1s"), 78);
+        lock.expect(&format!("acquire --lease-id {id} --for 1h --label a=b"), 64);
+        lock.expect(&format!("release --lease-id {id}"), 0);
+        assert_eq!(lock.expect(&format!("acquire --lease-id {id} --for 1h"), 76), "");
+        let next = lock.expect("acquire -n --for 1h", 0);
+        lock.expect(&format!("acquire --lease-id {id} --for 1h"), 76);
+        lock.expect(&format!("release --lease-id {next}"), 0);
+    }
+}
+
+#[test]
+fn silent_backend_is_not_reported_as_an_ended_hold() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let lock = Lock::at(&format!("redis://{}", silent.local_addr().unwrap()));
+    assert_eq!(lock.expect(&format!("acquire -w 100ms --for 1h --lease-id pm1-{:032x}", 1), 69), "");
+}
+
+#[test]
+fn duration_without_a_unit_gets_a_warning() {
+    for (time, is_bare) in [("30", true), ("30s", false)] {
+        let lock = Lock::at(&with_option(shared("redis").unwrap().url(), "operation-timeout=30s"));
+        let output = lock.command(&format!("acquire --for {time}")).output().unwrap();
+        assert_eq!((code(&output), err(&output).contains("--for 30 means 30 seconds")), (0, is_bare), "{output:?}");
     }
 }
 
