@@ -32,6 +32,7 @@ mod status;
 mod table;
 mod top;
 mod wait;
+mod zone;
 
 use args::{Cli, Command};
 use exit::{Code, Ending, Failure};
