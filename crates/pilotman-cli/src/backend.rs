@@ -16,6 +16,7 @@ mod slips;
 
 pub(crate) use default::KIND as DEFAULT_KIND;
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
+pub(crate) use slips::tick_warning;
 
 /// Set in the job's environment when [`VARIABLE`] is withheld because it contains a secret.
 pub(crate) const WITHHELD_VARIABLE: &str = "PILOTMAN_BACKEND_WITHHELD";

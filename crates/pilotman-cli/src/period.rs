@@ -20,7 +20,7 @@ const MAX_LEAD: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Period {
-    PartOfDay(Duration),
+    PartOfDay { length: Duration, has_unit: bool },
     Day,
     Week,
     Month,
@@ -31,12 +31,14 @@ impl FromStr for Period {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match (text, parse_duration(text)) {
-            ("minute", _) => Ok(Self::PartOfDay(MINUTE)),
-            ("hour", _) => Ok(Self::PartOfDay(HOUR)),
+            ("minute", _) => Ok(Self::PartOfDay { length: MINUTE, has_unit: true }),
+            ("hour", _) => Ok(Self::PartOfDay { length: HOUR, has_unit: true }),
             ("day", _) | (_, Ok(DAY)) => Ok(Self::Day),
             ("week", _) => Ok(Self::Week),
             ("month", _) => Ok(Self::Month),
-            (_, Ok(length)) if divides(length, DAY) => Ok(Self::PartOfDay(length)),
+            (_, Ok(length)) if divides(length, DAY) => {
+                Ok(Self::PartOfDay { length, has_unit: text.contains(char::is_alphabetic) })
+            }
             _ => Err("use minute, hour, day, week, month, or a duration that divides a day, such as 15m or 6h"),
         }
     }
@@ -49,7 +51,7 @@ fn divides(part: Duration, whole: Duration) -> bool {
 impl Period {
     pub(crate) fn length(self) -> Duration {
         match self {
-            Self::PartOfDay(length) => length,
+            Self::PartOfDay { length, .. } => length,
             Self::Day => DAY,
             Self::Week => DAY * 7,
             Self::Month => DAY * 31,
@@ -66,7 +68,7 @@ impl Period {
         let is_utc = divides(self.length(), HOUR);
         let time = if is_utc { TimeZone::UTC.to_datetime(time) } else { zone.to_datetime(time) };
         match self {
-            Self::PartOfDay(length) => {
+            Self::PartOfDay { length, .. } => {
                 let since_midnight = time.time().duration_since(civil::Time::midnight()).unsigned_abs();
                 let start = time - Duration::from_nanos((since_midnight.as_nanos() % length.as_nanos()) as u64);
                 let format = if divides(MINUTE, length) { "%FT%H:%M" } else { "%FT%T%.f" };

@@ -1,9 +1,11 @@
-//! Finds slips that silently select another lock: a misplaced separator, an unexpanded variable, stray white space.
+//! Finds slips that silently select another lock or tick: a misplaced separator, an unexpanded variable, stray white
+//! space, a missing unit.
 //!
-//! They are only warnings, because the text may be meant, and must keep selecting the same lock.
+//! They are only warnings, because the text may be meant, and must keep selecting the same lock or tick.
 
 use super::secret;
 use crate::events::{escape, printable};
+use crate::period::Period;
 
 /// A suspicious text, and what to do about it.
 #[derive(Debug)]
@@ -47,14 +49,32 @@ pub(super) fn in_url(url: &str) -> Vec<Slip> {
 
 /// Returns the slip in a lock's name, if it has one.
 pub(super) fn in_name(name: &str) -> Option<Slip> {
-    let (problem, advice) = if has_variable(name) {
-        (VARIABLE, "check the quotes, and that a shell runs this command")
-    } else if has_stray_space(name) {
-        (SPACE, "check the line ends of the script, and the text that the name comes from")
-    } else {
-        return None;
-    };
+    let (problem, advice) = in_argument(name)?;
     Some(Slip { what: format!("the name '{}' contains {problem}, {CONSEQUENCE}", printable(name)), advice })
+}
+
+/// Returns a warning if `--tick` or `--once-per` has a slip.
+pub(crate) fn tick_warning(tick: Option<&str>, once_per: Option<Period>) -> Option<String> {
+    if let Some(Period::PartOfDay { length, has_unit: false }) = once_per {
+        let number = length.as_secs_f64();
+        return Some(format!("--once-per {number} means {number} seconds; add a unit, such as s, m or h"));
+    }
+    let (tick, (problem, advice)) = tick.zip(tick.and_then(in_argument))?;
+    Some(format!(
+        "the tick '{}' contains {problem}, so it may name another run than intended; {advice}",
+        printable(tick)
+    ))
+}
+
+/// Returns the problem with a name or a tick, and the advice.
+fn in_argument(text: &str) -> Option<(&'static str, &'static str)> {
+    if has_variable(text) {
+        Some((VARIABLE, "check the quotes, and that a shell runs this command"))
+    } else if has_stray_space(text) {
+        Some((SPACE, "check the line ends of the script, and the text that it comes from"))
+    } else {
+        None
+    }
 }
 
 const VARIABLE: &str = "what looks like an unexpanded variable";

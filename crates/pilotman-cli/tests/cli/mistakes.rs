@@ -1,4 +1,4 @@
-//! Tests what the command says about ordinary mistakes in URLs, names and secrets.
+//! Tests what the command says about ordinary mistakes in URLs, names, ticks and secrets.
 
 use crate::common::*;
 
@@ -27,6 +27,27 @@ fn slip_gets_a_warning_and_selects_the_same_lock() {
         assert!(status == 0 && message.contains("warning") && message.contains(shown), "{message}");
     }
     assert_eq!(run_on(&scratch.url(), &["nightly backup"]), (0, String::new()));
+}
+
+#[test]
+fn unexpanded_tick_gets_a_warning_also_when_it_is_skipped() {
+    let scratch = Scratch::new();
+    for (tick, printed) in [("$GIT_SHA", "ran\n"), ("$GIT_SHA", ""), ("v1-${SHA}", "ran\n"), ("%GIT_SHA%", "ran\n")] {
+        let output = scratch.run(&["run", "--tick", tick, "x", "echo", "ran"]);
+        assert_eq!((code(&output), out(&output).as_str()), (0, printed), "{output:?}");
+        assert!(err(&output).contains(&format!("'{tick}' contains what looks like an unexpanded")), "{output:?}");
+    }
+    assert_eq!(run_on(&scratch.url(), &["--tick", "3e254158", "x"]), (0, String::new()));
+}
+
+#[test]
+fn period_without_a_unit_gets_a_warning_and_means_seconds() {
+    let scratch = Scratch::new();
+    for (period, suffix) in [("24", "_24s\n"), ("24s", "_24s\n"), ("hour", "_1h\n")] {
+        let output = scratch.run(&["run", "--once-per", period, period, "printenv", "PILOTMAN_TICK"]);
+        assert!(out(&output).ends_with(suffix), "{output:?}");
+        assert_eq!(err(&output).contains("means 24 seconds"), period == "24", "{output:?}");
+    }
 }
 
 #[test]
