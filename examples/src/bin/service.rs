@@ -2,6 +2,7 @@
 //!
 //! Run `cargo example service`, or `cargo example service redis` to keep the locks on Redis. It starts temporary
 //! servers, and prints the command for a second copy. To use your own, set `DATABASE_URL` and `PILOTMAN_BACKEND`.
+//! To watch the job, set `REPORT_SCHEDULE='*/10 * * * * *'`.
 //!
 //! ```sh
 //! curl -X POST localhost:3000/customers/ada/invoices   # invoice 1 for ada
@@ -10,7 +11,7 @@
 //! ```
 
 use std::env;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, State};
@@ -18,7 +19,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use examples::Error;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use pilotman::{Candidate, Fence, Held, LeaderStatus, Locks};
+use pilotman::{Candidate, Fence, LeaderStatus, Locks, Schedule, ScheduledRun};
 use pilotman_sqlx::postgres::{admit, create_table};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
@@ -30,9 +31,9 @@ use tokio_util::sync::CancellationToken;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS invoices (customer text, number int, sent_in_term int8, PRIMARY KEY (customer, number));
-    CREATE TABLE IF NOT EXISTS reports (night int8 PRIMARY KEY, invoices int8)";
+    CREATE TABLE IF NOT EXISTS reports (due text PRIMARY KEY, invoices int8)";
 
-const HOUR: u64 = 60 * 60;
+const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Clone)]
 struct Service {
@@ -59,7 +60,7 @@ async fn main() -> Result<(), Error> {
 async fn run(pool: PgPool, locks: Locks) -> Result<(), Error> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
-    let night_starts: u64 = env::var("NIGHT_STARTS").map_or(Ok(0), |hour| hour.parse())?;
+    let schedule = env::var("REPORT_SCHEDULE").as_deref().unwrap_or("0 3 * * * Europe/Berlin").parse()?;
 
     let guard = locks.mutex("schema").acquire().await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
@@ -80,7 +81,7 @@ async fn run(pool: PgPool, locks: Locks) -> Result<(), Error> {
     let serve = async { Ok(axum::serve(listener, router).with_graceful_shutdown(shutdown.cancelled_owned()).await?) };
 
     // After a signal, each part finishes what it has begun.
-    tokio::try_join!(serve, service.lead(candidate), service.report_nightly(night_starts))?;
+    tokio::try_join!(serve, service.lead(candidate), service.report(schedule))?;
     Ok(())
 }
 
@@ -138,32 +139,22 @@ impl Service {
         Ok(transaction.commit().await?)
     }
 
-    /// Writes one report each night. The night is the four hours from `night_starts` o'clock UTC. Every copy tries
-    /// once a minute, so a deployment or an outage only delays the report.
-    async fn report_nightly(&self, night_starts: u64) -> Result<(), Error> {
-        let job = self.locks.mutex("report").job().skip_if_held().retry_failed();
-        let job = job.at_most(Duration::from_secs(HOUR));
-        let mut minutes = time::interval(Duration::from_secs(60));
-        while self.shutdown.run_until_cancelled(minutes.tick()).await.is_some() {
-            let hour = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() / HOUR;
-            if (hour - night_starts) % 24 < 4 {
-                let night = (hour - night_starts) / 24;
-                match job.clone().tick(night.to_string()).run(|held| self.write_report(night, held)).await {
-                    Ok(outcome) => println!("report: {outcome}"),
-                    Err(error) => eprintln!("report: {error}"),
-                }
-            }
-        }
-        Ok(())
+    /// Writes one report for each due time, in one of the copies. A deployment or an outage only delays the report.
+    async fn report(&self, schedule: Schedule) -> Result<(), Error> {
+        let job = self.locks.mutex("report").job().schedule(schedule).retry_failed().at_most(HOUR);
+        let log = |_due, outcome| match outcome {
+            Ok(outcome) => println!("report: {outcome}"),
+            Err(error) => eprintln!("report: {error}"),
+        };
+        Ok(job.run_on_schedule(self.shutdown.clone().cancelled_owned(), |run| self.write_report(run), log).await?)
     }
 
     /// A run that reaches its time limit is dropped, but its commit may be on its way. So a repeat must change nothing.
-    async fn write_report(&self, night: u64, held: Held) -> Result<(), Error> {
-        let fence = held.fence().ok_or("a job with a tick has a fence")?;
+    async fn write_report(&self, run: ScheduledRun) -> Result<(), Error> {
         let mut transaction = self.pool.begin().await?;
-        admit(&mut transaction, &fence).await?;
+        admit(&mut transaction, &run.fence()).await?;
         let report = sqlx::query("INSERT INTO reports SELECT $1, count(*) FROM invoices ON CONFLICT DO NOTHING");
-        report.bind(i64::try_from(night)?).execute(&mut *transaction).await?;
+        report.bind(run.tick()).execute(&mut *transaction).await?;
         Ok(transaction.commit().await?)
     }
 }

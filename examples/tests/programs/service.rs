@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use std::{fs, mem};
 
 use pilotman::Primitive;
@@ -28,7 +28,7 @@ fn service_survives_restarts_with_locks_on_postgres() {
 
 #[test]
 fn service_survives_restarts_with_locks_on_redis() {
-    // Without persistence, a restart of Redis loses the holds and the job's record.
+    // Without persistence, a restart of Redis loses the holds and the election's record.
     run(Some(Node::start(&["--appendonly", "yes", "--appendfsync", "no"]).unwrap()));
 }
 
@@ -47,12 +47,28 @@ fn service_starts_its_own_servers() {
     }
 }
 
+#[test]
+fn copies_write_each_report_once_and_go_on_after_an_outage() {
+    let mut deployment = Deployment::new(None, "* * * * * *");
+    let count_reports = |deployment: &Deployment| -> usize {
+        deployment.database.sql("SELECT count(*) FROM reports").unwrap().trim().parse().unwrap()
+    };
+    let mut copies = deployment.start::<3>();
+    until("two reports", || count_reports(&deployment) >= 2);
+    copies.iter_mut().for_each(|copy| assert!(copy.process.terminate().unwrap().success()));
+    assert_eq!(deployment.count_lines("report: the job ran"), count_reports(&deployment));
+
+    let _copies = deployment.start::<3>();
+    deployment.restart_servers();
+    let before = count_reports(&deployment);
+    until("a report after the outage", || count_reports(&deployment) > before);
+}
+
 fn run(redis: Option<Node>) {
-    let mut deployment = Deployment::new(redis);
+    // The job's acquisitions would disturb the counts of the requests' locks, so it has a test of its own.
+    let mut deployment = Deployment::new(redis, "0 0 29 2 *");
     let mut copies = deployment.start::<3>();
     let leader = deployment.await_working_leader(&copies);
-    until("every copy's try at the job", || deployment.count_lines("report: ") >= 3);
-    assert_eq!(deployment.count_lines("report: the job ran"), 1);
     concurrent_requests_take_turns(&copies);
     deployment.late_write_is_rejected(&copies[(leader + 1) % 3], &copies[leader]);
 
@@ -80,14 +96,11 @@ fn run(redis: Option<Node>) {
         let (status, metrics) = request(copy.address, "GET /metrics").unwrap();
         assert!(status == 200 && metrics.contains("pilotman_attempts_total{") && metrics.contains("pilotman_holds{"));
     }
-    until("every copy's try at the job", || deployment.count_lines("report: ") >= 6);
     copies.iter_mut().for_each(|copy| deployment.stop(copy));
     let locks = deployment.locks().list().unwrap();
     assert!(locks.iter().all(|lock| lock.holders.is_empty()), "{locks:?}");
 
     let sql = |query: &str| deployment.database.sql(query).unwrap().trim().to_owned();
-    assert_eq!(sql("SELECT count(*) FROM reports"), "1");
-    assert_eq!(deployment.count_lines("report: the job ran"), 1);
     // A request may commit and still fail, so the table can have more invoices than the clients know of.
     let count: u32 = sql("SELECT count(*) FROM invoices WHERE customer = 'ada'").parse().unwrap();
     numbers.sort_unstable();
@@ -111,6 +124,7 @@ fn concurrent_requests_take_turns(copies: &[Instance; 3]) {
 struct Deployment {
     database: Postgres,
     redis: Option<Node>,
+    schedule: &'static str,
     logs: TempDir,
 }
 
@@ -122,8 +136,8 @@ struct Instance {
 }
 
 impl Deployment {
-    fn new(redis: Option<Node>) -> Self {
-        Self { database: Postgres::start(&[]).unwrap(), redis, logs: tempfile::tempdir().unwrap() }
+    fn new(redis: Option<Node>, schedule: &'static str) -> Self {
+        Self { database: Postgres::start(&[]).unwrap(), redis, schedule, logs: tempfile::tempdir().unwrap() }
     }
 
     fn locks_url(&self) -> String {
@@ -136,12 +150,11 @@ impl Deployment {
 
     /// Starts copies at the same time.
     fn start<const N: usize>(&self) -> [Instance; N] {
-        let hour = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 % 24;
         let started = [(); N].map(|()| {
             let (proxy, mut command) = (Proxy::in_front_of(self.database.port()).unwrap(), service_command());
             let url = self.database.url().replace(&format!(":{}", self.database.port()), &format!(":{}", proxy.port()));
             command.env("DATABASE_URL", url).env("PILOTMAN_BACKEND", self.locks_url());
-            command.env("NIGHT_STARTS", hour.to_string());
+            command.env("REPORT_SCHEDULE", self.schedule);
             (Process::spawn("service", command, &self.logs.path().join(pilotman_testkit::unique())).unwrap(), proxy)
         });
         started.map(|(mut process, proxy)| Instance { address: address_of(&mut process), process, proxy })
