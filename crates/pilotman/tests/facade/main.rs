@@ -23,3 +23,5 @@ mod registry;
 #[cfg(feature = "kubernetes")]
 #[path = "../../../../testing/compat/clients/kubernetes.rs"]
 mod released_kubernetes;
+#[cfg(all(unix, feature = "file", feature = "postgres", feature = "redis", feature = "schedule"))]
+mod replicas;
