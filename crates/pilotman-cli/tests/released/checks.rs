@@ -6,7 +6,7 @@ use std::thread;
 use serde_json::Value;
 
 use crate::command::{Version, both_versions};
-use crate::{jobs, records, ticks, tokens};
+use crate::{jobs, records, schedules, ticks, tokens};
 
 /// The capabilities of a backend, as the released version reports them.
 struct Capabilities(Value);
@@ -88,6 +88,9 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     }
     if capabilities.has("records") {
         jobs::check_records(url, &name("ticks"), inspection == InspectionSupport::All);
+    }
+    if capabilities.has_ticks() {
+        schedules::check(url, &name("schedule"));
     }
     jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "s3"].contains(&kind));
     no_update_is_lost([&released, &current], url, &name("counter"));

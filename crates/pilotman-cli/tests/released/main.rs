@@ -14,5 +14,6 @@ mod command;
 mod crowd;
 mod jobs;
 mod records;
+mod schedules;
 mod ticks;
 mod tokens;

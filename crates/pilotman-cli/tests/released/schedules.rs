@@ -1,0 +1,58 @@
+//! Checks that a release with ticks, but without schedules, shares a job with the current version.
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::json;
+
+use crate::command::both_versions;
+use crate::jobs::run;
+
+/// Returns a daily schedule, and its tick. It was due half a day ago, so that no check crosses a due time.
+fn daily() -> (String, String) {
+    let time = TimeZone::UTC.to_datetime(Timestamp::now() - SignedDuration::from_hours(12));
+    (format!("{} {} * * * UTC", time.minute(), time.hour()), time.strftime("%FT%H:%M:00Z").to_string())
+}
+
+pub(crate) fn check(url: &str, name: &str) {
+    due_time_runs_once(url, name);
+    interval_covers_a_switch(url, &format!("{name}-switch"));
+}
+
+fn due_time_runs_once(url: &str, name: &str) {
+    let ([released, current], (schedule, tick)) = (both_versions(), daily());
+    let scheduled = || current.run(url, &["run", "--schedule", &schedule, name, "printenv", "PILOTMAN_TICK"]).expect(0);
+    let released_runs =
+        |tick: &str| run(&released, url, &format!("run --tick {tick} NAME echo ran"), name).expect(0) == "ran\n";
+    let release_reads_the_run = || {
+        let job = released.json(url, &["jobs", "--json", "--max-age", "1h", name])[0].take();
+        assert_eq!(json!([job["state"], job["last_run"]["tick"]]), json!(["succeeded", tick]));
+        assert!(!released_runs(&tick), "the release has repeated the due time");
+    };
+
+    assert_eq!(scheduled().trim(), tick);
+    release_reads_the_run();
+    run(&current, url, "jobs --forget NAME", name).expect(0);
+    release_reads_the_run();
+
+    // The release erases what it doesn't know, but keeps the ticks.
+    assert!(released_runs("backfill"));
+    assert_eq!(scheduled(), "");
+    assert_eq!(current.json(url, &["jobs", "--json", name])[0]["last_run"]["tick"], "backfill");
+
+    // The due time is now an earlier run in a record that the current version has written.
+    run(&current, url, "run --tick later NAME true", name).expect(0);
+    assert!(!released_runs(&tick), "the release has repeated the due time");
+}
+
+/// `--once-per` and `--schedule` have different ticks, so only `--at-least` keeps them from both running.
+fn interval_covers_a_switch(url: &str, name: &str) {
+    let ([released, current], (schedule, _)) = (both_versions(), daily());
+    let (old, new) = ((&released, ["--once-per", "day"]), (&current, ["--schedule", &schedule]));
+    for (name, callers) in [(format!("{name}-old"), [old, new, old]), (format!("{name}-new"), [new, old, new])] {
+        let printed = callers.map(|(version, option)| {
+            let rest = ["--at-least", "1h", "--skip-if-held", &name, "echo", "ran"];
+            version.run(url, &[&["run"], &option[..], &rest].concat()).expect(0)
+        });
+        assert_eq!(printed, ["ran\n", "", ""], "{name}");
+    }
+}
