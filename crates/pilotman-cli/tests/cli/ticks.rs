@@ -143,6 +143,65 @@ fn waiters_do_not_repeat_a_job_that_outlasts_its_interval() {
 }
 
 #[test]
+fn tick_that_cannot_start_leaves_the_interval_in_force() {
+    let scratch = Scratch::new();
+    scratch.write_script("broken", "#!/no/such/interpreter\n");
+    expect(&scratch, "--at-least 1h", 0, "ran");
+    assert_eq!(code(&scratch.run(&["run", "--tick", "a", "x", "./broken"])), 127);
+    expect(&scratch, "--at-least 1h", 75, "");
+    expect(&scratch, "--tick a", 0, "ran a");
+}
+
+#[test]
+fn force_repeats_a_successful_tick_under_the_lock() {
+    for mode in MODES {
+        let scratch = Scratch::new();
+        for (options, printed) in [("a", "ran a"), ("b", "ran b"), ("a --force", "ran a"), ("a", ""), ("b", "")] {
+            expect(&scratch, &format!("{mode} --tick {options}"), 0, printed);
+        }
+    }
+    let scratch = Scratch::new();
+    expect(&scratch, "--force --tick a", 0, "ran a");
+    let holder = begin(&scratch, "--tick b");
+    expect(&scratch, "--force --tick a -w 50ms", 75, "");
+    let waiter = waiter(&scratch, "--force --tick a", "exit 3");
+    end(holder);
+    assert_eq!(waiter.finish().0.code(), Some(3));
+}
+
+/// A loser's attempt is refused before the winner has recorded its start.
+#[cfg(feature = "redis")]
+#[test]
+fn losers_of_a_simultaneous_start_miss_no_tick_in_real_time() {
+    let (scratch, prefix) = (Scratch::new(), pilotman_testkit::unique());
+    let server = pilotman_testkit::servers::shared("redis").unwrap();
+    let url = |port: u16| format!("redis://127.0.0.1:{port}?prefix={prefix}:");
+    let [near, far] = [1, 40].map(std::time::Duration::from_millis).map(|one_way| {
+        let proxy = pilotman_testkit::proxy::Proxy::in_front_of(server.ports()[0]).unwrap();
+        proxy.delay(one_way, one_way);
+        proxy
+    });
+    let locks = pilotman::blocking::Locks::connect(&url(server.ports()[0])).unwrap();
+    let is_held = || !locks.inspect("x", pilotman::Primitive::Mutex).unwrap().holders.is_empty();
+    for (round, mode) in ["-n -E 0", "--skip-if-held -w 0"].repeat(10).into_iter().enumerate() {
+        let start = |port| {
+            let mut command = job(&scratch, &format!("{mode} --tick {round}"), "echo ran; exec cat");
+            command.env("PILOTMAN_BACKEND", url(port)).stdin(Stdio::piped());
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        };
+        // Equal callers meet that gap only now and then, so the first rounds widen it with a distant winner.
+        let has_head_start = round < 2;
+        let first = start(if has_head_start { far.port() } else { near.port() });
+        until("the winner has the lock", || !has_head_start || is_held());
+        let mut callers = [first, start(near.port()), start(near.port())];
+        until("two callers give up", || callers.iter_mut().filter_map(|caller| caller.try_wait().unwrap()).count() > 1);
+        let outputs = callers.map(|caller| caller.wait_with_output().unwrap());
+        let results = (outputs.each_ref().map(code), outputs.iter().map(out).collect::<String>());
+        assert_eq!(results, ([0; 3], "ran\n".into()), "round {round} with {mode}: {outputs:?}");
+    }
+}
+
+#[test]
 fn record_keeps_the_last_run_and_the_last_success() {
     let scratch = Scratch::new();
     expect(&scratch, "--tick a", 0, "ran a");
