@@ -93,7 +93,7 @@ fn etag_of(headers: &Headers) -> String {
 }
 
 /// Returns the time in a header, in seconds since 1970. Returns 0 if there is none.
-fn header_time(headers: &Headers, name: &'static str) -> u64 {
+pub(crate) fn header_time(headers: &Headers, name: &'static str) -> u64 {
     let time = headers.get_optional_str(&HeaderName::from_static(name)).and_then(|time| parse_rfc7231(time).ok());
     time.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or(0)
 }

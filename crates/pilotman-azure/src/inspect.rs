@@ -14,7 +14,7 @@ use pilotman_core::{Error, Result, Target};
 
 use crate::answer::{reclassify_proxy_error, require_service_reply};
 use crate::backend::INSPECT_TIMEOUT;
-use crate::blob::{Answer, Blob, OWNER_KEY, Properties};
+use crate::blob::{Answer, Blob, OWNER_KEY, Properties, header_time};
 use crate::failure;
 use crate::retry::retry;
 use crate::store::{Store, with_timeout, within};
@@ -155,12 +155,14 @@ async fn list_once<T: Send>(
             Err(timeout) => return Ok(Err(timeout)),
         };
         let Some(page) = answer.map_err(reclassify_proxy_error)? else { return Ok(Ok(found)) };
-        let items = require_service_reply(Ok(page))?.into_model()?.blob_items;
-        found.extend(items.into_iter().filter_map(read_item).filter_map(|(name, found)| select(name, found)));
+        let page = require_service_reply(Ok(page))?;
+        let reported_at = header_time(page.headers(), "date");
+        let items = page.into_model()?.blob_items.into_iter().filter_map(|item| read_item(item, reported_at));
+        found.extend(items.filter_map(|(name, found)| select(name, found)));
     }
 }
 
-fn read_item(item: BlobItem) -> Option<(String, Properties)> {
+fn read_item(item: BlobItem, reported_at: u64) -> Option<(String, Properties)> {
     let name = item.name?;
     let properties = item.properties.unwrap_or_default();
     let properties = Properties {
@@ -169,6 +171,8 @@ fn read_item(item: BlobItem) -> Option<(String, Properties)> {
         is_infinite: properties.lease_duration == Some(LeaseDuration::Infinite),
         etag: properties.etag.map(String::from).unwrap_or_default(),
         size: properties.content_length.unwrap_or(0),
+        modified: properties.last_modified.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or(0),
+        reported_at,
         ..Properties::default()
     };
     Some((name, properties))

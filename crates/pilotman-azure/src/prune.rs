@@ -41,7 +41,7 @@ fn lock_of<'a>(name: &'a str, found: &Properties) -> Option<&'a str> {
 
 async fn prune_blob(store: &Store, name: &str, older_than: Duration, is_dry_run: bool) -> Result<Option<Leftover>> {
     let Some(blob) = store.blob_by_raw_name(name.to_owned()) else { return Ok(None) };
-    // The listing doesn't include the service's time.
+    // The listing may be old by now.
     let Some(found) = properties(store, &blob).await?.filter(|found| found.modified > 0) else { return Ok(None) };
     // The service reports whole seconds. Round the change up, so that the age is never too high.
     let age = found.reported_at.checked_sub(found.modified + 1).map(Duration::from_secs);

@@ -17,6 +17,8 @@ use crate::{failure, names};
 pub(crate) const RECORD_KEY: &str = "record";
 /// How many times a write is tried if other writers keep changing the record.
 const MAX_TRIES: usize = 20;
+/// How many records are read at once. Each read takes a connection.
+const READ_LIMIT: usize = 16;
 
 /// A record, stored as `<token> <revision> <since> <value>`. The value is hex-encoded, because headers must be ASCII.
 /// `since` is when the holder first wrote the record, by the service's clock. The first write can't know that time, so
@@ -45,6 +47,13 @@ impl Content {
         let digits: String = record.value.bytes().map(|byte| format!("{byte:02x}")).collect();
         Metadata::from([(RECORD_KEY.to_owned(), format!("{token} {revision} {since} {digits}"))])
     }
+}
+
+fn parse_record(properties: &Properties) -> Option<Record> {
+    let Content { version, since, value } = Content::parse(properties)?;
+    // The service reports whole seconds. Round the start up, so that the age is never too high.
+    let since = Duration::from_secs(since.saturating_add(1));
+    Some(Record { version, value, age: Record::age_at(since, Duration::from_secs(properties.reported_at)) })
 }
 
 impl AzureBackend {
@@ -112,11 +121,7 @@ impl RecordStore for AzureBackend {
         Box::pin(async {
             let blob = self.record_blob(key)?;
             let Some(properties) = self.read_properties(&blob).await? else { return Ok(None) };
-            let Content { version, since, value } = Content::parse(&properties).ok_or_else(|| not_a_record(&blob))?;
-            // The service reports whole seconds. Round the start up, so that the age is never too high.
-            let since = Duration::from_secs(since.saturating_add(1));
-            let age = Record::age_at(since, Duration::from_secs(properties.reported_at));
-            Ok(Some(Record { version, value, age }))
+            parse_record(&properties).map(Some).ok_or_else(|| not_a_record(&blob))
         })
     }
 
@@ -124,11 +129,18 @@ impl RecordStore for AzureBackend {
         let job = |blob: String, found: Properties| {
             // If the lock's name was hashed to fit, the result leads to the same record all the same.
             let lock = found.value(RECORD_KEY).and(blob.strip_suffix(".pm-job"))?;
-            Some(ListedJob::named(self.store.naming.lock_name(lock), lock))
+            Some(match (ListedJob::named(self.store.naming.lock_name(lock), lock), parse_record(&found)) {
+                (Ok(ListedJob::Named(name)), Some(record)) => Ok(ListedJob::WithRecord(name, record)),
+                (job, _) => job,
+            })
         };
         Box::pin(async move {
             with_timeout(&self.store, LIST_TIMEOUT, list_blobs(&self.store, job)).await?.into_iter().collect()
         })
+    }
+
+    fn read_limit(&self) -> Option<usize> {
+        Some(READ_LIMIT)
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mysql_async::Row;
 use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Name, Result};
-use pilotman_session::{from_hex, hex, listed_job, record_id};
+use pilotman_session::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 
 use crate::backend::MySqlBackend;
 use crate::failure;
@@ -137,6 +137,10 @@ impl RecordStore for MySqlBackend {
 
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(self.sessions.visit(|session| Box::pin(list_jobs(session))))
+    }
+
+    fn read_limit(&self) -> Option<usize> {
+        Some(RECORD_READ_LIMIT)
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

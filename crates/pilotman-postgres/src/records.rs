@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{from_hex, hex, listed_job, record_id};
+use pilotman_session::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
@@ -119,6 +119,10 @@ impl RecordStore for PostgresBackend {
 
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(self.sessions.visit(|session| Box::pin(session.list_jobs())))
+    }
+
+    fn read_limit(&self) -> Option<usize> {
+        Some(RECORD_READ_LIMIT)
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -77,7 +77,7 @@ pub use pilotman_connect::{
     Host, STANDBY_ADVICE, Source, catch_panic, catch_panic as calmly, connect_any, connect_timed_out, first_success,
     host_and_port,
 };
-pub use records::{from_hex, hex, listed_job, record_id};
+pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 pub use sessions::{SessionHold, Sessions};
 pub use statement_cache::CachedStatement;
 pub use tokens::{TokenFloor, Tokens};

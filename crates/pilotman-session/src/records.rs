@@ -4,6 +4,10 @@ use pilotman_core::Name;
 use pilotman_core::backend::{ListedJob, Record, RecordKey, RecordKind};
 use sha2::{Digest, Sha256};
 
+/// How many records are read at once. Each read takes a session, and a server has few to spare.
+#[doc(hidden)]
+pub const RECORD_READ_LIMIT: usize = 4;
+
 /// Returns the key of a record: its kind and the SHA-256 of its name. The name itself might be too long for a key
 /// column.
 pub fn record_id(key: &RecordKey) -> String {
@@ -17,7 +21,7 @@ pub fn record_id(key: &RecordKey) -> String {
 pub fn listed_job(id: &str, name: &str, prefix: &str, record: Record) -> ListedJob {
     let is_whole = Name::new(name).is_ok_and(|name| record_id(&RecordKey { name, kind: RecordKind::Job }) == id);
     match Name::new(name.strip_prefix(prefix).unwrap_or(name)) {
-        Ok(name) if is_whole => ListedJob::Named(name),
+        Ok(name) if is_whole => ListedJob::WithRecord(name, record),
         name => ListedJob::Unnamed(name.map_or(id.to_owned(), |name| name.to_string()), record),
     }
 }

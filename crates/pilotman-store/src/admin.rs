@@ -64,12 +64,12 @@ impl<S: Store> StoreBackend<S> {
 
     pub(crate) async fn jobs(&self) -> Result<Vec<ListedJob>> {
         let job = |Listed { key, view: View { record, store_time, .. }, .. }: Listed<S::Version>| {
-            let job = record.job?;
+            let job = record.job?.into_record::<S>(store_time);
             let has_key = |name: &Name| self.store().key(name, Family::Mutex).is_ok_and(|found| found == key);
             let physical = S::PHYSICAL_NAMES.then(|| Name::physical(key.as_str()));
             Some(match record.name.map(Name::new).into_iter().chain(physical).flatten().find(has_key) {
-                Some(name) => ListedJob::Named(name),
-                None => ListedJob::Unnamed(key, job.into_record::<S>(store_time)),
+                Some(name) => ListedJob::WithRecord(name, job),
+                None => ListedJob::Unnamed(key, job),
             })
         };
         Page::collect(|cursor| self.page(cursor, job)).await

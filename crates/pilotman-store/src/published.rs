@@ -11,6 +11,9 @@ use crate::lock::Decision;
 use crate::record::{self, Entry, Published, Stamp};
 use crate::{Family, Store, StoreBackend};
 
+/// A store that allows more requests at once reads many records fast enough without a listing, which may be long.
+const FEW_REQUESTS: usize = 16;
+
 fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Published>> {
     match kind {
         RecordKind::Election => Ok(&mut record.election),
@@ -42,6 +45,10 @@ impl<S: Store> RecordStore for StoreBackend<S> {
 
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(self.jobs())
+    }
+
+    fn read_limit(&self) -> Option<usize> {
+        Some(self.store().max_requests()).filter(|requests| *requests <= FEW_REQUESTS)
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, new: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -22,6 +22,7 @@ pub(super) const CASES: &[Case] = &[
     only(Forms::Async, test_case("job", "runs_once_in_its_interval", NEEDS, runs_once_in_its_interval)),
     only(Forms::Async, test_case("job", "runs_again_after_its_interval", NEEDS, runs_again_after_its_interval)),
     only(Forms::Async, test_case("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
+    only(Forms::Async, test_case("job", "is_retired_until_its_next_run", NEEDS, is_retired_until_its_next_run)),
     only(Forms::Async, test_case("job", "is_dropped_after_its_limit", NEEDS, is_dropped_after_its_limit)),
     only(
         Forms::Blocking,
@@ -223,6 +224,34 @@ fn failed_run_counts_unless_retried(ctx: &Ctx) {
             retried.run(async |_| JobResult::Ok(2)).await.unwrap().is_skipped(),
             "a successful run should not be retried"
         );
+    });
+}
+
+/// A retired job keeps its ticks, and is left out of the list.
+fn is_retired_until_its_next_run(ctx: &Ctx) {
+    let name = ctx.mutex_name();
+    let (locks, other) = (locks(ctx), locks(ctx));
+    ctx.handle().block_on(async {
+        let job = other.mutex(&name).job();
+        let run = async |tick: &str| locks.mutex(&name).job().tick(tick).run(async |_| ()).await.unwrap();
+        let assert_retired = async |is_retired: bool| {
+            assert_eq!(job.status().await.unwrap().is_retired, is_retired);
+            match other.jobs().await {
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}"),
+                Ok(jobs) => assert_eq!(jobs.iter().any(|job| job.name == name), !is_retired, "{jobs:?}"),
+            }
+        };
+        assert!(!job.retire().await.unwrap(), "the job has no record yet");
+        assert!(!run("a").await.is_skipped());
+        let guard = locks.mutex(&name).acquire().await.unwrap();
+        assert_eq!(job.retire().await.unwrap_err().kind(), ErrorKind::TimedOut);
+        guard.release().await.unwrap();
+        assert_retired(false).await;
+        assert!(job.retire().await.unwrap());
+        assert!(run("a").await.is_skipped(), "the tick should not run twice");
+        assert_retired(true).await;
+        assert!(!run("b").await.is_skipped());
+        assert_retired(false).await;
     });
 }
 

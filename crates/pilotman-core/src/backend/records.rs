@@ -91,6 +91,8 @@ pub enum ListedJob {
     Named(Name),
     /// A text to show in place of a name that the backend can't recover, and the record.
     Unnamed(String, Record),
+    /// The name, as in [`Named`](Self::Named), and the record. It saves a [`RecordStore::read`].
+    WithRecord(Name, Record),
 }
 
 impl ListedJob {
@@ -128,6 +130,13 @@ pub trait RecordStore: Sync {
     /// default implementation fails with `Unsupported`.
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(async { Err(Error::unsupported("this backend can't list its jobs")) })
+    }
+
+    /// Returns how many records the engine may read at once, if each read occupies one of a few connections. The engine
+    /// then takes many records from [`list_jobs`](Self::list_jobs), which should bring them along.
+    #[doc(hidden)]
+    fn read_limit(&self) -> Option<usize> {
+        None
     }
 }
 
