@@ -91,6 +91,11 @@ pub(crate) fn is_rejection(error: &Error) -> bool {
     matches!(cause.and_then(code), Some("OOM" | "MISCONF" | "ERR"))
 }
 
+/// Returns whether the user's ACL has denied a request.
+pub(crate) fn is_denied(error: &Error) -> bool {
+    std::error::Error::source(error).and_then(|cause| cause.downcast_ref()).and_then(code) == Some("NOPERM")
+}
+
 fn rejects_login(error: &RedisError) -> bool {
     error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(code(error), Some("WRONGPASS" | "NOAUTH"))
 }

@@ -16,7 +16,7 @@ impl Quorum {
     /// Returns the records of all nodes that answer, and those nodes. They must be a majority.
     pub(super) async fn stored_records(self: &Arc<Self>) -> Result<(BTreeSet<StoredRecord>, Vec<usize>)> {
         let scan = |index: usize| async move {
-            self.admit(index).await?;
+            self.admit_for_records(index).await?;
             prune::records(&self.members[index].node).await
         };
         let (mut records, mut reached, mut votes) = (BTreeSet::new(), Vec::new(), Vec::new());

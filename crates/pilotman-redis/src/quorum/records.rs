@@ -11,11 +11,21 @@ use pilotman_core::{Result, Vote};
 
 use super::backend::RedlockBackend;
 use super::nodes::{Quorum, no_quorum};
+use crate::failure::is_denied;
 use crate::node::Node;
 use crate::records;
 use crate::waiting::within;
 
 impl Quorum {
+    /// Admits a node for requests about records. Admission writes the membership record, which a read-only user may
+    /// not. Such a user holds no locks, and needs only nodes that are distinct.
+    pub(super) async fn admit_for_records(self: &Arc<Self>, index: usize) -> Result<()> {
+        match self.admit(index).await {
+            Err(error) if is_denied(&error) => self.ensure_distinct(index, &*self.connect(index).await?).await,
+            admitted => admitted,
+        }
+    }
+
     /// Sends a request to all nodes, and returns the replies of the first majority. The other requests still finish.
     async fn query_majority<T: Send + 'static, F>(self: &Arc<Self>, request: impl Fn(Arc<Node>) -> F) -> Result<Vec<T>>
     where
@@ -26,7 +36,7 @@ impl Quorum {
                 let (quorum, reply) = (self.clone(), request(self.members[index].node.clone()));
                 self.background
                     .run_and_wait(async move {
-                        quorum.admit(index).await?;
+                        quorum.admit_for_records(index).await?;
                         let node = &quorum.members[index].node;
                         within(node, node.operation_timeout(), reply).await
                     })
