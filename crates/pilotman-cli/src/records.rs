@@ -1,10 +1,10 @@
 //! Reads and formats what a mutex's holders have recorded: the leader of an election, and the last run of a job.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
-use pilotman::{Error, JobState, JobStatus, LastRun, Leader};
+use pilotman::{Error, JobState, JobStatus, LastRun, Leader, Schedule};
 use serde_json::{Value, json};
 
 use crate::duration::format_duration;
@@ -48,8 +48,13 @@ impl Records {
         let success =
             last.filter(|last| last.state != JobState::Succeeded).and_then(|_| self.job.as_ref()?.last_success);
         let success = success.map(|ago| format!("last success: {}", describe_ago(ago)));
+        let schedule = self.job.as_ref().and_then(|job| {
+            let next = next_due(job, SystemTime::now()).map(|due| format!("; next due {}", Schedule::tick(due)));
+            Some(format!("schedule: {}{}", printable(job.schedule.as_deref()?), next.unwrap_or_default()))
+        });
+        let retired = self.job.as_ref().filter(|job| job.is_retired).map(|_| "the job is retired".to_owned());
         let error = self.error.as_ref().map(|error| format!("leader and last run unknown: {error}"));
-        [leader, last_run, success, error].into_iter().flatten().collect()
+        [leader, last_run, success, schedule, retired, error].into_iter().flatten().collect()
     }
 
     /// Adds the records to the JSON of their lock.
@@ -63,10 +68,17 @@ impl Records {
     }
 }
 
-/// Adds the last run and the last success to a JSON object.
+/// Adds the last run, the last success and the schedule to a JSON object.
 pub(crate) fn add_job(job: Option<&JobStatus>, object: &mut Value) {
     object["last_run"] = job.and_then(|job| job.last_run.as_ref()).map(run_json).into();
     object["last_success_ago_ms"] = job.and_then(|job| known(job.last_success?)).map(millis).into();
+    object["schedule"] = job.and_then(|job| job.schedule.as_deref()).into();
+    object["next_due"] = job.and_then(|job| next_due(job, SystemTime::now())).map(Schedule::tick).into();
+}
+
+/// Returns `None` if the job is retired, or has no schedule that can be parsed here. `jobs --check` reports the latter.
+pub(crate) fn next_due(job: &JobStatus, now: SystemTime) -> Option<SystemTime> {
+    job.schedule.as_deref().filter(|_| !job.is_retired)?.parse::<Schedule>().ok()?.next_after(now)
 }
 
 pub(crate) fn run_json(run: &LastRun) -> Value {

@@ -10,6 +10,8 @@ mod bad_replies;
 mod common;
 #[cfg(unix)]
 mod contention;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres"))]
+mod deploys;
 #[cfg(unix)]
 mod diagnostics;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
@@ -32,6 +34,10 @@ mod guardian;
 mod home;
 #[cfg(unix)]
 mod inspection;
+#[cfg(unix)]
+mod job_check;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod job_list;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_steps;
 #[cfg(unix)]
@@ -66,6 +72,8 @@ mod rollback;
 mod round_trips;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod sandbox;
+#[cfg(unix)]
+mod schedules;
 #[cfg(unix)]
 mod service;
 #[cfg(unix)]
