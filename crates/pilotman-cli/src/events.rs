@@ -49,8 +49,8 @@ pub(crate) enum Event<'a> {
     Restarting { ending: Ending, pause: Duration },
     /// Something may not work as the user expects, but `pilotman` continues.
     Warning(&'a str),
-    /// Why the lock was lost. Like the loss, this warning is also shown with `-q`.
-    LossCause(&'a str),
+    /// A warning that is also shown with `-q`: why the lock was lost, or that a job may run more often than it should.
+    Notice(&'a str),
     /// Something failed.
     Failed(&'a Failure),
     /// The process exits.
@@ -82,7 +82,7 @@ impl Event<'_> {
                 ("missed", json!({ "tick": tick, "waited_ms": millis(*waited), "holders": inspection.map(holders) }))
             }
             Self::Free { waited } => ("free", json!({ "waited_ms": millis(*waited) })),
-            Self::Warning(message) | Self::LossCause(message) => ("warning", json!({ "message": message })),
+            Self::Warning(message) | Self::Notice(message) => ("warning", json!({ "message": message })),
             Self::Failed(failure) => ("error", json!({ "code": failure.code as u8, "message": failure.message })),
             Self::Restarting { ending, pause } => {
                 let mut details = ending_json(*ending);

@@ -191,7 +191,7 @@ impl Reporter {
                 Some(format!("the command {how}; campaigning again in {}", format_duration(*pause)))
             }
             Event::Warning(message) if !quiet => Some(format!("warning: {message}")),
-            Event::LossCause(message) => Some((*message).to_owned()),
+            Event::Notice(message) => Some((*message).to_owned()),
             Event::Failed(failure) => Some(failure.message.clone()),
             Event::Exit(ending) if verbose => match ending {
                 Ending::ChildSignal(signal) => Some(format!("the command was terminated by signal {signal}")),

@@ -152,8 +152,6 @@ struct Round<'a> {
     claim: Option<JobClaim>,
     record: Record,
     has_started: bool,
-    /// A loss that is noticed later must correct such a record.
-    has_recorded_success: bool,
     /// Whether the server still listed the hold when the job ended. Only `--hold-at-least` asks.
     was_held_at_exit: Option<bool>,
     /// Whether a loss has been reported, after which a successful release is not.
@@ -175,7 +173,6 @@ impl<'a> Round<'a> {
             claim,
             record: Record::Nothing,
             has_started: false,
-            has_recorded_success: false,
             was_held_at_exit: None,
             is_loss_reported: false,
             cleanup: Cleanup::new(&setup.client, &setup.plan.request, Some(wait)).with_patience(patience),
@@ -199,9 +196,7 @@ impl<'a> Round<'a> {
             self.cleanup.hurry();
         }
 
-        let succeeded = ending(outcome) == Ending::Child(0);
         self.record_end(Some(ending(outcome)), "the end of the command").await;
-        self.has_recorded_success = succeeded && matches!(self.record, Record::Job(_));
         if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
             self.keep_lock(self.acquired.after(least), &mut outcome).await?;
         }
@@ -210,7 +205,7 @@ impl<'a> Round<'a> {
 
     fn report_warning(&mut self) {
         if let Some(warning) = self.claim.as_mut().and_then(JobClaim::take_warning) {
-            self.setup.client.reporter.warn(&warning);
+            self.setup.client.reporter.report(&Event::Notice(&warning));
         }
     }
 
@@ -446,7 +441,7 @@ impl<'a> Round<'a> {
                 self.report_late_loss(&reason, outcome.lost);
             }
         }
-        if self.has_recorded_success && result.as_ref().is_ok_and(|outcome| outcome.lost) {
+        if matches!(self.record, Record::Job(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
             self.record_end(Some(Code::Lost.into()), "that the run lost its lock").await;
         }
         if is_last {

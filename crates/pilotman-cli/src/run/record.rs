@@ -56,11 +56,11 @@ impl Record {
     }
 
     /// Records the end. `None` means that the command never started, so that the next scheduled run isn't skipped.
-    pub(super) async fn end(&self, ending: Option<Ending>, claim: Option<&JobClaim>) -> Result<()> {
+    pub(super) async fn end(&mut self, ending: Option<Ending>, claim: Option<&JobClaim>) -> Result<()> {
         match (self, ending, claim) {
             (Self::Term(term), ..) => term.withdraw().await,
             (Self::Job(run), Some(ending), _) => {
-                run.clone().with_exit_status(ending.status()).finish(ending == Ending::Child(0)).await?
+                run.record_outcome(ending == Ending::Child(0), Some(ending.status())).await?
             }
             (_, None, Some(claim)) => claim.withdraw().await?,
             _ => {}

@@ -225,7 +225,7 @@ impl<'a> Supervisor<'a> {
                         OnLost::Ignore => {}
                     }
                     self.client.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
-                    cause.inspect(|cause| self.client.reporter.report(&Event::LossCause(cause)));
+                    cause.inspect(|cause| self.client.reporter.report(&Event::Notice(cause)));
                 }
                 Action::Kill => _ = self.progress.killing_since.get_or_insert_with(now),
                 // Dropping a hold releases it without waiting for a server.

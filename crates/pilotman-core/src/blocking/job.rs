@@ -81,7 +81,7 @@ impl Job {
         mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
         mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
     ) -> Result<()> {
-        use crate::primitives::{Scheduler, Step};
+        use crate::primitives::{Scheduler, Step, catch_panic};
 
         struct CancelOnWake(CancelToken);
 
@@ -103,7 +103,7 @@ impl Job {
                     if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                         cancel.cancel();
                     }
-                    work(handle, cancel)
+                    catch_panic(|| work(handle, cancel).into_result()).flatten()
                 }),
                 Step::Report(result) => result,
             };

@@ -12,7 +12,7 @@ use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
 use crate::engine::select::{Either, either};
-use crate::{Error, Result};
+use crate::{Error, ErrorKind, Result};
 
 mod claim;
 #[cfg(feature = "schedule")]
@@ -32,7 +32,7 @@ pub use run::JobRun;
 #[cfg(feature = "schedule")]
 pub use scheduler::ScheduledRun;
 #[cfg(feature = "schedule")]
-pub(crate) use scheduler::{Scheduler, Step};
+pub(crate) use scheduler::{Scheduler, Step, catch_panic};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// The pause between attempts while too many nodes of a quorum are quarantined.
@@ -334,6 +334,11 @@ impl Job {
         Ok(self.clone())
     }
 
+    fn missed(&self, tick: &str, why: &str) -> Error {
+        Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because {why}"))
+            .with_lock(self.mutex.name())
+    }
+
     /// Fails if the job has a time limit, but the clock can't set an alarm for it.
     pub(crate) fn check_timer(&self) -> Result<()> {
         let engine = self.mutex.engine();
@@ -368,9 +373,17 @@ impl Job {
     /// wait for the lock: a job that holds it goes on, because the other machines skip for it.
     pub(crate) async fn begin<T>(&self, cancelled: impl Future<Output = Error> + Send) -> Result<BeginOutcome<T>> {
         let job = self.for_run()?;
-        let (mut claim, mut cancelled) = (JobClaim::new(job.clone()), pin!(cancelled));
+        job.begin_with(&mut JobClaim::new(job.clone()), cancelled).await
+    }
+
+    async fn begin_with<T>(
+        &self,
+        claim: &mut JobClaim,
+        cancelled: impl Future<Output = Error> + Send,
+    ) -> Result<BeginOutcome<T>> {
+        let mut cancelled = pin!(cancelled);
         let (result, guard) = loop {
-            let acquired = match either(cancelled.as_mut(), pin!(job.acquire(&mut claim))).await {
+            let acquired = match either(cancelled.as_mut(), pin!(self.acquire(claim))).await {
                 Either::First(error) => break (Err(error), None),
                 Either::Second(acquired) => acquired,
             };

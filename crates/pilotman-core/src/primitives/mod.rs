@@ -25,7 +25,7 @@ pub(crate) use job::BeginOutcome;
 pub use job::ScheduledRun;
 pub use job::{Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
 #[cfg(feature = "schedule")]
-pub(crate) use job::{Scheduler, Step};
+pub(crate) use job::{Scheduler, Step, catch_panic};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

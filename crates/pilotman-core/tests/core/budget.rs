@@ -22,6 +22,10 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) struct PausedClock(pub(crate) Instant);
 
 impl Clock for PausedClock {
+    fn wall_time(&self) -> std::time::SystemTime {
+        std::time::UNIX_EPOCH + self.0.elapsed()
+    }
+
     fn now(&self) -> Time {
         Time::ZERO.after(self.0.elapsed())
     }

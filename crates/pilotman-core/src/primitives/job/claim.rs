@@ -148,6 +148,10 @@ impl JobClaim {
         {
             self.job.schedule_warning(history).into_iter().for_each(|warning| self.warn(warning));
             if let Some(later) = self.job.later_due_run(history).filter(|_| !self.job.force) {
+                if self.warning.is_none() {
+                    let tick = self.job.tick.as_deref().unwrap_or_default();
+                    self.warn(format!("the due time {tick} is skipped, because all runs on record were due later"));
+                }
                 return Ok(Some(later.clone()));
             }
         }
@@ -193,7 +197,7 @@ impl JobClaim {
 
     async fn try_start(&mut self, guard: &Guard) -> Result<JobStart> {
         let token = guard.token().unwrap_or_default();
-        let run = JobRun { start: None, token, warning: None, exit_status: None };
+        let run = JobRun { start: None, token, warning: None, exit_status: None, outcome: None };
         if !self.job.has_record() {
             return guard.ensure_held().map(|()| JobStart::Started(run));
         }
@@ -281,9 +285,7 @@ impl JobClaim {
     }
 
     fn missed(&self, why: &str) -> Error {
-        let tick = self.job.tick.as_deref().unwrap_or_default();
-        Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because {why}"))
-            .with_lock(self.job.mutex.name())
+        self.job.missed(self.job.tick.as_deref().unwrap_or_default(), why)
     }
 
     fn has_unsettled(&self) -> bool {

@@ -67,7 +67,8 @@ impl History {
             let (offset, text) = value.split_once(SEPARATOR)?.1.split_once(SEPARATOR)?;
             Some(Self::parse(text, age.saturating_add(parse_millis(offset)?)))
         };
-        Self { is_withdrawn: true, ..carried().unwrap_or_default() }
+        let is_retired = value.contains(SEPARATOR) && value.ends_with(RETIRED);
+        Self { is_withdrawn: true, is_retired, ..carried().unwrap_or_default() }
     }
 
     /// Ignores unknown fields, which a later release may add.
@@ -105,7 +106,7 @@ impl History {
             is_withdrawn: false,
             schedule: schedule(),
             follows_failure: field("after=") == Some("failure"),
-            is_retired: field("retired=").is_some(),
+            is_retired: text.contains(SEPARATOR) && text.ends_with(RETIRED),
             text: text.to_owned(),
         }
     }
@@ -178,7 +179,7 @@ impl History {
     pub(super) fn text_retired(&self, owner: &str) -> String {
         // A run without fields has no separator yet.
         let gap = if self.text.contains(SEPARATOR) { "" } else { " " };
-        let mark = if self.is_retired { "" } else { RETIRED };
+        let mark = if self.text.ends_with(RETIRED) && self.is_retired { "" } else { RETIRED };
         format!("{}{gap}{mark}", self.text_withdrawn(owner))
     }
 }
@@ -267,6 +268,8 @@ mod tests {
         let history = read(&retired, Duration::ZERO);
         assert_eq!((history.is_retired, &*history.last.as_ref().unwrap().owner), (true, "pid 7 on a"));
         assert_eq!(history.text_retired("pid 8 on b"), retired);
+        let never_ran = read("withdrawn pid 7 on a", Duration::ZERO).text_retired("pid 8 on b");
+        assert!(read(&never_ran, Duration::ZERO).is_retired, "{never_ran}");
     }
 
     #[test]

@@ -9,13 +9,13 @@ use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
 
 impl Job {
-    /// Marks the job's record as retired, until its next run. Returns `false` if the job has never run. Fails with
+    /// Marks the job's record as retired, until its next run. Returns `false` if the job has no record. Fails with
     /// `TimedOut` if its lock is held.
     #[doc(hidden)]
     pub async fn retire(&self) -> Result<bool> {
         let records = Records::new(&self.mutex, RecordKind::Job)?.of_holder();
         // A mistyped name must leave nothing behind.
-        if History::of(records.read().await?.as_ref()).last.is_none() {
+        if records.read().await?.is_none() {
             return Ok(false);
         }
         let guard = self.mutex.fenced()?.0.attempt_in_turn().await?.ok_or_else(|| self.mutex.timed_out(None))?;

@@ -15,7 +15,7 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The same for a record with ticks. It outlasts a quarter of a year.
 pub(super) const TICK_LIFETIME: Duration = Duration::from_secs(100 * 24 * 60 * 60);
 
-/// A run whose start has been recorded. It counts as failed unless [`finish`](Self::finish) records a success.
+/// A run whose start has been recorded. It counts as crashed unless [`finish`](Self::finish) records its end.
 #[derive(Debug, Clone)]
 pub struct JobRun {
     /// `None` if the job has neither a tick nor an interval.
@@ -23,6 +23,8 @@ pub struct JobRun {
     pub(super) token: u64,
     pub(super) warning: Option<String>,
     pub(super) exit_status: Option<u32>,
+    /// Whether the run has succeeded, once that may be on record.
+    pub(super) outcome: Option<bool>,
 }
 
 /// What all writes of one run share.
@@ -42,13 +44,6 @@ impl JobRun {
         self.warning.as_deref()
     }
 
-    /// Sets the exit status that [`finish`](Self::finish) records, for the command.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_exit_status(self, status: u32) -> Self {
-        Self { exit_status: Some(status), ..self }
-    }
-
     /// Records how the run ended. Call it before the guard is released.
     ///
     /// The release may then report that the lock was lost. For that case, keep a clone of this `JobRun` and call
@@ -56,7 +51,7 @@ impl JobRun {
     ///
     /// # Errors
     ///
-    /// If the backend can't write the record within two operation timeouts. The run then counts as failed.
+    /// If the backend can't write the record within two operation timeouts. The run then counts as crashed.
     ///
     /// # Cancel safety
     ///
@@ -75,16 +70,26 @@ impl JobRun {
         self.record_end(State::Withdrawn).await
     }
 
-    /// Records the outcome and releases the lock. If the lock was lost, records a failure and returns that error.
-    pub(crate) async fn end<T>(self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
+    /// Records whether the work has succeeded under its lock. The library and the command call this when the work has
+    /// ended, and again if the lock turns out to be lost. Only a success is then corrected.
+    #[doc(hidden)]
+    pub async fn record_outcome(&mut self, succeeded: bool, exit_status: Option<u32>) -> Result<()> {
+        if self.outcome.replace(succeeded) == Some(false) {
+            return Ok(());
+        }
+        self.exit_status = exit_status;
+        self.clone().finish(succeeded).await
+    }
+
+    /// Records the outcome and releases the lock. Fails if the lock was lost.
+    pub(crate) async fn end<T>(mut self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
         let succeeded = matches!(outcome, JobOutcome::Ran(_)) && guard.ensure_held().is_ok();
-        if let Err(error) = self.clone().finish(succeeded).await {
+        if let Err(error) = self.record_outcome(succeeded, None).await {
             tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as crashed");
         }
         let released = guard.release_after_work().await;
-        if succeeded
-            && released.is_err()
-            && let Err(error) = self.finish(false).await
+        if released.is_err()
+            && let Err(error) = self.record_outcome(false, None).await
         {
             tracing::warn!(%error, "the job lost its lock, but may still count as a successful run");
         }

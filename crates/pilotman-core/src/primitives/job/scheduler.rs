@@ -2,13 +2,16 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
 use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use super::history::History;
-use super::{BeginOutcome, Job, JobOutcome, JobReturn, JobRun};
+use super::{BeginOutcome, Job, JobClaim, JobError, JobOutcome, JobReturn, JobRun};
 use crate::backend::RecordKind;
 use crate::clock::{Clock, Sleep, Time};
 use crate::engine::select::{Either, either};
@@ -94,7 +97,7 @@ impl Job {
     /// ```
     ///
     /// `report` gets the due time and the result of each attempt, as [`run`](Self::run) would return it. A failed run,
-    /// a missed tick and an outage are also logged, and don't end the loop.
+    /// a missed tick and an outage are also logged, and don't end the loop. A panic in the work counts as a failed run.
     ///
     /// If due times have passed while all replicas were down or the backend was away, the latest one is made up for.
     /// [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for its first
@@ -133,12 +136,29 @@ impl Job {
         loop {
             let result = match Box::pin(scheduler.next()).await? {
                 Step::Shutdown => return Ok(()),
-                Step::Run(guard, run, handle) => self.do_work(guard, run, |_| work(handle)).await,
+                Step::Run(guard, run, handle) => {
+                    let work = async |_| {
+                        let mut running = pin!(async { work(handle).await.into_result() });
+                        let poll = poll_fn(|cx| {
+                            catch_panic(|| running.as_mut().poll(cx)).unwrap_or_else(|error| Poll::Ready(Err(error)))
+                        });
+                        poll.await
+                    };
+                    self.do_work(guard, run, work).await
+                }
                 Step::Report(result) => result,
             };
             report(scheduler.conclude(&result)?, result);
         }
     }
+}
+
+/// Otherwise one bad input would end the loop of each replica in turn, while the service goes on.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, JobError> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        format!("the work panicked: {}", message.unwrap_or("no message")).into()
+    })
 }
 
 /// What the loop does next.
@@ -163,6 +183,10 @@ pub(crate) struct Scheduler {
     passed: VecDeque<SystemTime>,
     current: Attempts,
     retries: LoopRetries,
+    /// The first due time that the last run has outlasted. Nobody else could run it, or may be there to report it.
+    outlasted: Option<SystemTime>,
+    /// The claim of the last attempt, if that has failed. Its start may be on record, and would look like a crash.
+    failed_claim: Option<JobClaim>,
 }
 
 /// The attempts for one due time.
@@ -199,12 +223,18 @@ impl Scheduler {
             passed: VecDeque::new(),
             current: Attempts::new(clock.wall_time()),
             retries: LoopRetries::default(),
+            outlasted: None,
+            failed_claim: None,
             clock,
         })
     }
 
     /// Waits for a due time, and tries to start its run.
     pub(crate) async fn next<T>(&mut self) -> Result<Step<T>> {
+        if let Some(due) = self.outlasted.take() {
+            self.current = Attempts::new(due);
+            return Ok(Step::Report(Err(self.job.missed(&Schedule::tick(due), "the run before it took too long"))));
+        }
         let shutdown = self.shutdown.clone();
         let job = match either(pin!(shutdown.requested()), pin!(self.wait_for_turn())).await {
             Either::First(()) => return Ok(Step::Shutdown),
@@ -215,7 +245,12 @@ impl Scheduler {
             Error::new(ErrorKind::Cancelled, "the program is shutting down")
         };
         let begun = match job {
-            Ok(job) => job.begin(cancelled).await,
+            Ok(job) => {
+                let mut claim = JobClaim::new(job.clone());
+                let begun = job.begin_with(&mut claim, cancelled).await;
+                self.failed_claim = begun.is_err().then_some(claim);
+                begun
+            }
             Err(error) => Err(error),
         };
         self.current.has_worked = matches!(begun, Ok(BeginOutcome::Running(..)));
@@ -231,7 +266,7 @@ impl Scheduler {
         })
     }
 
-    /// Returns the job of the next attempt, or the error of reading the record.
+    /// Returns the job of the next attempt, or the error of a request that must precede it.
     async fn wait_for_turn(&mut self) -> Result<Result<Job>> {
         loop {
             let (due, next) = self.schedule.around(self.clock.wall_time())?;
@@ -241,6 +276,13 @@ impl Scheduler {
             let start = if self.passed.contains(&due) { Time::NEVER } else { self.current.next };
             if self.clock.now() < start {
                 self.sleep_between(due, next, start).await;
+                continue;
+            }
+            if let Some(claim) = &self.failed_claim {
+                if let Err(error) = claim.withdraw().await {
+                    return Ok(Err(error));
+                }
+                self.failed_claim = None;
                 continue;
             }
             let Some((time, age)) = self.horizon else {
@@ -288,6 +330,10 @@ impl Scheduler {
     pub(crate) fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<SystemTime> {
         let (name, tick) = (self.job.mutex.name(), Schedule::tick(self.current.due));
         let has_worked = std::mem::take(&mut self.current.has_worked);
+        if has_worked {
+            let latest = self.schedule.latest_at(self.clock.wall_time());
+            self.outlasted = self.schedule.next_after(self.current.due).filter(|next| Some(*next) < latest);
+        }
         let needs_retry = match result {
             Ok(JobOutcome::Ran(_)) => false,
             Ok(JobOutcome::SkippedRecent(last)) => last.succeeded != Some(true),

@@ -257,6 +257,20 @@ async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
     assert_runs(job(&healthy), &healthy, "the next run").await;
 }
 
+#[cfg(feature = "schedule")]
+#[tokio::test(start_paused = true)]
+async fn due_time_is_made_up_for_if_an_outage_began_with_its_start() {
+    // The loop reads the record once before its first attempt.
+    let [flaky, _] = machines(|number, time| match number.saturating_sub(1) {
+        START => Some(Fault::ReplyLost),
+        later => (later > START && time < 4000 * SECOND).then_some(Fault::Rejected),
+    });
+    let (job, runs) = (flaky.mutex("a").job().schedule("@hourly".parse().unwrap()), AtomicUsize::new(0));
+    let work = async |_| _ = runs.fetch_add(1, Ordering::SeqCst);
+    job.run_on_schedule(tokio::time::sleep(5000 * SECOND), work, |_, _| ()).await.unwrap();
+    assert_eq!(runs.into_inner(), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn end_gets_two_operation_timeouts() {
     for fault in [Fault::RequestLost, Fault::Rejected] {

@@ -146,11 +146,20 @@ async fn failed_run_is_repeated_only_on_request_and_with_one_backoff_for_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_run_makes_the_others_miss_a_tick_but_not_the_latest() {
+async fn long_run_makes_each_replica_miss_a_tick_but_not_the_latest() {
     let service = Service::new();
     let runs = service.serve_with(&service.job("*/10 * * * *"), 36, MINUTE * 25, false).await;
     assert_eq!(runs, ["00:10", "00:30"]);
-    assert_eq!(service.problems.take(), ["00:20 TimedOut"; 2]);
+    assert_eq!(service.problems.take(), [&["00:20 TimedOut"; 3][..], &["00:40 TimedOut"]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_is_a_failed_run() {
+    let (service, mut outcomes) = (Service::new(), Vec::new());
+    let work = async |run: pilotman_core::ScheduledRun| assert!(run.tick().contains("00:20"), "bad data");
+    let report = |_, outcome: Result<JobOutcome<()>>| outcomes.push(outcome.unwrap().to_string());
+    service.job("*/10 * * * *").run_on_schedule(sleep(MINUTE * 25), work, report).await.unwrap();
+    assert_eq!(outcomes, ["the job failed: the work panicked: bad data", "the job ran"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,14 +201,14 @@ async fn work_sees_the_shutdown_and_may_finish() {
     let work = async |run: pilotman_core::ScheduledRun| {
         assert_eq!((run.due(), Some(run.fence().token())), (time("2026-01-01T00:10:00Z"), run.token()));
         run.stopping().await;
-        sleep(MINUTE * 20).await;
+        sleep(MINUTE * 10).await;
         run.ensure_held()
     };
     let mut outcomes = Vec::new();
     let job = service.job("*/10 * * * *");
     job.run_on_schedule(sleep(MINUTE * 15), work, |_, outcome| outcomes.push(outcome)).await.unwrap();
     assert!(matches!(outcomes[..], [Ok(JobOutcome::Ran(()))]), "{outcomes:?}");
-    assert_eq!(start.elapsed(), MINUTE * 35);
+    assert_eq!(start.elapsed(), MINUTE * 25);
 }
 
 #[tokio::test(start_paused = true)]
