@@ -134,9 +134,11 @@ fn has_ended(history: &History) -> bool {
 /// Reads up to `limit` items at a time, and returns the results in the order of the items.
 ///
 /// A server may refuse a user's second connection. So after an outage it goes on one at a time, and fails at the next.
-async fn read_all<I: Clone, T, F>(items: Vec<I>, limit: usize, read: impl Fn(I) -> F) -> Result<Vec<T>>
+async fn read_all<I, T, F>(items: Vec<I>, limit: usize, read: impl Fn(I) -> F + Send + Sync) -> Result<Vec<T>>
 where
-    F: Future<Output = Result<T>>,
+    I: Clone + Send,
+    T: Send,
+    F: Future<Output = Result<T>> + Send,
 {
     let mut limit = limit.min(items.len()).max(1);
     let mut results: Vec<_> = items.iter().map(|_| None).collect();
@@ -172,7 +174,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
     use tokio::time::{Instant, sleep};
@@ -182,11 +184,11 @@ mod tests {
 
     /// Reads 100 items, ten at a time, from a server that serves `connections` at a time. Also returns the seconds.
     async fn read_from(connections: usize) -> (Result<Vec<u32>>, u64) {
-        let (start, open) = (Instant::now(), &Cell::new(0));
+        let (start, open) = (Instant::now(), &AtomicUsize::new(0));
         let read = |item| async move {
-            let is_refused = open.replace(open.get() + 1) >= connections;
+            let is_refused = open.fetch_add(1, Ordering::Relaxed) >= connections;
             sleep(Duration::from_secs(1)).await;
-            open.set(open.get() - 1);
+            open.fetch_sub(1, Ordering::Relaxed);
             if is_refused { Err(Error::unavailable("too many connections")) } else { Ok(item) }
         };
         (read_all((0..100).collect(), 10, read).await, start.elapsed().as_secs())
