@@ -1,8 +1,9 @@
-//! Generates a test from each Rust code block in `docs`.
+//! Generates a test from each Rust code block in `docs` and in the README.
 //!
 //! A block with `fn main` is a complete program. Any other block is wrapped in an async function, with an in-memory
 //! `locks` and the imports from `tests/guide/main.rs` in scope. A block marked `no_run` is only compiled. A block
-//! marked `postgres` or `redis` also gets the `url` of such a server. A block marked `ignore` is skipped.
+//! marked `postgres` or `redis` also gets the `url` of such a server. One marked `paused` runs with tokio's time
+//! paused. A block marked `ignore` is skipped.
 
 #[path = "tests/guide/blocks.rs"]
 mod blocks;
@@ -13,10 +14,12 @@ use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=../docs");
+    println!("cargo::rerun-if-changed=../README.md");
     println!("cargo::rerun-if-changed=tests/guide/blocks.rs");
     let mut pages: Vec<_> =
         fs::read_dir("../docs")?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
     pages.retain(|page| page.extension().is_some_and(|extension| extension == "md"));
+    pages.push("../README.md".into());
     pages.sort();
     let mut tests = String::new();
     for page in pages {
@@ -46,7 +49,8 @@ fn test_source(block: &blocks::Block) -> String {
         let test = if should_run { "#[test]\nfn runs() -> impl std::process::Termination {\nmain()\n}\n" } else { "" };
         return format!("{code}{test}");
     }
-    let test = if should_run { "#[tokio::test]\n" } else { "" };
+    let test = if block.is("paused") { "#[tokio::test(start_paused = true)]\n" } else { "#[tokio::test]\n" };
+    let test = if should_run { test } else { "" };
     let server = ["postgres", "redis"].into_iter().find(|server| block.is(server));
     let url =
         server.map(|server| format!("let url = super::{}.as_str();\n", server.to_uppercase())).unwrap_or_default();

@@ -18,6 +18,8 @@ mod prelude {
     pub(super) use std::time::Duration;
 
     pub(super) use pilotman::{Guard, Locks};
+
+    pub(super) async fn send_invoice(_number: u32) {}
 }
 
 static REDIS: LazyLock<String> = LazyLock::new(|| servers::shared("redis").unwrap().url().to_owned());

@@ -37,7 +37,7 @@ pub(super) fn check(pages: &[PathBuf], sources: &[Source]) -> Result<Vec<Finding
         let name = workspace::display(page);
         let in_guide = name.starts_with("docs/");
         let coverage = Coverage {
-            rust: in_guide || in_rustdoc.contains(&page.canonicalize()?),
+            rust: in_guide || name == "README.md" || in_rustdoc.contains(&page.canonicalize()?),
             shell: in_guide || name == "crates/pilotman-cli/README.md",
         };
         findings.extend(unexplained(page, &text, coverage));
