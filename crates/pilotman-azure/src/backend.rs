@@ -29,6 +29,11 @@ pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backend that implements locks as blob leases. See the [crate documentation](crate).
+///
+/// # Rare cases
+///
+/// - A SAS inside `endpoint` is read only once.
+/// - A listing fails after 10 s for one page or 60 s in all, unless `connect-timeout` is longer.
 pub struct AzureBackend {
     pub(crate) store: Arc<Store>,
     in_flight: InFlight,

@@ -19,6 +19,11 @@ use crate::request::MySqlRequest;
 use crate::{doctor, inspect};
 
 /// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
+///
+/// # Rare cases
+///
+/// - Anonymous and proxy users can't see their own sessions, so their waits lose their place at each heartbeat.
+/// - With a strict `sql_mode`, a server whose `maximum-wait-timeout` is below 25 days refuses the sessions.
 pub struct MySqlBackend {
     pub(crate) sessions: Sessions<MySqlDriver>,
     connector: Arc<Connector>,

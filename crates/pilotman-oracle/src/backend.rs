@@ -17,6 +17,11 @@ use crate::request::{Mode, OracleRequest};
 use crate::{doctor, inspect};
 
 /// A backend that implements locks with `DBMS_LOCK`. See the [crate documentation](crate).
+///
+/// # Rare cases
+///
+/// - A waiter whose process is stopped blocks the others if it was upgrading, was just taking its turn, or has missed
+///   three turns.
 pub struct OracleBackend {
     sessions: Sessions<OracleDriver>,
     connector: Arc<Connector>,

@@ -22,6 +22,12 @@ use crate::request::PostgresRequest;
 use crate::{doctor, inspect};
 
 /// The backend for PostgreSQL advisory locks. See the [crate documentation](crate).
+///
+/// # Rare cases
+///
+/// - Tokens can repeat if a backup is restored within a second of the last one that was issued.
+/// - A force release can't end a prepared transaction.
+/// - Before PostgreSQL 14, a first waiter whose process is stopped blocks a semaphore.
 pub struct PostgresBackend {
     pub(crate) sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,

@@ -26,6 +26,10 @@ use crate::{doctor, dotnet, inspect, process, records, scripts, waiting};
 const BATCH_SIZE: usize = 128;
 
 /// Locks on one Redis or Valkey.
+///
+/// # Rare cases
+///
+/// - In a cluster, a primary that hangs slows all commands but renewals to 320 a second.
 pub struct RedisBackend {
     pub(crate) node: Arc<Node>,
 }

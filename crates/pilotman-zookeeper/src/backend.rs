@@ -21,6 +21,12 @@ use crate::zk_lock::{NodeOptions, ZkLock};
 use crate::{doctor, failure, inspect, names, observe, path, waiting};
 
 /// A backend that keeps locks on a ZooKeeper ensemble. See the [crate documentation](crate).
+///
+/// # Rare cases
+///
+/// - If the members have different kinds of certificate, a session may be unable to move between them. Set `server-
+///   name` then.
+/// - A force release can hit the next holder if the lock's node is recreated at that moment.
 pub struct ZooKeeperBackend {
     pub(crate) sessions: Arc<SessionManager>,
     pub(crate) node_options: Arc<NodeOptions>,

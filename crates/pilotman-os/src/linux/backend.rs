@@ -22,6 +22,10 @@ use crate::OsOptions;
 use crate::sync::lock;
 
 /// A backend that uses operating system primitives to coordinate the processes on one machine.
+///
+/// # Rare cases
+///
+/// - A power failure can leave a new table on a disk blank. Locks then fail until you remove it.
 pub struct OsBackend {
     shared: Arc<Shared>,
 }

@@ -24,6 +24,10 @@ use crate::free_turns::LockTurns;
 use crate::lock::Kind;
 
 /// Locks on a quorum of independent Redis nodes.
+///
+/// # Rare cases
+///
+/// - A client can't renew on a Redis 8 node that was out of memory when the client connected.
 pub struct RedlockBackend {
     pub(super) quorum: Arc<Quorum>,
 }
