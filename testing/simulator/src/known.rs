@@ -22,12 +22,13 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[4217, 508_717],
+        seeds: &[4217, 508_717, 704_197, 711_557],
     },
     KnownFailure {
         cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
         checker: Checker::Retries,
-        seeds: &[604_277],
+        // No seed shows this at present, but the cause remains.
+        seeds: &[],
     },
     KnownFailure {
         cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
