@@ -35,16 +35,44 @@ static POSTGRES: LazyLock<String> = LazyLock::new(|| {
 
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
+#[test]
+fn migrations_create_the_tables_that_the_code_creates() {
+    let compact = |sql: &str| sql.split_whitespace().collect::<String>();
+    let statements = [
+        pilotman::postgres::CREATE_LOCK_TABLE,
+        pilotman::postgres::fence::CREATE_TABLE,
+        pilotman::mysql::CREATE_LOCK_TABLE,
+        pilotman::mysql::fence::CREATE_TABLE,
+    ]
+    .map(compact);
+    let mut unseen = statements.to_vec();
+    for page in pages(&["pilotman-diesel/README.md", "pilotman-sqlx/sqlx.md", "pilotman-sqlx08/README.md"]) {
+        for block in blocks::blocks(&fs::read_to_string(&page).unwrap()).iter().filter(|block| block.is("sql")) {
+            let code: String = block.code.lines().filter(|line| !line.starts_with("--")).map(compact).collect();
+            for statement in code.split(';').filter(|sql| sql.contains("pilotman_lock(") || sql.contains("_fence(")) {
+                assert!(statements.iter().any(|known| known == statement), "{}:{}", page.display(), block.line);
+                unseen.retain(|known| known != statement);
+            }
+        }
+    }
+    assert!(unseen.is_empty(), "no page has {unseen:?}");
+}
+
+/// Returns the pages in `docs`, and these in `crates`.
+fn pages(in_crates: &[&str]) -> Vec<PathBuf> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let docs = docs.filter(|page| page.extension().is_some_and(|extension| extension == "md"));
+    docs.chain(in_crates.iter().map(|page| root.join("crates").join(page))).collect()
+}
+
 /// Stubs for the programs that the guide runs under a lock. Each prints its name.
 const JOBS: [&str; 7] = ["backup.sh", "import", "migrate.sh", "report", "send", "snapshot", "vacuum.sh"];
 
 /// Runs each page's shell blocks in order, in an empty directory with `pilotman` on `PATH`.
 #[test]
 fn shell_blocks_run() {
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let mut pages: Vec<PathBuf> = fs::read_dir(&docs).unwrap().map(|entry| entry.unwrap().path()).collect();
-    pages.push(docs.join("../crates/pilotman-cli/README.md"));
-    for page in pages.iter().filter(|page| page.extension().is_some_and(|extension| extension == "md")) {
+    for page in &pages(&["pilotman-cli/README.md"]) {
         let blocks = blocks::blocks(&fs::read_to_string(page).unwrap());
         let script: Vec<String> = blocks
             .iter()

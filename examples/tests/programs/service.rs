@@ -64,6 +64,39 @@ fn copies_write_each_report_once_and_go_on_after_an_outage() {
     until("a report after the outage", || count_reports(&deployment) > before);
 }
 
+#[test]
+fn handler_of_the_sqlx_page_pays_once_and_fences_its_write() {
+    let (database, temp_dir) = (Postgres::start(&[]).unwrap(), tempfile::tempdir().unwrap());
+    let sql = |sql: &str| database.sql(sql).unwrap();
+    let page = include_str!("../../../docs/sqlx.md");
+    sql(page.split_once("```sql,tested\n").unwrap().1.split_once("```").unwrap().0);
+    // A slow insert lets requests overlap unless something keeps them apart.
+    sql("ALTER TABLE payments ADD pause text DEFAULT pg_sleep(0.2)::text");
+    let mut replicas = ["a", "b"].map(|name| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_sqlx_axum"));
+        command.env("DATABASE_URL", database.url()).env("LISTEN", "127.0.0.1:0");
+        Process::spawn(name, command, &temp_dir.path().join(name)).unwrap()
+    });
+    let [a, b] = replicas.each_mut().map(address_of);
+    let pay = |address| request(address, "POST /invoices/42/pay").unwrap();
+
+    let mut statuses = [a, b, a, b].map(|to| thread::spawn(move || pay(to))).map(|sent| sent.join().unwrap().0);
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 200, 200, 201]);
+
+    sql("DELETE FROM payments; UPDATE pilotman_fence SET epoch = 1");
+    let (status, text) = pay(a);
+    assert!(status == 503 && text.contains("the write was rejected"), "{status} {text}");
+    assert_eq!(sql("SELECT count(*) FROM payments").trim(), "0");
+
+    for replica in &mut replicas {
+        assert!(Command::new("sh").args(["-c", &format!("kill -INT {}", replica.id())]).status().unwrap().success());
+        assert!(replica.wait_exit(TIMEOUT).unwrap().success());
+    }
+    let locks = Locks::connect(&format!("{}?scope=lease", database.url())).unwrap().list().unwrap();
+    assert!(locks.iter().all(|lock| lock.holders.is_empty()), "{locks:?}");
+}
+
 fn run(redis: Option<Node>) {
     // The job's acquisitions would disturb the counts of the requests' locks, so it has a test of its own.
     let mut deployment = Deployment::new(redis, "0 0 29 2 *");

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit of a step for which the guarantees state none.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// Returns the bounds that `docs/guarantees.md` and `docs/elections.md` state.
+/// Returns the bounds that `docs/guarantees.md` and `docs/election-rules.md` state.
 fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
     // The operating system may take this long to schedule a process.
     let reaction = Duration::from_millis(250);

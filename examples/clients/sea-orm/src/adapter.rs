@@ -1,6 +1,4 @@
 //! Makes sea-orm's transaction a `Client`. Copy this file into your project. The pool needs nothing: it is sqlx's.
-//!
-//! sea-orm 2, which is not tested, calls `query_all` `query_all_raw`, and its pool needs `pilotman-sqlx`.
 
 use pilotman_session::sql::{Client, Database, Failure, Rows};
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbErr, QueryResult, RuntimeErr, Statement};
@@ -12,7 +10,7 @@ impl Client for Adapter<'_> {
     const MULTI_STATEMENT: bool = false;
 
     async fn query(&mut self, sql: &str) -> Result<Rows, Failure> {
-        let rows = self.0.query_all(Statement::from_string(self.0.get_database_backend(), sql)).await;
+        let rows = self.0.query_all_raw(Statement::from_string(self.0.get_database_backend(), sql)).await;
         rows.and_then(|rows| rows.iter().map(columns).collect()).map_err(failure)
     }
 

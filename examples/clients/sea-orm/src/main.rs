@@ -1,4 +1,4 @@
-//! Locks and a fenced write on sea-orm 1.
+//! Locks and a fenced write on sea-orm 2.
 //!
 //! Set `DATABASE_URL` to a `postgres://` URL, and use `cargo run`.
 //! The program pauses under each lock, so that you can try `pilotman run --no-wait invoice:42 -- true` on that database.
@@ -9,7 +9,7 @@ use adapter::Adapter;
 use anyhow::{Context, Result};
 use pilotman::{Locks, NameRule};
 use pilotman_session::sql::{AdvisoryLock, Wait, admit, advisory_lock_in};
-use pilotman_sqlx08::postgres::{create_table, table_backend};
+use pilotman_sqlx::postgres::{create_table, table_backend};
 use sea_orm::sqlx::postgres::PgPoolOptions;
 use sea_orm::{ConnectionTrait, Database, DatabaseConnection, TransactionTrait};
 

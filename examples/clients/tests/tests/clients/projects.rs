@@ -19,9 +19,9 @@ fn cargo(arguments: &[&str]) -> Command {
     cargo
 }
 
-fn cargo_run(project: &str, url: &str) -> Command {
+fn cargo_run(program: &str, url: &str) -> Command {
     // From the workspace's root, the projects share their dependencies' features with the tests.
-    let mut cargo = cargo(&["run", "--quiet", "--bin", &format!("{project}-example")]);
+    let mut cargo = cargo(&["run", "--quiet", "--bin", program]);
     cargo.env("DATABASE_URL", url);
     cargo
 }
@@ -33,7 +33,8 @@ fn status_of_job(url: &str) -> i32 {
 }
 
 fn assert_project_works(project: &str, url: &str, sql: impl Fn(&str) -> String) {
-    let mut child = cargo_run(project, url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let program = &format!("{project}-example");
+    let mut child = cargo_run(program, url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     for (lock, statuses) in [("table", [75, 0]), ("advisory", [0, 75])] {
         assert_eq!(lines.next().expect(project).unwrap(), format!("holding the {lock} lock; press Enter"));
@@ -45,7 +46,7 @@ fn assert_project_works(project: &str, url: &str, sql: impl Fn(&str) -> String) 
 
     sql("DELETE FROM example_payments");
     sql("UPDATE pilotman_fence SET epoch=1 WHERE lock_name='invoice:42'");
-    let stale = cargo_run(project, url).output().unwrap();
+    let stale = cargo_run(program, url).output().unwrap();
     assert!(String::from_utf8_lossy(&stale.stderr).contains("the write was rejected"), "{project}: {stale:?}");
     assert_eq!(sql("SELECT COUNT(*) FROM example_payments").trim(), "0", "{project}");
     sql("DROP TABLE example_payments, pilotman_fence, pilotman_lock");
@@ -68,15 +69,37 @@ fn projects_exclude_the_command_and_fence_their_writes_on_mariadb() {
 }
 
 #[test]
+fn programs_of_the_guide_run_on_the_migrations_of_their_pages() {
+    let server = Postgres::start(&[]).unwrap();
+    let sql = |sql: &str| server.sql(sql).unwrap();
+    let pages = ["../crates/pilotman-sqlx08/README", "sea-orm", "diesel", "diesel-async", "other-clients"];
+    for (project, page) in PROJECTS.into_iter().zip(pages) {
+        let page = std::fs::read_to_string(root().join(format!("../../docs/{page}.md"))).unwrap();
+        sql(page.split_once("```sql,tested\n").unwrap().1.split_once("```").unwrap().0);
+        let run = || cargo_run(&format!("{project}-guide"), &server.url()).output().unwrap();
+        for output in [run(), run()] {
+            assert!(output.status.success(), "{project}: {output:?}");
+        }
+        assert_eq!(sql("SELECT count(*) FROM payments").trim(), "1", "{project}");
+
+        sql("UPDATE pilotman_fence SET epoch = 1");
+        assert!(String::from_utf8_lossy(&run().stderr).contains("the write was rejected"), "{project}");
+        assert_eq!(status_of_job(&format!("{}?scope=lease", server.url())), 0, "{project} left its lock held");
+        sql("DROP TABLE payments, pilotman_fence, pilotman_lock");
+    }
+}
+
+#[test]
 fn projects_build_no_second_driver() {
     for project in PROJECTS {
         let output = cargo(&["tree", "--prefix=none", "--package", &format!("{project}-example")]).output().unwrap();
         let tree = String::from_utf8(output.stdout).unwrap();
         assert!(tree.contains("pilotman-session"), "{project}: {tree}");
+        let sqlx = if project == "sea-orm" { " v0.9." } else { " v0.8." };
         for line in tree.lines() {
             let is_ours =
                 ["pilotman-postgres ", "pilotman-mysql ", "rustls "].iter().any(|name| line.starts_with(name));
-            assert!(!is_ours && (!line.starts_with("sqlx-core ") || line.contains(" v0.8.")), "{project}: {line}");
+            assert!(!is_ours && (!line.starts_with("sqlx-core ") || line.contains(sqlx)), "{project}: {line}");
         }
     }
 }
