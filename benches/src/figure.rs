@@ -7,6 +7,11 @@ use serde_json::{Value, json};
 pub(crate) const PILOTMAN: &str = "pilotman";
 pub(crate) const BARE: &str = "bare";
 
+/// The share of a ratio that its margin may have when the rounds stop.
+const SETTLED_MARGIN: f64 = 0.05;
+/// The share by which a ratio may then differ from the quotient of the two medians, which readers see.
+const SETTLED_DISAGREEMENT: f64 = 0.03;
+
 /// A quantity's name and unit.
 pub(crate) type Metric = (&'static str, &'static str);
 
@@ -22,7 +27,7 @@ struct Side {
     name: &'static str,
     /// The median of the rounds.
     value: f64,
-    /// Pilotman's value divided by this side's, round by round: the median, and half the interquartile range.
+    /// Pilotman's value divided by this side's, round by round: the median, and its [`margin`].
     ratio: Option<(f64, f64)>,
 }
 
@@ -33,7 +38,7 @@ impl Figure {
         let side = |(name, values): &(&'static str, Vec<f64>)| {
             let ratio = ours.filter(|_| *name != PILOTMAN).map(|(_, ours)| {
                 let ratios: Vec<f64> = ours.iter().zip(values).map(|(ours, value)| ours / value).collect();
-                (quantile(&ratios, 0.5), (quantile(&ratios, 0.75) - quantile(&ratios, 0.25)) / 2.0)
+                (quantile(&ratios, 0.5), margin(&ratios))
             });
             Side { name, value: quantile(values, 0.5), ratio }
         };
@@ -45,11 +50,22 @@ impl Figure {
         Self::new(metric, &[(PILOTMAN, vec![value])])
     }
 
+    /// Returns whether every ratio is precise, and agrees with the medians of its two sides.
+    pub(crate) fn is_settled(&self) -> bool {
+        let Some(ours) = self.sides.iter().find(|side| side.name == PILOTMAN) else { return true };
+        self.sides.iter().all(|side| {
+            side.ratio.is_none_or(|(ratio, margin)| {
+                margin <= SETTLED_MARGIN * ratio
+                    && (ours.value / side.value - ratio).abs() <= SETTLED_DISAGREEMENT * ratio
+            })
+        })
+    }
+
     /// Returns the form that `cargo xtask bench` reads.
     pub(crate) fn to_json(&self) -> Value {
         let round = |value: f64| (value * 1e3).round() / 1e3;
         let side = |side: &Side| {
-            let ratio = side.ratio.map(|(median, spread)| [round(median), round(spread)]);
+            let ratio = side.ratio.map(|(median, margin)| [round(median), round(margin)]);
             json!({ "name": side.name, "value": round(side.value), "ratio": ratio })
         };
         json!({ "name": self.metric.0, "unit": self.metric.1, "sides": self.sides.iter().map(side).collect::<Vec<_>>() })
@@ -61,12 +77,21 @@ impl fmt::Display for Figure {
         write!(f, "{} [{}]:", self.metric.0, self.metric.1)?;
         for Side { name, value, ratio } in &self.sides {
             write!(f, "  {name} {value:.*}", if *value < 100.0 { 2 } else { 0 })?;
-            if let Some((median, spread)) = ratio {
-                write!(f, " (pilotman {median:.2}±{spread:.2} ×)")?;
+            if let Some((median, margin)) = ratio {
+                write!(f, " (pilotman {median:.2}±{margin:.2} ×)")?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns the distance from the median to the farther end of its 95 % confidence interval.
+///
+/// Unlike the spread of the values, it shrinks with more rounds. It assumes no distribution: each value falls below the
+/// true median as a coin falls on heads, so the median's rank has a standard deviation of half the root of their count.
+fn margin(values: &[f64]) -> f64 {
+    let (median, reach) = (quantile(values, 0.5), (0.98 / (values.len() as f64).sqrt()).min(0.5));
+    (median - quantile(values, 0.5 - reach)).max(quantile(values, 0.5 + reach) - median)
 }
 
 /// Returns the value below which the given `share` (0 to 1) of the values lie.
@@ -93,8 +118,27 @@ mod tests {
         let rounds = [(PILOTMAN, vec![2.0, 30.0, 9.0, 4.0, 50.0]), (BARE, vec![1.0, 10.0, 9.0, 1.0, 10.0])];
         let expected = [
             Side { name: PILOTMAN, value: 9.0, ratio: None },
-            Side { name: BARE, value: 9.0, ratio: Some((3.0, 1.0)) },
+            Side { name: BARE, value: 9.0, ratio: Some((3.0, 2.0)) },
         ];
         assert_eq!(Figure::new(("time", "µs"), &rounds).sides, expected);
+    }
+
+    #[test]
+    fn the_margin_shrinks_with_more_rounds_and_ignores_outliers() {
+        let even = |count: u32| (0..=count).map(|step| f64::from(step) / f64::from(count)).collect::<Vec<_>>();
+        assert!((margin(&even(100)) - 0.1).abs() < 0.005);
+        assert!((margin(&even(400)) - 0.05).abs() < 0.005);
+        assert_eq!(margin(&[[1.0; 19].as_slice(), &[50.0]].concat()), 0.0);
+    }
+
+    #[test]
+    fn a_ratio_that_contradicts_the_medians_is_not_settled() {
+        let figure = |ours, bare| Figure::new(("rate", "/s"), &[(PILOTMAN, ours), (BARE, bare)]);
+        let repeat = |rounds: &[(f64, usize)]| rounds.iter().flat_map(|&(value, count)| vec![value; count]).collect();
+        // The machine has two speeds. In all rounds but one the sides are equal, and that one separates the medians.
+        let (ours, bare): (Vec<_>, Vec<_>) = (repeat(&[(55.0, 15), (66.0, 16)]), repeat(&[(55.0, 16), (66.0, 15)]));
+        assert_eq!(figure(ours.clone(), bare.clone()).sides[1].ratio, Some((1.0, 0.0)));
+        assert!(!figure(ours.clone(), bare).is_settled());
+        assert!(figure(ours.clone(), ours).is_settled());
     }
 }

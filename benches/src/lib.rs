@@ -21,17 +21,17 @@ use std::process::Command;
 use pilotman_testkit::servers;
 use serde_json::json;
 
+use crate::comparison::Length;
 use crate::figure::Figure;
 use crate::rows::Row;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const USAGE: &str = "usage: bench [--short] [--only=SIDE] [--json] [--list] [PART OF A ROW'S NAME]...";
+const USAGE: &str = "usage: bench [--short | --fixed] [--only=SIDE] [--json] [--list] [PART OF A ROW'S NAME]...";
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Options {
-    /// Whether to run a third of the rounds.
-    is_short: bool,
+    length: Length,
     /// The only side to run, so that a profile shows no other.
     only: Option<&'static str>,
     is_json: bool,
@@ -54,7 +54,8 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
     let (rows, mut options) = (rows::select(&patterns)?, Options::default());
     for flag in &flags {
         match flag.split_once('=').unwrap_or((flag, "")) {
-            ("--short", "") => options.is_short = true,
+            ("--short", "") => options.length = Length::Short,
+            ("--fixed", "") => options.length = Length::Fixed,
             ("--json", "") => options.is_json = true,
             ("--only", side) => options.only = Some(side.to_owned().leak()),
             ("--list", "") => {
