@@ -1,7 +1,9 @@
 //! `cargo xtask bench`: runs the benchmark program, and compares its figures with `budgets.toml`.
 
 mod budgets;
+mod chart;
 mod figures;
+mod main_rows;
 mod report;
 
 use std::fs;
@@ -20,7 +22,7 @@ pub(crate) struct Options {
     /// Run only the rows whose names contain one of these words, such as `redis` or `pair-file`.
     #[arg(value_name = "WORD")]
     rows: Vec<String>,
-    /// Run a third of the rounds.
+    /// Run a third of the usual rounds, however noisy the figures are.
     #[arg(long, conflicts_with_all = ["check", "record"])]
     short: bool,
     /// Fail if a figure is past its limit in budgets.toml. A missed goal is only shown.
@@ -40,6 +42,8 @@ pub(crate) struct Options {
 const RETRIES: usize = 2;
 /// The only row that runs the command, whose build takes as long as the benchmark's.
 const COMMAND_ROW: &str = "command";
+/// Keeps the program from adding rounds until its ratios are precise.
+const FIXED: &str = "--fixed";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
@@ -60,8 +64,10 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         budgets.check_rows(&names.lines().collect::<Vec<_>>())?;
     }
     let (mut figures, mut failures) = (Figures::of_this_machine()?, Vec::new());
+    // The limits leave room for noise, so a mere check needs no extra rounds.
+    let length = if options.short { Some("--short") } else { (options.check && !options.record).then_some(FIXED) };
     for name in names.lines() {
-        match measure(&program, name, options.short) {
+        match measure(&program, name, length) {
             Ok(row) => figures.rows.push(row),
             Err(error) => failures.push(format!("{error:#}")),
         }
@@ -74,7 +80,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     if options.check {
         for row in &figures.rows {
-            match regressions(&budgets, row, || measure(&program, &row.name, false)) {
+            match regressions(&budgets, row, || measure(&program, &row.name, Some(FIXED))) {
                 Ok(regressions) => failures.extend(regressions),
                 Err(error) => failures.push(format!("{error:#}")),
             }
@@ -86,13 +92,22 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns a block of the documentation: `machine`, `headlines`, or a table of `budgets.toml`.
+/// Returns a block of the documentation: `machine`, `headlines`, `goals`, or a table of `budgets.toml`.
 ///
 /// # Errors
 ///
 /// Fails if the name is unknown, or a figure is not recorded.
 pub(crate) fn block(name: &str) -> Result<String> {
     report::block(name, &read_budgets()?, &Figures::read(&figures_path())?)
+}
+
+/// Returns the chart of the main rows, as SVG.
+///
+/// # Errors
+///
+/// Fails if a figure is not recorded.
+pub(crate) fn chart() -> Result<String> {
+    Ok(chart::draw(main_rows::all(&Figures::read(&figures_path())?)?))
 }
 
 fn read_budgets() -> Result<Budgets> {
@@ -104,10 +119,10 @@ fn figures_path() -> PathBuf {
     workspace::root().join("benches/figures.json")
 }
 
-fn measure(program: &Path, row: &str, is_short: bool) -> Result<Row> {
+fn measure(program: &Path, row: &str, length: Option<&str>) -> Result<Row> {
     eprintln!("measuring {row}");
     let mut command = Command::new(program);
-    let text = shell::output(command.args(["--json", row]).args(is_short.then_some("--short")).stdin(Stdio::null()))?;
+    let text = shell::output(command.args(["--json", row]).args(length).stdin(Stdio::null()))?;
     serde_json::from_str(&text).with_context(|| format!("cannot parse the figures of {row}"))
 }
 
@@ -130,7 +145,7 @@ mod tests {
     pub(super) fn budgets() -> Budgets {
         Budgets::parse(
             r#"
-            pair = [{ label = "file", figure = "pair-file time", against = "bare", goal = 2, ceiling = 3, headline = "a pair" }]
+            pair = [{ label = "file", figure = "pair-file time", against = "bare", goal = 2, ceiling = 3 }]
             tasks = [{ label = "Redis", figure = "tasks-redis rate", against = "rslock", goal = 0.95, floor = 0.5 }]
             scale = [{ label = "memory", figure = "scale-memory hold", goal = 1024, ceiling = 1500 }]
             "#,
@@ -143,7 +158,7 @@ mod tests {
         let (row, figure) = figure.split_once(' ').unwrap();
         let sides = serde_json::json!([
             { "name": "pilotman", "value": value * ratio, "ratio": null },
-            { "name": side, "value": value, "ratio": [ratio, 0.1] },
+            { "name": side, "value": value, "ratio": [ratio, ratio * 0.04] },
         ]);
         let row = serde_json::json!({ "name": row, "figures": [{ "name": figure, "unit": unit, "sides": sides }] });
         serde_json::from_value(row).unwrap()
@@ -151,6 +166,13 @@ mod tests {
 
     pub(super) fn pair(ratio: f64) -> Row {
         row("pair-file time", "µs", "bare", 1.2, ratio)
+    }
+
+    /// Returns a figure with the medians of pilotman and rslock, their ratio round by round, and its margin.
+    pub(super) fn against_rslock(figure: &str, unit: &str, [ours, theirs, ratio, margin]: [f64; 4]) -> Row {
+        let mut row = row(figure, unit, "rslock", theirs, ours / theirs);
+        row.figures[0].sides[1].ratio = Some((ratio, margin));
+        row
     }
 
     pub(super) fn skipped(name: &str) -> Row {
@@ -191,11 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn every_budget_has_a_recorded_figure_on_the_page() {
+    fn every_budget_has_a_recorded_figure_on_a_page() {
         let page = fs::read_to_string(workspace::root().join("docs/performance.md")).unwrap();
-        for table in read_budgets().unwrap().0.keys() {
-            block(table).unwrap();
-            assert!(page.contains(&format!("<!-- generated: bench {table} -->")), "{table}");
+        for (table, budgets) in read_budgets().unwrap().0 {
+            let is_shown = page.contains(&format!("<!-- generated: bench {table} -->"));
+            assert_eq!(is_shown, budgets.iter().any(|budget| !budget.internal), "{table}");
         }
+        block("goals").unwrap();
     }
 }

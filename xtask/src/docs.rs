@@ -1,5 +1,5 @@
 //! `cargo xtask docs`: builds the API docs with warnings denied, and updates the generated blocks of the Markdown
-//! files.
+//! files and the chart of the benchmark.
 
 mod backends;
 mod blocks;
@@ -7,15 +7,16 @@ mod tables;
 mod urls;
 
 use std::fs;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use crate::{shell, workspace};
+use crate::{bench, shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Fail if a generated block is out of date, instead of updating it.
+    /// Fail if a generated block or the chart is out of date, instead of updating it.
     #[arg(long)]
     check: bool,
 }
@@ -26,22 +27,27 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         command.args(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]).env("RUSTDOCFLAGS", "-D warnings"),
     )?;
     let mut stale = Vec::new();
+    let mut update = |path: &Path, old: &str, new: String| -> Result<()> {
+        if new != old {
+            let name = workspace::display(path);
+            if !options.check {
+                fs::write(path, new).with_context(|| format!("cannot write {name}"))?;
+                println!("updated {name}");
+            }
+            stale.push(name);
+        }
+        Ok(())
+    };
     let mut generated = tables::Tables::default();
     for path in workspace::files("md")? {
         let old = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let name = workspace::display(&path);
-        let new = blocks::fill(&old, |table| generated.get(table)).with_context(|| name.clone())?;
-        if new == old {
-            continue;
-        }
-        if !options.check {
-            fs::write(&path, new).with_context(|| format!("cannot write {}", path.display()))?;
-            println!("updated {name}");
-        }
-        stale.push(name);
+        let new = blocks::fill(&old, |table| generated.get(table)).with_context(|| workspace::display(&path))?;
+        update(&path, &old, new)?;
     }
+    let chart = workspace::root().join("docs/performance.svg");
+    update(&chart, &fs::read_to_string(&chart).unwrap_or_default(), bench::chart()?)?;
     if options.check && !stale.is_empty() {
-        bail!("generated blocks are out of date in {}; run `cargo xtask docs`", stale.join(", "));
+        bail!("generated parts are out of date in {}; run `cargo xtask docs`", stale.join(", "));
     }
     println!("docs: clean");
     Ok(())

@@ -18,8 +18,9 @@ pub(super) struct Budget {
     pub(super) label: String,
     /// Its heading, in a table that has several figures in each line.
     pub(super) column: Option<String>,
-    /// Its label in the README, if it is shown there.
-    pub(super) headline: Option<String>,
+    /// Whether it is shown only with the goals, and not on the users' page.
+    #[serde(default)]
+    pub(super) internal: bool,
     /// The name of the row, a space, and the name of the figure.
     pub(super) figure: String,
     /// The side that the goal and the limit are multiples of. Without it, they are in the figure's unit.

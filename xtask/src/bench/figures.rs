@@ -9,6 +9,11 @@ use serde::{Deserialize, Serialize};
 pub(super) const PILOTMAN: &str = "pilotman";
 pub(super) const BARE: &str = "bare";
 
+/// A ratio whose margin is a larger share of it is noise.
+const MAX_MARGIN: f64 = 0.15;
+/// So is a ratio that differs by a larger share from the quotient of the two medians.
+const MAX_DISAGREEMENT: f64 = 0.05;
+
 #[derive(Debug, Deserialize)]
 pub(super) struct Figures {
     pub(super) machine: String,
@@ -36,7 +41,7 @@ pub(super) struct Figure {
 pub(super) struct Side {
     pub(super) name: String,
     pub(super) value: f64,
-    /// Pilotman's value divided by this side's, and the spread of that ratio.
+    /// Pilotman's value divided by this side's, round by round: the median, and its margin of error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) ratio: Option<(f64, f64)>,
 }
@@ -44,6 +49,40 @@ pub(super) struct Side {
 impl Figure {
     pub(super) fn side(&self, name: &str) -> Option<&Side> {
         self.sides.iter().find(|side| side.name == name)
+    }
+
+    /// Returns pilotman's median divided by that of `side`, and its margin. Returns `None` if the rounds were too
+    /// noisy to support that quotient.
+    pub(super) fn ratio(&self, side: &Side) -> Option<(f64, f64)> {
+        let (quotient, (ratio, margin)) = (self.side(PILOTMAN)?.value / side.value, side.ratio?);
+        let disagreement = (quotient - ratio).abs();
+        let is_steady = margin <= MAX_MARGIN * ratio && disagreement <= MAX_DISAGREEMENT * ratio;
+        is_steady.then_some((quotient, margin.max(disagreement)))
+    }
+
+    /// Formats a value in this figure's unit, with three significant digits at most.
+    pub(super) fn quantity(&self, value: f64) -> String {
+        let (value, unit) = match self.unit.as_str() {
+            "µs" if value >= 1000.0 => (value / 1000.0, "ms"),
+            unit => (value, unit),
+        };
+        let rounded: f64 = format!("{value:.2e}").parse().unwrap_or(value);
+        let mut number = rounded.to_string();
+        if rounded >= 10_000.0 {
+            number.insert(number.len() - 3, ' ');
+        }
+        format!("{number}{}{unit}", if matches!(unit, "" | "/s" | "×") { "" } else { " " })
+    }
+}
+
+impl Side {
+    /// Returns its name for readers.
+    pub(super) fn title(&self) -> &str {
+        match self.name.as_str() {
+            "ten" => "ten waiters",
+            "healthy" => "all nodes up",
+            name => name,
+        }
     }
 }
 

@@ -1,100 +1,131 @@
-//! Formats figures as Markdown tables.
+//! Formats figures as Markdown tables: without goals for users, and with them for maintainers.
 
 use anyhow::{Context, Result, bail};
 
 use super::budgets::{Budget, Budgets};
-use super::figures::{BARE, Figure, Figures, PILOTMAN, Row};
+use super::figures::{BARE, Figure, Figures, PILOTMAN, Row, Side};
+use super::main_rows;
 
-const HEADER: [&str; 6] = ["", PILOTMAN, BARE, "other", "ratio", "goal"];
-const MISSED: &str = ", **missed**";
+/// Takes the place of a ratio that the rounds don't support.
+pub(super) const NOISY: &str = "too noisy to compare";
 
 /// Returns a table for each group of budgets, with the rows that have run.
 pub(super) fn all(budgets: &Budgets, figures: &Figures) -> String {
-    let section = |(name, budgets): (&String, &Vec<Budget>)| {
-        let lines: Vec<_> =
-            budgets.iter().filter_map(|budget| Some(line(budget, figures.row(budget.row())?))).collect();
-        (!lines.is_empty()).then(|| format!("\n## {name}\n\n{}", table(HEADER, &lines)))
-    };
-    budgets.0.iter().filter_map(section).collect()
+    goal_tables(budgets, figures, |_| true)
 }
 
 /// Returns a block of the documentation.
 pub(super) fn block(name: &str, budgets: &Budgets, figures: &Figures) -> Result<String> {
     let recorded = |budget: &Budget| {
-        let row = figures.row(budget.row()).filter(|row| budget.find(row).is_some());
-        let row = row.with_context(|| format!("{} is not recorded: run `cargo xtask bench --record`", budget.figure));
-        row.map(|row| line(budget, row))
+        let found = figures.row(budget.row()).and_then(|row| budget.find(row)).map(|(figure, _)| figure);
+        found.with_context(|| format!("{} is not recorded: run `cargo xtask bench --record`", budget.figure))
     };
     match (name, budgets.0.get(name)) {
         ("machine", _) => Ok(format!("Measured under {}, which also ran the servers.\n", figures.machine)),
         ("headlines", _) => {
-            let mut lines = Vec::new();
-            for (budget, label) in budgets.iter().filter_map(|budget| Some((budget, budget.headline.clone()?))) {
-                let [_, ours, _, other, ..] = recorded(budget)?;
-                lines.push([label, ours, other]);
-            }
-            Ok(table(["", PILOTMAN, "other"], &lines))
+            let rows = main_rows::all(figures)?.into_iter().filter(|row| row.is_headline);
+            let lines = rows.map(|row| [row.label.to_owned(), row.ours, row.theirs, row.verdict.to_string()]);
+            Ok(table(["", PILOTMAN, "compared with", "pilotman is"], &lines.collect::<Vec<_>>()))
+        }
+        ("goals", _) => {
+            budgets.iter().try_for_each(|budget| recorded(budget).map(drop))?;
+            // The users' page has the other values.
+            Ok(goal_tables(budgets, figures, |budget| budget.internal).trim_start().to_owned())
         }
         (_, Some(budgets)) => {
-            let lines = budgets.iter().map(recorded).collect::<Result<Vec<_>>>()?;
-            Ok(grid(budgets, &lines).unwrap_or_else(|| table(HEADER, &lines)))
+            let shown = budgets.iter().filter(|budget| !budget.internal);
+            let shown = shown.map(|budget| Ok((budget, recorded(budget)?))).collect::<Result<Vec<_>>>()?;
+            Ok(grid(&shown).unwrap_or_else(|| {
+                let lines: Vec<_> = shown.iter().map(|(budget, figure)| user_line(budget, figure)).collect();
+                table(["", PILOTMAN, "bare commands", "compared with", "ratio"], &lines)
+            }))
         }
         _ => bail!("budgets.toml has no table {name}"),
     }
 }
 
-fn line(budget: &Budget, row: &Row) -> [String; 6] {
-    let mut cells = <[String; 6]>::default();
-    cells[0] =
-        budget.column.as_ref().map_or_else(|| budget.label.clone(), |column| format!("{}: {column}", budget.label));
-    let Some((figure, score)) = budget.find(row) else {
-        cells[1] = row.skipped.as_ref().map_or_else(|| "not measured".to_owned(), |why| format!("skipped: {why}"));
-        return cells;
-    };
+fn label(budget: &Budget) -> String {
+    budget.column.as_ref().map_or_else(|| budget.label.clone(), |column| format!("{}: {column}", budget.label))
+}
+
+/// Returns the values of pilotman, the bare commands and the other side.
+fn values(figure: &Figure) -> [String; 3] {
+    let mut cells = <[String; 3]>::default();
     for side in &figure.sides {
         match side.name.as_str() {
-            PILOTMAN => cells[1] = quantity(side.value, figure),
-            BARE => cells[2] = quantity(side.value, figure),
-            name => cells[3] = format!("{name} {}", quantity(side.value, figure)),
+            PILOTMAN => cells[0] = figure.quantity(side.value),
+            BARE => cells[1] = figure.quantity(side.value),
+            _ => cells[2] = format!("{}: {}", side.title(), figure.quantity(side.value)),
         }
     }
-    let mut goal = quantity(budget.goal, figure);
-    if let Some(side) = budget.against.as_deref().and_then(|side| figure.side(side)) {
-        cells[4] = side.ratio.map(|(ratio, spread)| format!("{ratio:.2}±{spread:.2}")).unwrap_or_default();
-        goal = format!("{}× {}", budget.goal, side.name);
-    }
-    let (sign, missed) = (if budget.floor.is_some() { '≥' } else { '≤' }, !budget.meets_goal(score));
-    cells[5] = format!("{sign}{goal}{}", if missed { MISSED } else { "" });
     cells
 }
 
-/// Formats a value in the figure's unit, with three significant digits at most.
-fn quantity(value: f64, figure: &Figure) -> String {
-    let (value, unit) = match figure.unit.as_str() {
-        "µs" if value >= 1000.0 => (value / 1000.0, "ms"),
-        unit => (value, unit),
-    };
-    let rounded = format!("{value:.2e}").parse().unwrap_or(value);
-    format!("{rounded}{}{unit}", if matches!(unit, "" | "/s" | "×") { "" } else { " " })
+/// Returns the side that users compare with: another library if there is one, whatever the goal names.
+fn rival<'a>(budget: &Budget, figure: &'a Figure) -> Option<&'a Side> {
+    budget.against.as_ref()?;
+    figure.sides.iter().find(|side| side.name != PILOTMAN && side.name != BARE).or(figure.side(BARE))
+}
+
+fn user_line(budget: &Budget, figure: &Figure) -> [String; 5] {
+    let [ours, bare, other] = values(figure);
+    let ratio = rival(budget, figure).map(|side| match figure.ratio(side) {
+        Some((ratio, _)) => format!("{ratio:.2}× {}", side.title()),
+        None => NOISY.to_owned(),
+    });
+    [label(budget), ours, bare, other, ratio.unwrap_or_default()]
 }
 
 /// Puts the figures of one label into one line. Returns `None` unless all labels have the same columns.
-fn grid(budgets: &[Budget], lines: &[[String; 6]]) -> Option<String> {
-    let (mut lines, mut header, mut body) = (lines.iter(), None, String::new());
-    for group in budgets.chunk_by(|a, b| a.label == b.label) {
-        let columns: Vec<_> = group.iter().map(|budget| budget.column.as_deref()).collect::<Option<_>>()?;
+fn grid(figures: &[(&Budget, &Figure)]) -> Option<String> {
+    let (mut header, mut body) = (None, String::new());
+    for group in figures.chunk_by(|a, b| a.0.label == b.0.label) {
+        let columns: Vec<_> = group.iter().map(|(budget, _)| budget.column.as_deref()).collect::<Option<_>>()?;
         if *header.get_or_insert(columns.clone()) != columns {
             return None;
         }
-        body += &format!("| {} |", group[0].label);
-        for [_, ours, _, _, ratio, goal] in lines.by_ref().take(group.len()) {
-            let ratio = if ratio.is_empty() { String::new() } else { format!(" ({}×)", ratio.replace("±0.00", "")) };
-            let missed = if goal.ends_with(MISSED) { MISSED } else { "" };
-            body += &format!(" {ours}{ratio}{missed} |");
+        body += &format!("| {} |", group[0].0.label);
+        for (budget, figure) in group {
+            let ratio = rival(budget, figure).map(|side| match figure.ratio(side) {
+                Some((ratio, _)) => format!(" ({ratio:.2}×)"),
+                None => format!(" ({NOISY})"),
+            });
+            body += &format!(" {}{} |", values(figure)[0], ratio.unwrap_or_default());
         }
         body.push('\n');
     }
     header.map(|header| format!("|  | {} |\n|{}\n{body}", header.join(" | "), "---|".repeat(header.len() + 1)))
+}
+
+fn goal_tables(budgets: &Budgets, figures: &Figures, shows_values: fn(&Budget) -> bool) -> String {
+    let section = |(name, budgets): (&String, &Vec<Budget>)| {
+        let line = |budget: &Budget| Some(goal_line(budget, figures.row(budget.row())?, shows_values(budget)));
+        let lines: Vec<_> = budgets.iter().filter_map(line).collect();
+        let header = ["", PILOTMAN, BARE, "other", "result", "goal"];
+        (!lines.is_empty()).then(|| format!("\n## {name}\n\n{}", table(header, &lines)))
+    };
+    budgets.0.iter().filter_map(section).collect()
+}
+
+fn goal_line(budget: &Budget, row: &Row, shows_values: bool) -> [String; 6] {
+    let none = String::new;
+    let Some((figure, value)) = budget.find(row) else {
+        let why = row.skipped.as_ref().map_or_else(|| "not measured".to_owned(), |why| format!("skipped: {why}"));
+        return [label(budget), why, none(), none(), none(), none()];
+    };
+    let (score, result, goal) = match budget.against.as_deref().and_then(|side| figure.side(side)) {
+        Some(side) => {
+            let ratio = figure.ratio(side);
+            let text = ratio.map(|(ratio, margin)| format!("{ratio:.2} ± {margin:.2}").replace(" ± 0.00", ""));
+            let goal = format!("{}× {}", budget.goal, side.title());
+            (ratio.map(|(ratio, _)| ratio), text.unwrap_or_else(|| NOISY.to_owned()), goal)
+        }
+        None => (Some(value), figure.quantity(value), figure.quantity(budget.goal)),
+    };
+    let sign = if budget.floor.is_some() { '≥' } else { '≤' };
+    let missed = if score.is_some_and(|score| !budget.meets_goal(score)) { ", **missed**" } else { "" };
+    let [ours, bare, other] = if shows_values { values(figure) } else { Default::default() };
+    [label(budget), ours, bare, other, result, format!("{sign}{goal}{missed}")]
 }
 
 /// Leaves out the columns that are empty.
@@ -110,49 +141,67 @@ fn table<const N: usize>(header: [&str; N], lines: &[[String; N]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::tests::{budgets, pair, row, skipped};
+    use crate::bench::tests::{against_rslock, budgets, pair, row, skipped};
 
     fn figures(row: Row) -> Figures {
         Figures { machine: "Linux".to_owned(), rows: vec![row] }
     }
 
-    fn last_line(name: &str, row: Row) -> String {
-        block(name, &budgets(), &figures(row)).unwrap().lines().last().unwrap().to_owned()
+    fn last_line(text: &str) -> String {
+        text.lines().last().unwrap().to_owned()
+    }
+
+    fn with_goal(row: Row) -> String {
+        last_line(&all(&budgets(), &figures(row)))
     }
 
     #[test]
-    fn a_table_shows_the_sides_the_ratio_and_the_goal() {
-        let expected = "|  | pilotman | bare | ratio | goal |\n|---|---|---|---|---|\n\
-                        | file | 1.8 µs | 1.2 µs | 1.50±0.10 | ≤2× bare |\n";
-        assert_eq!(block("pair", &budgets(), &figures(pair(1.5))).unwrap(), expected);
-        assert_eq!(last_line("headlines", pair(1.5)), "| a pair | 1.8 µs |");
+    fn users_see_the_sides_and_the_ratio_but_no_goal() {
+        let expected = "|  | pilotman | bare commands | ratio |\n|---|---|---|---|\n\
+                        | file | 3 µs | 1.2 µs | 2.50× bare |\n";
+        assert_eq!(block("pair", &budgets(), &figures(pair(2.5))).unwrap(), expected);
     }
 
     #[test]
-    fn figures_with_columns_share_a_line() {
+    fn figures_with_columns_share_a_line_and_internal_ones_go_with_the_goals() {
         let text = "pair = [
             { label = 'file', column = 'a', figure = 'pair-file time', against = 'bare', goal = 1, ceiling = 3 },
-            { label = 'file', column = 'b', figure = 'pair-file time', goal = 2, ceiling = 3 },
+            { label = 'file', column = 'b', figure = 'pair-file time', goal = 2, ceiling = 3, internal = true },
         ]";
-        let expected = "|  | a | b |\n|---|---|---|\n| file | 1.8 µs (1.50±0.10×), **missed** | 1.8 µs |\n";
-        assert_eq!(block("pair", &Budgets::parse(text).unwrap(), &figures(pair(1.5))).unwrap(), expected);
+        let block = |name| block(name, &Budgets::parse(text).unwrap(), &figures(pair(1.5))).unwrap();
+        assert_eq!(block("pair"), "|  | a |\n|---|---|\n| file | 1.8 µs (1.50×) |\n");
+        let goals = "| file: a |  |  | 1.50 ± 0.06 | ≤1× bare, **missed** |\n\
+                     | file: b | 1.8 µs | 1.2 µs | 1.8 µs | ≤2 µs |\n";
+        assert!(block("goals").ends_with(goals), "{}", block("goals"));
     }
 
     #[test]
-    fn a_missed_goal_is_shown() {
-        assert!(last_line("pair", pair(2.1)).ends_with("| ≤2× bare, **missed** |"));
-        let rate = |ratio| last_line("tasks", row("tasks-redis rate", "/s", "rslock", 48_240.0, ratio));
-        assert_eq!(rate(0.5), "| Redis | 24100/s | rslock 48200/s | 0.50±0.10 | ≥0.95× rslock, **missed** |");
+    fn a_missed_goal_is_shown_to_maintainers() {
+        assert!(with_goal(pair(2.1)).ends_with("| ≤2× bare, **missed** |"));
+        let rate = |ratio| with_goal(row("tasks-redis rate", "/s", "rslock", 48_240.0, ratio));
+        assert_eq!(rate(0.5), "| Redis | 24 100/s | rslock: 48 200/s | 0.50 ± 0.02 | ≥0.95× rslock, **missed** |");
         assert!(!rate(1.0).contains("missed"));
-        let memory = |bytes| last_line("scale", row("scale-memory hold", "B", "none", bytes, 1.0));
+        let memory = |bytes| with_goal(row("scale-memory hold", "B", "none", bytes, 1.0));
         assert!(memory(1100.0).contains("missed") && !memory(1000.0).contains("missed"));
+    }
+
+    #[test]
+    fn a_ratio_is_the_quotient_of_the_printed_values_or_is_withheld() {
+        let row = |numbers| against_rslock("tasks-redis rate", "/s", numbers);
+        let for_users = |numbers| last_line(&block("tasks", &budgets(), &figures(row(numbers))).unwrap());
+        assert_eq!(for_users([600.0, 500.0, 1.17, 0.03]), "| Redis | 600/s | rslock: 500/s | 1.20× rslock |");
+        for noisy in [[66_600.0, 55_800.0, 0.98, 0.02], [1430.0, 1000.0, 1.43, 1.1], [500.0, 1000.0, 0.5, 0.1]] {
+            assert!(for_users(noisy).ends_with("| too noisy to compare |"), "{noisy:?}");
+            assert!(with_goal(row(noisy)).ends_with("| too noisy to compare | ≥0.95× rslock |"), "{noisy:?}");
+        }
     }
 
     #[test]
     fn a_skipped_row_is_reported_but_never_published() {
         let figures = figures(skipped("pair-file"));
         assert!(all(&budgets(), &figures).ends_with("| file | skipped: no server |\n"));
-        assert!(block("pair", &budgets(), &figures).is_err());
-        assert!(block("nonsense", &budgets(), &figures).is_err());
+        for name in ["pair", "goals", "headlines", "nonsense"] {
+            assert!(block(name, &budgets(), &figures).is_err(), "{name}");
+        }
     }
 }

@@ -60,11 +60,15 @@ fn generate(name: &str) -> Result<String> {
 }
 
 /// Returns an example's source as a code block. The examples of the `pilotman` crate need no server, so they run
-/// as tests of the guide. Those in `examples/src/bin` are marked `no_run` and have their own tests.
+/// as tests of the guide. Those in `examples/src/bin` are marked `no_run` and have their own tests, as do the files
+/// of `examples/clients`, whose names start with `clients/`.
 fn example(name: &str) -> Result<String> {
     let read = |directory: &str| fs::read_to_string(workspace::root().join(directory).join(format!("{name}.rs")));
     let (fence_attributes, text) = match read("crates/pilotman/examples") {
         Ok(text) => ("rust", text),
+        Err(_) if name.starts_with("clients/") => {
+            ("rust,ignore,tested", read("examples").with_context(|| format!("unknown example {name}"))?)
+        }
         Err(_) => ("rust,no_run", read("examples/src/bin").with_context(|| format!("unknown example {name}"))?),
     };
     Ok(format!("```{fence_attributes}\n{}\n```\n", text.trim_end()))
@@ -113,7 +117,7 @@ mod tests {
     fn only_known_blocks_are_generated() {
         let mut tables = Tables::default();
         let headlines = tables.get("bench headlines").unwrap();
-        assert!(headlines.contains("| rslock "), "{headlines}");
+        assert!(headlines.contains("| rslock: "), "{headlines}");
         assert_eq!(tables.get("bench headlines").unwrap(), headlines);
         assert!(tables.get("nonsense").is_err());
     }
