@@ -1,5 +1,7 @@
 //! Tests `pilotman top` on a pseudo-terminal.
 
+mod picture;
+
 use std::fs::File;
 use std::io::{Read, Write};
 use std::num::NonZero;
@@ -32,11 +34,14 @@ struct TerminalState {
 
 impl Screen {
     fn start(url: &str, arguments: &[&str]) -> Self {
-        let mut command = command_for(url, &[&["top", "--interval", "200ms"], arguments].concat());
+        Self::of(command_for(url, &[&["top", "--interval", "200ms"], arguments].concat()), 24, 80)
+    }
+
+    fn of(mut command: Command, rows: u16, columns: u16) -> Self {
         command.env("TERM", "xterm-256color").env_remove("NO_COLOR");
-        let (top, keyboard) = on_terminal(command, Some((24, 80)));
+        let (top, keyboard) = on_terminal(command, Some((rows, columns)));
         let state = Arc::new(Mutex::new(TerminalState {
-            terminal: vt100::Parser::new(size(24), size(80), 0),
+            terminal: vt100::Parser::new(size(rows), size(columns), 0),
             received: Vec::new(),
         }));
         let (mut from, to) = (keyboard.try_clone().unwrap(), state.clone());
