@@ -33,7 +33,7 @@ use clap::{Parser, ValueEnum};
 use backends::{BACKENDS, Backend, CONTROL, Fault};
 use table::HEADER;
 
-/// Runs real processes against real servers under faults, and updates their rows in docs/testing.md.
+/// Runs real processes against real servers under faults, and updates their rows in testing/faults/README.md.
 #[derive(Parser)]
 #[command(name = "cargo xtask faults", bin_name = "cargo xtask faults")]
 struct Options {
@@ -50,7 +50,7 @@ struct Options {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
     /// The page with the table.
-    #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md"))]
+    #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md"))]
     page: PathBuf,
     /// Run as a worker with this assignment.
     #[arg(long, hide = true)]

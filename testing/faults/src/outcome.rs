@@ -21,7 +21,7 @@ pub(crate) struct Outcome {
     pub(crate) missed_ticks: usize,
     pub(crate) doubled_ticks: usize,
     pub(crate) recovery: Option<Duration>,
-    /// The exceptions that permit the overlaps and ticks, as `docs/testing.md` names them.
+    /// The exceptions that permit the overlaps and ticks, as this crate's README names them.
     pub(crate) exceptions: BTreeSet<&'static str>,
     /// What no guarantee permits. The first one begins with the name of its check and a colon.
     pub(crate) findings: Vec<String>,

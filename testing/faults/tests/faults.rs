@@ -22,8 +22,8 @@ fn backend_that_excludes_nobody_fails() {
 #[test]
 fn only_a_run_of_all_faults_replaces_the_figures_of_its_backend() {
     let directory = tempfile::tempdir().unwrap();
-    let page = directory.path().join("testing.md");
-    let old = include_str!("../../../docs/testing.md").replace("| file |  |  |  | 2 |", "| file | kept |  |  | old |");
+    let page = directory.path().join("README.md");
+    let old = include_str!("../README.md").replace("| file | 2 |", "| file | old |");
     fs::write(&page, &old).unwrap();
 
     faults(directory.path(), &["--backend=file", "--fault=kill", "--page", page.to_str().unwrap()]);
@@ -33,10 +33,7 @@ fn only_a_run_of_all_faults_replaces_the_figures_of_its_backend() {
     let output = faults(directory.path(), &["--backend=file", "--page", page.to_str().unwrap()]);
     let new = fs::read_to_string(&page).unwrap();
     let changed: Vec<_> = old.lines().zip(new.lines()).filter(|(old, new)| old != new).collect();
-    assert!(
-        matches!(changed[..], [(_, row)] if row.starts_with("| file | kept |  |  | 2 |")),
-        "{changed:?}, {output:?}"
-    );
+    assert!(matches!(changed[..], [(_, row)] if row.starts_with("| file | 2 |")), "{changed:?}, {output:?}");
     assert_eq!(old.lines().count(), new.lines().count());
 }
 

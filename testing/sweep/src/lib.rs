@@ -66,7 +66,7 @@ struct Options {
     /// Print the trace of each run, even if it passes.
     #[arg(long, short)]
     verbose: bool,
-    /// Write the results to the table in docs/testing.md.
+    /// Write the results to the table in testing/sweep/README.md.
     #[arg(long, conflicts_with_all = ["cases", "every", "list"])]
     update: bool,
 }
@@ -207,7 +207,7 @@ fn report(backends: &[&Backend], plans: &[Plan<'_>], outcomes: &[Outcome], optio
         println!("{name:15} {cases:6} {left:10} {known:15} {failed:7} {void:12}");
         if options.update {
             let failures = if failed == 0 { known.to_string() } else { format!("{known}, **{failed} not listed**") };
-            let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/testing.md");
+            let page = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
             table::update(page.as_ref(), name, "sweep cases", &[cases.to_string(), left.to_string(), failures])?;
         }
     }

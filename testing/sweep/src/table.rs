@@ -1,4 +1,4 @@
-//! The table in the documentation. It has one row for each backend, which the sweep and the fault runs share.
+//! Updates the table of results in the README of the sweep or the fault runs. It has one row for each backend.
 
 use std::path::Path;
 use std::{fs, io};
