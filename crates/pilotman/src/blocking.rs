@@ -1,4 +1,10 @@
-//! The same locks for code without `async`; see [`pilotman_core::blocking`].
+//! The same locks, elections and jobs for code without `async`.
+//!
+//! Start with [`Locks`], which has an example. You need no runtime, because the library's own threads renew your locks.
+//! Another thread can end a wait with a [`CancelToken`].
+//!
+//! Synchronous work can't be dropped when its lock is lost. Call [`ensure_held`](crate::Guard::ensure_held) on the
+//! guard between its steps.
 
 use std::ops::Deref;
 

@@ -1,4 +1,122 @@
-#![doc = include_str!("../README.md")]
+//! Distributed locks on the Redis, PostgreSQL or other service that you already run.
+//!
+//! When several processes could do the same work, such as sending an invoice, a lock lets only one of them do it at a
+//! time. pilotman keeps your lock alive in the background, and tells you if it is lost. It also elects leaders, and
+//! runs a scheduled job once across all machines.
+//!
+//! ```
+//! use pilotman::Locks;
+//!
+//! #[tokio::main]
+//! async fn main() -> pilotman::Result<()> {
+//!     // `memory://` works within one process. In production, pass a URL such as `redis://10.0.0.5`.
+//!     let locks = Locks::connect("memory://").await?;
+//!
+//!     // Waits for the lock, does the work, and releases the lock. If the lock is lost, the work is dropped.
+//!     locks.mutex("invoice:42").run(async |_| println!("sending invoice 42")).await?;
+//!
+//!     // Or keep a guard, and skip the work if somebody else has the lock.
+//!     if let Some(guard) = locks.mutex("invoice:43").try_acquire().await? {
+//!         println!("sending invoice 43");
+//!         guard.finish().await?; // releases the lock, and fails if it was lost meanwhile
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Each server needs its [Cargo feature](#backends-and-features): `cargo add pilotman --features redis`. The rest of
+//! this page introduces the API by task.
+//!
+//! # Take a lock
+//!
+//! [`Locks`] is the entry point. Create it once, from a URL or with a [`Builder`], and clone it. It gives out locks by
+//! name:
+//!
+//! - A [`Mutex`] has one holder.
+//! - An [`RwLock`] has many readers or one writer.
+//! - A [`Semaphore`] has a limited number of holders.
+//! - [`acquire_all`](pilotman_core::Locks::acquire_all) takes several mutexes without the risk of a deadlock.
+//!
+//! You can [wait](Lock::acquire) for a lock, [wait for a limited time](Lock::try_acquire_for), or
+//! [try once](Lock::try_acquire). Each gives you a [`Guard`], and dropping the guard releases the lock. You may also
+//! drop a waiting future at any point, which leaves nothing behind. An unreachable server is an [`Error`], and never
+//! looks like a lock that is taken.
+//!
+//! # Notice a lost lock
+//!
+//! Unlike a mutex in memory, a distributed lock can be lost while you hold it. On Redis, for example, it is a *lease*
+//! that expires unless it is renewed, so that a dead process can't keep it for ever. [`Lock::run`] drops your work when
+//! the lock is lost. With a guard, await [`Guard::lost`], or call [`Guard::ensure_held`] before a step that can't be
+//! undone.
+//!
+//! If a lease expires because the server can't be reached, the guard reports that before anybody else can get the lock.
+//! **In other cases, the report can come after the next holder has started.** These are the most common:
+//!
+//! - The server forgets the lock, as in a restart or a failover, or somebody deletes it. You find out at the next
+//!   renewal, which takes up to 10 s with a lease of 30 s.
+//! - A database ends the session that holds your lock. You find out within a second, or within two heartbeats (10 s) if
+//!   the network is cut.
+//! - Your process is paused for longer than its lease.
+//!
+//! # Reject late writes
+//!
+//! If two holders at once could damage your data, let the database or other resource reject the old one.
+//! [`Lock::fenced`] gives each holder a *fencing token*, a number that is higher than those of earlier holders. You
+//! send it with each write as a [`Fence`], and the resource refuses it once it has seen a higher one. The module
+//! [`fence`] has that check for databases, Redis, files and blobs, and [`FenceGate`] has it for your own service.
+//!
+//! # Elect a leader
+//!
+//! The module [`election`] chooses one of your replicas to run a scheduler, a poller or a consumer. When that replica
+//! dies, another takes over.
+//!
+//! # Run a job once
+//!
+//! The module [`job`] runs a nightly report or a migration on only one machine, and remembers that it has run. With the
+//! feature `schedule`, it follows a cron expression. For a crontab or a shell script, use the
+//! [command](https://crates.io/crates/pilotman-cli).
+//!
+//! # Lock without async
+//!
+//! The module [`blocking`] has the same locks, elections and jobs for synchronous code. It needs no runtime.
+//!
+//! # Test your code
+//!
+//! [`Locks::memory`] needs no server. [`testing::TestLocks`] also lets a test play another holder, an outage or a lost
+//! lock, and move the clock. To substitute a type of your own, have your code take an
+//! [`Arc<dyn LockProvider>`](LockProvider).
+//!
+//! # Backends and features
+//!
+//! The *backend* is the place where the locks are kept, and the URL selects it at run time. Each backend's page has its
+//! options, and says what can give two holders. [`backends`] lists all forms of URL, and the options that they share.
+//!
+//! | feature | locks between | URL |
+//! |---|---|---|
+//! | `memory` (default) | the tasks and threads of one process | `memory://` |
+//! | [`file`](https://docs.rs/pilotman-file) (default) | the processes of one machine | `file:///var/lib/myjob/locks` |
+//! | [`os`](https://docs.rs/pilotman-os) (default) | the processes of one Linux or Windows machine | `os://` |
+//! | [`redis`](https://docs.rs/pilotman-redis) | machines, on Redis or Valkey, or on a quorum of them | `redis://10.0.0.5` |
+//! | [`postgres`](https://docs.rs/pilotman-postgres) | machines, on PostgreSQL | `postgres://app@db/shop` |
+//! | [`mysql`](https://docs.rs/pilotman-mysql) | machines, on MySQL or MariaDB | `mysql://app@db/shop` |
+//! | [`zookeeper`](https://docs.rs/pilotman-zookeeper) | machines, on ZooKeeper | `zookeeper://zk1,zk2,zk3` |
+//! | [`kubernetes`](https://docs.rs/pilotman-kubernetes) | pods, on Leases | `kubernetes://` |
+//! | [`s3`](https://docs.rs/pilotman-s3) | machines, in a bucket; tested only on MinIO | `s3://reports/locks` |
+//! | [`azure`](https://docs.rs/pilotman-azure) | machines, on blobs; tested only on the emulator | `azblob://locks` |
+//! | [`mssql`](https://docs.rs/pilotman-mssql) | machines, on SQL Server; not tested on a real one | `mssql://app@db/shop` |
+//! | [`oracle`](https://docs.rs/pilotman-oracle) | machines, on Oracle; not tested on a real one | `oracle://app@db/SHOP` |
+//!
+//! | feature | what it adds |
+//! |---|---|
+//! | `schedule` | jobs that follow a cron expression |
+//! | `metrics` | [counters and histograms](pilotman_core#metrics), through the crate `metrics` |
+//! | `serde` | `Config`, which reads the settings from your configuration file |
+//! | `oracle-odpi` | Oracle's C client library as another driver |
+//! | `full` | everything but `kubernetes`, `oracle` and `oracle-odpi` |
+//!
+//! To lock through a connection pool that you already have, add [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) or
+//! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at [`backend`].
+
 // Shows on docs.rs which feature an item needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
@@ -7,14 +125,23 @@
 pub use pilotman_core::JobClaim;
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
-    Candidate, Capabilities, Election, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held,
-    HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, Labels, LastRun, Leader,
-    LeaderStatus, Leadership, LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard,
-    Mutex, Name, NameRule, Observer, Primitive, Release, Result, RwLock, Semaphore, Term, UpgradeableGuard, Waiting,
+    Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState, Labels,
+    LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule,
+    NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, UpgradeableGuard, Verdict, Vote, Votes, Waiting,
     address, clock, memory, random, testing,
 };
+
+// `no_inline` leaves their pages in the modules. Hiding a released path would take it out of the public API.
+#[doc(no_inline)]
+pub use self::election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
+#[doc(no_inline)]
+pub use self::job::{Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
 #[cfg(feature = "schedule")]
-pub use pilotman_core::{Schedule, ScheduledRun};
+#[doc(no_inline)]
+pub use self::job::{Schedule, ScheduledRun};
+
+// Gives a name to the engine's own `Locks`, which `Locks::as_core` and `TestLocks::locks` return.
+pub use pilotman_core;
 
 #[cfg(feature = "azure")]
 pub use pilotman_azure as azure;
@@ -43,7 +170,9 @@ pub mod blocking;
 mod builder;
 #[cfg(feature = "serde")]
 mod config;
+pub mod election;
 pub mod fence;
+pub mod job;
 mod locks;
 mod registry;
 
@@ -61,3 +190,7 @@ pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutco
 // An inlined copy would show the aliases of this module as items of their own.
 #[doc(no_inline)]
 pub use pilotman_core::backend;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod readme {}

@@ -29,7 +29,7 @@ pub struct Locks(pilotman_core::Locks);
 
 impl Locks {
     /// Opens the backend at a URL, such as `file:///var/lib/myjob/locks` or
-    /// `redis://:password@10.0.0.5/2?lease=10s`. The [crate's page](crate) lists all forms of URL.
+    /// `redis://:password@10.0.0.5/2?lease=10s`. [`backends`](crate::backends) lists all forms of URL.
     ///
     /// For Redis, .NET-style addresses also work: a bare `127.0.0.1:6379`, or a StackExchange.Redis connection string
     /// such as `contoso.redis.cache.windows.net:6380,password=…,ssl=True,abortConnect=False`.

@@ -125,8 +125,11 @@ impl Guard {
     }
 
     /// Completes when the lock is lost, with the reason. If a lease expires, the future completes before anybody else
-    /// can hold the lock, unless this process is paused. A force release is reported only afterwards. The future never
-    /// completes after a release, and doesn't borrow the guard.
+    /// can hold the lock, unless this process is paused. If the server loses the lock, or somebody releases it by
+    /// force, another holder may start first: a lease is then reported as lost by its next renewal, and a database
+    /// session by its next heartbeat. Only a [fencing token](Self::token) protects the writes of that time.
+    ///
+    /// The future never completes after a release, and doesn't borrow the guard.
     ///
     /// # Cost
     ///
@@ -147,6 +150,9 @@ impl Guard {
 
     /// Returns the server's lease id, which Azure requires for writes to the lock's blob. Anyone who knows the id can
     /// end the hold. A local hand-off doesn't change the id. Returns `None` on other backends.
+    ///
+    /// This is not a [`LeaseId`](crate::LeaseId), and doesn't parse as one. A `LeaseId` comes from
+    /// [`detach`](Self::detach), and lets another process renew or release the hold.
     pub fn lease_id(&self) -> Option<String> {
         let hold = self.hold();
         hold.engine().backend.lease_id(hold.holding())

@@ -16,6 +16,7 @@ mod mssql;
 mod normalization;
 #[cfg(all(unix, feature = "memory", feature = "redis", feature = "zookeeper"))]
 mod observers;
+mod paths;
 mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
