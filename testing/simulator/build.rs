@@ -34,7 +34,10 @@ fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={SOURCE}");
     let out = Path::new(&env::var_os("OUT_DIR").unwrap_or_default()).to_owned();
     let mut root = String::new();
-    for line in fs::read_to_string(format!("{SOURCE}/lib.rs"))?.lines().filter(|line| !line.starts_with("#!")) {
+    let library = fs::read_to_string(format!("{SOURCE}/lib.rs"))?;
+    // The copy has neither the crate's attributes and front page, nor the manual that the crate tests at its end.
+    let lines = library.lines().filter(|line| !line.starts_with("#!") && !line.starts_with("//!"));
+    for line in lines.take_while(|line| *line != "#[cfg(doctest)]") {
         if let Some(module) = line.strip_prefix("mod ").and_then(|rest| rest.strip_suffix(';')) {
             let path = out.join(format!("{module}.rs"));
             fs::write(&path, with_switches(module, &fs::read_to_string(format!("{SOURCE}/{module}.rs"))?))?;

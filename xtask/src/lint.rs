@@ -8,6 +8,7 @@ mod forbidden;
 mod length;
 mod links;
 mod retired;
+mod rustdoc;
 mod source;
 mod unsafe_code;
 
@@ -94,6 +95,7 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
     let pages = workspace::files("md")?;
     findings.extend(links::check(&pages)?);
     findings.extend(code_blocks::check(&pages, &sources)?);
+    findings.extend(rustdoc::check(&metadata.packages, &sources)?);
     findings.extend(sources.iter().filter_map(length::check));
     findings.sort();
     Ok(findings)

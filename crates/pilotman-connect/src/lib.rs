@@ -1,19 +1,35 @@
-//! Connects backends to their servers.
+//! Connects the backends of [`pilotman`](https://docs.rs/pilotman) to their servers.
 //!
-//! | file | contents |
-//! |---|---|
-//! | `host` | parses hosts, and connects to the first that answers |
-//! | `stagger` | tries hosts and addresses without waiting for unresponsive ones |
-//! | `tcp` | opens a TCP connection, and keeps it alive |
-//! | `panics` | turns a panic of a driver or the resolver into an error |
-//! | `source` | passwords, certificates and keys that may change |
-//! | `tls` | loads certificates, and builds the TLS settings (feature `tls`, like the files below) |
-//! | `provider` | chooses the crypto provider of rustls |
-//! | `verifier`, `certificate` | checks server certificates |
-//! | `diagnosis` | explains a failed handshake |
+//! Use this crate to write a backend; applications should depend on `pilotman` instead. [`connect_tcp`] and
+//! [`connect_any`] try several addresses without waiting for one that doesn't answer, and [`keep_alive`] detects a
+//! server that has vanished. A [`Source`] is a password or a certificate that is read again for each connection. The
+//! feature `tls` adds the loading and checking of certificates.
+//!
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use pilotman_connect::{connect_tcp, host_and_port, keep_alive};
+//!
+//! async fn open(address: &str) -> Result<tokio::net::TcpStream, Box<dyn std::error::Error>> {
+//!     let (host, port) = host_and_port(address, 5432).map_err(|fault| format!("the host {fault}"))?;
+//!     let stream = connect_tcp(host, port).await?;
+//!     keep_alive(&stream, Duration::from_secs(10), Duration::from_secs(30))?;
+//!     Ok(stream)
+//! }
+//! ```
 
 #![forbid(unsafe_code)]
 
+// Modules:
+// - `host`: parses hosts, and connects to the first that answers
+// - `stagger`: tries hosts and addresses without waiting for unresponsive ones
+// - `tcp`: opens a TCP connection, and keeps it alive
+// - `panics`: turns a panic of a driver or the resolver into an error
+// - `source`: passwords, certificates and keys that may change
+// - `tls`: loads certificates, and builds the TLS settings (feature `tls`, like the files below)
+// - `provider`: chooses the crypto provider of rustls
+// - `verifier`, `certificate`: checks server certificates
+// - `diagnosis`: explains a failed handshake
 #[cfg(feature = "tls")]
 mod certificate;
 #[cfg(feature = "tls")]

@@ -1,4 +1,44 @@
-#![doc = include_str!("../README.md")]
+//! Locks between the processes of one machine, on files.
+//!
+//! This backend has mutexes, reader-writer locks, semaphores, elections and jobs for all processes that see one
+//! directory, containers included. It uses `flock`, or `LockFileEx` on Windows, and needs no server. A process that
+//! dies frees its locks at once.
+//!
+//! Most programs depend on [`pilotman`](https://docs.rs/pilotman), which includes this backend by default, and pass a
+//! URL such as `file:///var/lib/myjob/locks` to `Locks::connect`. This crate also works alone:
+//!
+//! ```no_run
+//! use pilotman_core::Locks;
+//! use pilotman_file::{FileBackend, FileOptions};
+//!
+//! async fn send_invoice() -> pilotman_core::Result<()> {
+//!     let locks = Locks::new(FileBackend::new(FileOptions::new("/var/lib/myjob/locks"))?);
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     // Send the invoice.
+//!     guard.finish().await // fails if the lock was lost meanwhile
+//! }
+//! ```
+//!
+//! # Options
+//!
+//! [`FileOptions`] has the options. These matter most:
+//!
+//! - [`new`](FileOptions::new) takes the directory. Choose a local one that nothing cleans.
+//! - [`shared`](FileOptions::shared()) lets several users take the same locks. By default, they belong to one user.
+//! - [`durable_tokens`](FileOptions::durable_tokens()) keeps fencing tokens from repeating after a power failure.
+//!
+//! # What can give two holders
+//!
+//! If somebody removes or replaces a held lock file, the next process locks a new file. The holder finds out at
+//! `ensure_held`, or within a second if it awaits `lost()`. On some NFS mounts, and in the shared folders of Docker
+//! Desktop, `flock` can succeed twice.
+//!
+//! The [crate's README](https://crates.io/crates/pilotman-file) lists every such case, and has the permissions, the
+//! limits and what was not tested.
+//!
+//! # URLs
+//!
+#![doc = include_str!("url.md")]
 
 mod backend;
 mod byte_locks;
@@ -52,3 +92,7 @@ pub use fallback::FallbackBackend;
 pub use options::FileOptions;
 #[cfg(feature = "url")]
 pub use url::URL_FORMAT;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+mod manual {}

@@ -9,8 +9,12 @@ use pilotman_core::{Error, Result};
 use crate::options::{Host, MsSql, TlsMode};
 
 impl MsSql {
-    /// Creates options from an [ADO.NET connection string](crate#connection-strings), such as
+    /// Creates options from an ADO.NET connection string, such as
     /// `Server=tcp:db.example,1433;Database=shop;User ID=app;Password=…`.
+    ///
+    /// `Failover Partner` and the keywords of .NET's pool and driver are ignored. `ServerCertificate` adds to the
+    /// trusted authorities. Integrated security, LocalDB, protocols other than TCP and `ApplicationIntent=ReadOnly` are
+    /// not supported. Instead of `Authentication` by Entra, set a [token](Self::entra_token).
     ///
     /// # Errors
     ///

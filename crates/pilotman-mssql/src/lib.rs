@@ -1,4 +1,48 @@
-#![doc = include_str!("../mssql.md")]
+//! Distributed locks on SQL Server and Azure SQL, by `sp_getapplock`.
+//!
+//! This backend has mutexes, semaphores, and reader-writer locks with upgradeable reads. A lock lasts as long as the
+//! database session that took it, and the backend opens its own sessions. **It has not been tested on a real server.**
+//!
+//! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mssql`, and pass a URL such as
+//! `mssql://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//!
+//! ```no_run
+//! use pilotman_core::Locks;
+//! use pilotman_mssql::{MsSql, MsSqlBackend};
+//!
+//! async fn send_invoice() -> pilotman_core::Result<()> {
+//!     let options = MsSql::from_url("mssql://app@db.example/shop?password-file=/etc/app/password")?;
+//!     let locks = Locks::new(MsSqlBackend::new(options)?);
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     // Send the invoice.
+//!     guard.finish().await // fails if the lock was lost meanwhile
+//! }
+//! ```
+//!
+//! # Options
+//!
+//! [`MsSql`] has the options. These matter most:
+//!
+//! - [`ado`](MsSql::ado) reads an ADO.NET connection string instead of a URL.
+//! - [`ca`](MsSql::ca) trusts a self-signed certificate. The server is verified by default.
+//! - [`sessions`](MsSql::sessions) limits the number of waits, each of which occupies a worker thread of the server.
+//!
+//! [`lock_in`] and [`lock_on`] take a lock in your own tiberius transaction or connection.
+//!
+//! # What can give two holders
+//!
+//! If the session ends, for example because an administrator kills it, the server passes its locks on at once, possibly
+//! before the holder knows. A failover does the same, because locks are not replicated. The module [`fence`] makes the
+//! database reject the writes of such a holder.
+//!
+//! Each database has its own locks, so name the database in every client's URL.
+//!
+//! The [crate's README](https://crates.io/crates/pilotman-mssql) lists every such case, and has the permissions, the
+//! limits and what was not tested.
+//!
+//! # URLs
+//!
+#![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
 // The modules:
@@ -53,3 +97,7 @@ pub use pilotman_session::SessionOptions;
 pub use tiberius;
 pub use url::URL_FORMAT;
 pub use user_connection::{Wait, lock_in, lock_on, unlock_on};
+
+#[cfg(doctest)]
+#[doc = include_str!("../mssql.md")]
+mod manual {}

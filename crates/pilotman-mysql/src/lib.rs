@@ -1,4 +1,50 @@
-#![doc = include_str!("../mysql.md")]
+//! Distributed locks on MySQL and MariaDB, by `GET_LOCK` or as rows of a table.
+//!
+//! By default, a lock lasts as long as the database session that took it. The backend opens its own sessions, and one
+//! of them carries many locks. It has mutexes, elections and jobs, and serves waiters in order. Locks in a table add
+//! reader-writer locks and semaphores.
+//!
+//! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mysql`, and pass a URL such as
+//! `mysql://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//!
+//! ```no_run
+//! use pilotman_core::Locks;
+//! use pilotman_mysql::{MySql, MySqlBackend};
+//!
+//! async fn send_invoice() -> pilotman_core::Result<()> {
+//!     let options = MySql::from_url("mysql://app@db.example/shop?password-file=/etc/app/password")?;
+//!     let locks = Locks::new(MySqlBackend::new(options)?);
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     // Send the invoice.
+//!     guard.finish().await // fails if the lock was lost meanwhile
+//! }
+//! ```
+//!
+//! # Options
+//!
+//! [`MySql`] has the options. These matter most:
+//!
+//! - [`prefix`](MySql::prefix) keeps applications apart. All databases and users of a server share one set of
+//!   `GET_LOCK` names.
+//! - [`scope`](MySql::scope) can keep locks as leases in a table, which need no session.
+//! - [`tls`](MySql::tls), or `ssl-mode=verify-identity` in a URL, checks the server's certificate. By default, the
+//!   backend continues without TLS if the handshake fails.
+//!
+//! # What can give two holders
+//!
+//! If the session ends, for example because an administrator kills it, the server passes its locks on at once, possibly
+//! before the holder knows. A failover does the same, because locks are not replicated. The module [`fence`] makes the
+//! database reject the writes of such a holder.
+//!
+//! Each writable server has its own `GET_LOCK` locks, even in Galera or Group Replication. Those locks and locks in the
+//! table don't exclude each other, so choose one way for each name.
+//!
+//! The [crate's README](https://crates.io/crates/pilotman-mysql) lists every such case, and has the permissions, the
+//! limits and what was not tested.
+//!
+//! # URLs
+//!
+#![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
 // The modules:
@@ -47,3 +93,7 @@ pub use options::{MySql, Scope, TlsMode};
 pub use pilotman_session::SessionOptions;
 pub use table::CREATE_LOCK_TABLE;
 pub use url::URL_FORMAT;
+
+#[cfg(doctest)]
+#[doc = include_str!("../mysql.md")]
+mod manual {}

@@ -27,8 +27,9 @@ pub struct OsOptions {
     /// (`Local\`). Default: all sessions.
     pub scope: Scope,
     /// Windows: whether mutexes and semaphores use the kernel objects of the .NET DistributedLock library, so that
-    /// holders from both libraries exclude each other. A dead holder's locks are then freed late or never: see the
-    /// crate documentation. Default: `false`.
+    /// holders from both libraries exclude each other. A dead holder's mutex is then freed after 2 to 4 s, or never
+    /// while several .NET processes wait for it. Its permit is freed when no process has the semaphore open.
+    /// Default: `false`.
     pub dotnet_compatible: bool,
     /// Windows: who can open the objects, as a security descriptor in Microsoft's text form (SDDL). Default: this user,
     /// or every logged-on user with [`shared`](Self::shared).

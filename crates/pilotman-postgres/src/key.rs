@@ -26,7 +26,13 @@ pub enum PostgresKey {
 pub(crate) const PERMIT_KEYS: u32 = (1 << PERMIT_BITS) - 1;
 
 impl PostgresKey {
-    /// Returns the key that the .NET library gives a name. See [Names and keys](crate#names-and-keys).
+    /// Returns the key that the .NET library gives a name.
+    ///
+    /// | name | key |
+    /// |---|---|
+    /// | up to 9 ASCII characters | its characters, packed into two 32-bit numbers |
+    /// | 16 hexadecimal digits, or two groups of 8 with a comma | that number, or those two |
+    /// | any other | the first 8 bytes of its SHA-1 |
     pub fn of_name(name: &str) -> Self {
         Self::new(Key::of_name(name))
     }

@@ -1,4 +1,53 @@
-#![doc = include_str!("../postgres.md")]
+//! Distributed locks on PostgreSQL 12 or newer, as advisory locks or as rows of a table.
+//!
+//! This backend has mutexes, reader-writer locks, semaphores, elections and jobs. By default, a lock is an advisory
+//! lock, which lasts as long as the database session that took it. The backend opens its own sessions, and one of them
+//! carries many locks. Waiters are served in order.
+//!
+//! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `postgres`, and pass a URL such as
+//! `postgres://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//!
+//! ```no_run
+//! use pilotman_core::Locks;
+//! use pilotman_postgres::{Postgres, PostgresBackend};
+//!
+//! async fn send_invoice() -> pilotman_core::Result<()> {
+//!     let options = Postgres::from_url("postgres://app@db.example/shop?password-file=/etc/app/password")?;
+//!     let locks = Locks::new(PostgresBackend::new(options)?);
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     // Send the invoice.
+//!     guard.finish().await // fails if the lock was lost meanwhile
+//! }
+//! ```
+//!
+//! # Options
+//!
+//! [`Postgres`] has the options. These matter most:
+//!
+//! - [`scope`](Postgres::scope) can keep locks as leases in a table, which work behind a pooler in transaction mode,
+//!   such as PgBouncer.
+//! - [`tls`](Postgres::tls), or `sslmode=verify-full` in a URL, checks the server's certificate. By default, the
+//!   backend continues without TLS if the handshake fails.
+//! - [`sessions`](Postgres::sessions) limits the number of connections.
+//!
+//! [`lock_in`] and [`lock_on`] take a lock in your own tokio-postgres transaction or connection. For sqlx, use
+//! [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx).
+//!
+//! # What can give two holders
+//!
+//! If the session ends, for example because an administrator kills it, the server passes its locks on at once, possibly
+//! before the holder knows. A failover does the same, because locks are not replicated. The module [`fence`] makes the
+//! database reject the writes of such a holder.
+//!
+//! Each database has its own locks, so name the database in every client's URL. Advisory locks and locks in the table
+//! don't exclude each other, so choose one way for each name.
+//!
+//! The [crate's README](https://crates.io/crates/pilotman-postgres) lists every such case, and has the permissions, the
+//! limits and what was not tested.
+//!
+//! # URLs
+//!
+#![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
 // The modules:
@@ -52,3 +101,7 @@ pub use table::CREATE_LOCK_TABLE;
 pub use tokio_postgres;
 pub use url::URL_FORMAT;
 pub use user_connection::{Wait, lock_in, lock_on, unlock_on};
+
+#[cfg(doctest)]
+#[doc = include_str!("../postgres.md")]
+mod manual {}

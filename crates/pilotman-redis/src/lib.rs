@@ -1,4 +1,48 @@
-#![doc = include_str!("../redis.md")]
+//! Distributed locks on Redis or Valkey 6.0 or newer: one server, Sentinel, a cluster, or a [quorum](redlock) of
+//! independent servers.
+//!
+//! This backend has mutexes, reader-writer locks, semaphores, elections and jobs. A hold is a *lease*: it expires after
+//! 30 s unless it is renewed, which happens in the background. Waiters are served in order, and each hold has a fencing
+//! token.
+//!
+//! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `redis`, and pass a URL such as
+//! `redis://127.0.0.1` to `Locks::connect`. This crate also works alone:
+//!
+//! ```no_run
+//! use pilotman_core::Locks;
+//! use pilotman_redis::{RedisBackend, RedisNode};
+//!
+//! async fn send_invoice() -> pilotman_core::Result<()> {
+//!     let options = RedisNode::from_url("redis://127.0.0.1:6379?prefix=app:")?;
+//!     let locks = Locks::new(RedisBackend::new(options)?);
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     // Send the invoice.
+//!     guard.finish().await // fails if the lock was lost meanwhile
+//! }
+//! ```
+//!
+//! # Options
+//!
+//! [`RedisNode`] has the options. These matter most:
+//!
+//! - [`key_format`](RedisNode::key_format), or `prefix` in a URL, keeps the keys of locks apart from your other data.
+//! - [`wait_on_disk`](RedisNode::wait_on_disk) lets locks survive a crash of the server, and
+//!   [`wait_replicas`](RedisNode::wait_replicas) a failover.
+//! - [`connection`](RedisNode::connection) uses a connection that your program already has.
+//!
+//! # What can give two holders
+//!
+//! Redis forgets a lock if it evicts the key, restarts without its data, or fails over to a replica that lacks the key.
+//! Another process can then take the lock, and the holder finds out only at its next renewal, within a third of the
+//! lease. So set `maxmemory-policy noeviction` on the server. A holder that is paused for longer than its lease also
+//! overlaps with the next one. The module [`fence`] makes Redis reject the writes of such holders.
+//!
+//! The [crate's README](https://crates.io/crates/pilotman-redis) lists every such case, and has the permissions, the
+//! limits and what was not tested.
+//!
+//! # URLs
+//!
+#![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
 // Modules:
@@ -31,13 +75,11 @@ mod prune;
 mod push;
 mod quorum;
 mod records;
+pub mod redlock;
 mod scripts;
 mod slots;
 mod url;
 mod waiting;
-
-#[doc = include_str!("../redlock.md")]
-pub mod redlock {}
 
 pub use backend::RedisBackend;
 pub use incident::{Incident, IncidentKind};
@@ -46,3 +88,11 @@ pub use quorum::{NodeStatus, QuorumStatus, QuorumWatch, Redlock, RedlockBackend}
 /// The Redis driver, re-exported so that callers can use the same major version as this crate.
 pub use redis;
 pub use url::{REDLOCK_URL_FORMAT, URL_FORMAT};
+
+#[cfg(doctest)]
+#[doc = include_str!("../redis.md")]
+mod manual {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../redlock.md")]
+mod redlock_manual {}

@@ -1,5 +1,6 @@
 //! Shares a few database sessions among many locks, for backends whose locks belong to a session.
 //!
+//! Use this crate to write a backend; applications should depend on [`pilotman`](https://docs.rs/pilotman) instead.
 //! A backend implements [`Driver`] and [`Session`] for its database. [`Sessions`] does the rest:
 //!
 //! - **Dedicated sessions.** `Sessions` opens its own sessions, and never uses an application's connection pool.
@@ -12,33 +13,52 @@
 //! - **No unknown states.** If a statement isn't answered in time or can't be stopped, the session is closed, and the
 //!   server is asked to terminate the session too.
 //!
-//! | file | contents |
-//! |---|---|
-//! | `driver` | the traits that a backend implements for its database |
-//! | `backend` | the methods shared by all session-based backends |
-//! | `options` | limits, idle timeout and heartbeat |
-//! | `sessions` | the functions that a backend calls: attempts, releases, upgrades |
-//! | `waits` | waiting for a lock on the server, and resuming after a failure |
-//! | `force_release` | waits until killed sessions have lost their lock |
-//! | `pool` | all sessions: choosing one, opening more |
-//! | `registry` | the open sessions, shared by the pool and their tasks |
-//! | `connect_gate` | decides who may open a session |
-//! | `session_handle` | the shared state of one session |
-//! | `task` | the task that runs a session's statements |
-//! | `statement_cache` | decides when a session prepares a statement |
-//! | `records` | the keys of election and job records in a table |
-//! | `tokens` | keeps fencing tokens increasing if the server's counter goes back |
-//! | `environment` | the engine's clock and randomness |
-//! | `setters`, `object_name` | shared option setters; table and sequence names |
-//! | `table` | leases in a table, which need no session |
-//! | `sql` | the table, advisory locks and fences through the user's own client |
-//! | `names` | maps names to the advisory locks of PostgreSQL and MySQL |
-//! | `fence` | validation for fenced writes |
+//! The backend creates one `Sessions`, and [`delegate_to_sessions!`] implements the locking methods of its `Backend`
+//! with it:
+//!
+//! ```
+//! use pilotman_session::{Driver, SessionOptions, Sessions};
+//!
+//! struct MyBackend<D: Driver> {
+//!     sessions: Sessions<D>,
+//! }
+//!
+//! impl<D: Driver> MyBackend<D> {
+//!     fn new(driver: D) -> pilotman_core::Result<Self> {
+//!         let mut options = SessionOptions::default();
+//!         options.max_sessions = 20; // for a database that allows few connections
+//!         Ok(Self { sessions: Sessions::new(driver, options)? })
+//!     }
+//! }
+//! ```
+//!
+//! [`pilotman-mysql`](https://docs.rs/pilotman-mysql) is a whole backend of this kind.
 //!
 //! The items for hosts, certificates and secrets are re-exported from [`pilotman_connect`].
 
 #![forbid(unsafe_code)]
 
+// Modules:
+// - `driver`: the traits that a backend implements for its database
+// - `backend`: the methods shared by all session-based backends
+// - `options`: limits, idle timeout and heartbeat
+// - `sessions`: the functions that a backend calls: attempts, releases, upgrades
+// - `waits`: waiting for a lock on the server, and resuming after a failure
+// - `force_release`: waits until killed sessions have lost their lock
+// - `pool`: all sessions: choosing one, opening more
+// - `registry`: the open sessions, shared by the pool and their tasks
+// - `connect_gate`: decides who may open a session
+// - `session_handle`: the shared state of one session
+// - `task`: the task that runs a session's statements
+// - `statement_cache`: decides when a session prepares a statement
+// - `records`: the keys of election and job records in a table
+// - `tokens`: keeps fencing tokens increasing if the server's counter goes back
+// - `environment`: the engine's clock and randomness
+// - `setters`, `object_name`: shared option setters; table and sequence names
+// - `table`: leases in a table, which need no session
+// - `sql`: the table, advisory locks and fences through the user's own client
+// - `names`: maps names to the advisory locks of PostgreSQL and MySQL
+// - `fence`: validation for fenced writes
 mod backend;
 mod connect_gate;
 mod driver;

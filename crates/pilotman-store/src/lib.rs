@@ -1,4 +1,66 @@
-#![doc = include_str!("../store.md")]
+//! Makes a backend of [`pilotman`](https://docs.rs/pilotman) out of any store that has conditional writes.
+//!
+//! If a service can read a text with its version, and replace the text only if the version is unchanged, implement
+//! [`Store`] for it. [`StoreBackend`] then provides mutexes, reader-writer locks, semaphores, fencing tokens, elections
+//! and jobs. The backends for Kubernetes, S3 and database tables are built this way. Applications should depend on
+//! `pilotman` instead.
+//!
+//! This store keeps its texts in a map:
+//!
+//! ```
+//! use std::collections::HashMap;
+//! use std::sync::Mutex;
+//! use std::time::SystemTime;
+//!
+//! use pilotman_core::{Locks, Name, Result};
+//! use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+//!
+//! #[derive(Debug, Default)]
+//! struct Map(Mutex<HashMap<String, Object<u64>>>);
+//!
+//! impl Store for Map {
+//!     type Version = u64;
+//!     const KIND: &'static str = "map";
+//!
+//!     fn key(&self, name: &Name, family: Family) -> Result<String> {
+//!         Ok(format!("{}/{}", family.as_str(), name.as_str()))
+//!     }
+//!
+//!     async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
+//!         let now = SystemTime::now();
+//!         Ok(Snapshot { object: self.0.lock().unwrap().get(key).cloned(), now })
+//!     }
+//!
+//!     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+//!         let mut map = self.0.lock().unwrap();
+//!         if map.get(key).map(|object| &object.version) != put.expected {
+//!             return Ok(PutOutcome::Conflict);
+//!         }
+//!         let (version, time) = (put.expected.map_or(1, |old| old + 1), Some(SystemTime::now()));
+//!         map.insert(key.to_owned(), Object::new(put.body.to_owned(), version, time));
+//!         Ok(PutOutcome::Written { version, time })
+//!     }
+//!
+//!     async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+//!         let now = SystemTime::now();
+//!         let map = self.0.lock().unwrap().clone();
+//!         Ok(map.into_iter().map(|(key, object)| (key, Snapshot { object: Some(object), now })).collect())
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<()> {
+//!     let locks = Locks::new(StoreBackend::new(Map::default()));
+//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     assert!(locks.mutex("invoice:42").try_acquire().await?.is_none());
+//!     guard.finish().await
+//! }
+//! ```
+//!
+//! A store that breaks the rules of [`Store`] can give a lock two holders, so test yours with
+//! [`pilotman-conformance`](https://docs.rs/pilotman-conformance). The [crate's
+//! README](https://crates.io/crates/pilotman-store) explains the protocol.
+
 #![forbid(unsafe_code)]
 
 // `record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store, and
@@ -26,3 +88,7 @@ pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapsho
 fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../store.md")]
+mod manual {}

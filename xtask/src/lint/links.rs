@@ -68,7 +68,7 @@ fn check_link(file: &Path, target: &str) -> Result<Option<String>> {
 }
 
 /// Returns the targets and line numbers of `[text](target)` and `[label]: target` links outside code.
-fn links(text: &str) -> Vec<(usize, String)> {
+pub(super) fn links(text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (number, line) in prose(text) {
         let line = without_code(line);
@@ -89,7 +89,7 @@ fn links(text: &str) -> Vec<(usize, String)> {
 }
 
 /// Returns the heading anchors, derived as on GitHub and similar hosts.
-fn anchors(text: &str) -> Vec<String> {
+pub(super) fn anchors(text: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for (_, line) in prose(text).filter(|(_, line)| line.starts_with('#')) {
         let title = line.trim_start_matches('#').trim().to_lowercase();

@@ -66,8 +66,12 @@ impl RedisNode {
     /// Uses a connection that the program already has: a clone of its `ConnectionManager` or `MultiplexedConnection`.
     /// The backend opens no connection, and never closes or reconfigures this one.
     ///
-    /// Call this on the runtime that drives the connection, and close the locks before that runtime ends. Waiters
-    /// poll, and renewals need that runtime; see [Existing connections](crate#existing-connections).
+    /// Call this on the runtime that drives the connection, and close the locks before that runtime ends. Renewals
+    /// need that runtime: if it, or a command such as `BLPOP`, blocks until a hold's deadline, the hold is lost.
+    ///
+    /// A `ConnectionManager` reconnects, but once a `MultiplexedConnection` has ended, its locks fail for good. Waiters
+    /// poll, and keep their place in the queue. Cluster connections, [`wait_replicas`](Self::wait_replicas) and
+    /// [`wait_on_disk`](Self::wait_on_disk) are refused. A quorum of such nodes needs a [name](crate::Redlock::name).
     pub fn connection(connection: impl ConnectionLike + Clone + Send + Sync + 'static) -> Self {
         Self::from_source(false, move || std::future::ready(Ok(connection.clone())))
     }
