@@ -312,7 +312,8 @@ impl AzureBlob {
     pub fn lease(mut self, lease: Duration) -> Result<Self> {
         let (min, max) = (crate::AzureBackend::SHORTEST_LEASE, crate::AzureBackend::LONGEST_LEASE);
         if lease < min || lease > max {
-            return Err(misconfigured(format!("a lease of {lease:?} is outside {min:?} … {max:?}")));
+            let lease = pilotman_core::address::spell_duration(lease);
+            return Err(misconfigured(format!("a lease of {lease} is outside {min:?} … {max:?}")));
         }
         self.lease = Some(lease);
         Ok(self)

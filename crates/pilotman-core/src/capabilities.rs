@@ -211,11 +211,12 @@ impl Capabilities {
         match (self.lease, options.lease) {
             (None, Some(_)) => Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
                 .with_advice("remove the lease, or limit the hold time with hold_at_most")),
-            (Some(bounds), Some(lease)) if lease < bounds.min || lease > bounds.max => Err(Error::misconfigured(
-                format!("a lease of {lease:?} is outside the allowed range of {:?} to {:?}", bounds.min, bounds.max),
-            )),
+            (Some(bounds), Some(lease)) if lease < bounds.min || lease > bounds.max => {
+                let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::address::spell_duration);
+                Err(Error::misconfigured(format!("a lease of {lease} is outside the allowed range of {min} to {max}")))
+            }
             _ if options.hold_at_most.is_some_and(|limit| limit.is_zero()) => {
-                Err(Error::misconfigured("hold_at_most is zero, so the lock could never be held"))
+                Err(Error::misconfigured("hold-at-most is zero, so the lock could never be held"))
             }
             _ if options.operation_timeout.is_some_and(|timeout| timeout.is_zero()) => {
                 Err(Error::misconfigured("the operation timeout must be greater than zero"))

@@ -41,7 +41,7 @@ impl LossReason {
             Self::Gone => "the lock was lost: the backend no longer has a record of it".into(),
             Self::SessionEnded => "the lock was lost: its session ended".into(),
             Self::Replaced => "the lock was lost: its lock file or table was replaced or removed".into(),
-            Self::HoldLimit => "the lock was released: hold_at_most was reached".into(),
+            Self::HoldLimit => "the lock was released: hold-at-most was reached".into(),
             Self::Other(why) => format!("the lock was lost: {why}").into(),
         }
     }

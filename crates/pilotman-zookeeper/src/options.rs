@@ -274,11 +274,10 @@ impl ZooKeeper {
     /// Validates the options.
     pub(crate) fn check(&self) -> Result<()> {
         if self.session_timeout < Self::SHORTEST_SESSION || self.session_timeout > Self::LONGEST_SESSION {
+            let [timeout, min, max] = [self.session_timeout, Self::SHORTEST_SESSION, Self::LONGEST_SESSION]
+                .map(pilotman_core::address::spell_duration);
             return Err(Error::misconfigured(format!(
-                "the session timeout of {:?} is not between {:?} and {:?}",
-                self.session_timeout,
-                Self::SHORTEST_SESSION,
-                Self::LONGEST_SESSION
+                "the session timeout of {timeout} is not between {min} and {max}"
             )));
         }
         if let Some(tls @ Tls { server_name: Some(_), .. }) = &self.tls {

@@ -109,6 +109,13 @@ const TABLES: &[BackendInfo] = &[
 ///
 /// `kubernetes`, `s3` and `table` are listed only if they are built. `table` has a scheme for each built database, and
 /// the URL format of the first.
+///
+/// # URLs
+///
+/// These are the forms of URL, and the options that all backends share. Each backend's crate has its other options.
+/// Write options as `?option=value&…`, percent-encode their values, and write durations like `500ms` or `1h30m`.
+///
+#[doc = include_str!("urls.md")]
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
@@ -151,8 +158,13 @@ pub fn find(address: &str) -> Result<&'static UrlFormat> {
         Some((scheme, _)) => scheme,
         None if EndpointList::parse(address).is_some() => "redis",
         None => {
-            return Err(Error::misconfigured("this backend address is not a URL")
-                .with_advice(format!("start it with a scheme; this build supports {}", built_schemes())));
+            // Even what looks like a path may be a misplaced secret, so it is not quoted.
+            let advice = if cfg!(feature = "file") && looks_like_path(unquote(address)) {
+                "for a directory, put file:// before its absolute path, as in file:///var/lock/jobs".into()
+            } else {
+                format!("start it with a scheme; this build supports {}", built_schemes())
+            };
+            return Err(Error::misconfigured("this backend address is not a URL").with_advice(advice));
         }
     };
     let Some(backend) = by_scheme(scheme) else {
@@ -171,6 +183,10 @@ pub fn find(address: &str) -> Result<&'static UrlFormat> {
             .with_backend(backend.kind)
             .with_advice(format!("`cargo add pilotman --features {}` adds it", backend.feature))
     })
+}
+
+fn looks_like_path(address: &str) -> bool {
+    matches!(address.as_bytes(), [b'/' | b'\\' | b'.' | b'~', ..] | [_, b':', b'/' | b'\\', ..])
 }
 
 fn by_scheme(scheme: &str) -> Option<&'static BackendInfo> {

@@ -19,6 +19,8 @@ use std::fmt;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
+#[doc(hidden)]
+pub use self::duration::spell_duration;
 pub use self::duration::{parse_duration, show_duration};
 pub use self::endpoints::EndpointList;
 pub use self::format::{UrlFormat, UrlOption};

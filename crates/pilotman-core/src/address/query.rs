@@ -17,7 +17,7 @@ crate::url_options! {
     RETRY = "retry" | "max-poll-interval", default "the backend's";
     /// How long a holder may keep a lock.
     HOLD_AT_MOST = "hold-at-most", default "no limit";
-    /// `true` gives every hold a fencing token. `false` gives one only to fenced locks, which is faster on Redis.
+    /// `true` gives every hold a fencing token. `false` gives one only to fenced locks.
     TOKENS = "tokens", default "on if they need no extra request";
     /// How long a server may take to answer one request.
     OPERATION_TIMEOUT = "operation-timeout", default "a sixth of the lease, 2 s at most";
@@ -234,10 +234,24 @@ impl Query {
                 Err(Error::misconfigured(format!("'{name}' and '{other}' are the same option"))
                     .with_advice("remove one of them"))
             }
-            (None, Some(option)) => Err(Error::misconfigured(format!("{option} is unknown"))
-                .with_advice(format!("the options are {}", self.known_names().join(", ")))),
+            (None, Some(option)) => {
+                let advice = match self.nearest_known_name() {
+                    Some(name) => format!("did you mean '{name}'?"),
+                    None => format!("the options are {}", self.known_names().join(", ")),
+                };
+                Err(Error::misconfigured(format!("{option} is unknown")).with_advice(advice))
+            }
             (None, None) => Ok(()),
         }
+    }
+
+    /// Returns the known name of which the first remaining one is probably a misspelling.
+    fn nearest_known_name(&self) -> Option<&'static str> {
+        // A suggestion would give away most of a word in a secret.
+        let (given, _) = self.remaining.first().filter(|(name, _)| name.len() <= 40 && !self.hidden.contains(name))?;
+        let given = normalize(given);
+        let (edits, name) = self.known.iter().map(|name| (count_edits(&given, &normalize(name)), *name)).min()?;
+        (edits <= given.len() / 3).then_some(name)
     }
 }
 
@@ -245,6 +259,21 @@ impl fmt::Debug for Query {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Query").finish_non_exhaustive()
     }
+}
+
+/// Counts the insertions, deletions, replacements and swaps of neighbours that turn one word into the other.
+fn count_edits(from: &str, to: &str) -> usize {
+    let (from, to) = (from.as_bytes(), to.as_bytes());
+    // `edits[i][j]` is the count for the first `i` bytes of `from` and the first `j` of `to`.
+    let mut edits: Vec<Vec<usize>> = (0..=from.len()).map(|i| (i..=i + to.len()).collect()).collect();
+    for (i, a) in from.iter().enumerate() {
+        for (j, b) in to.iter().enumerate() {
+            let fewest = (edits[i][j] + usize::from(a != b)).min(edits[i][j + 1] + 1).min(edits[i + 1][j] + 1);
+            let is_swap = i > 0 && j > 0 && *a == to[j - 1] && from[i - 1] == *b;
+            edits[i + 1][j + 1] = if is_swap { fewest.min(edits[i - 1][j - 1] + 1) } else { fewest };
+        }
+    }
+    edits[from.len()][to.len()]
 }
 
 /// Normalizes a keyword to lower case with hyphens, so that `VERIFY_CA` matches `verify-ca`.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::wait_group::Pending;
 use super::{Engine, ExitDelay, LockQueue, Ownership};
+use crate::address::spell_duration;
 use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
 use crate::clock::Sleep;
 use crate::{Error, LossReason, Primitive, Release, Result};
@@ -72,11 +73,12 @@ impl LockQueue {
             _ if !capabilities.detach => Error::unsupported("this backend can't keep a lock without a process")
                 .with_advice("use `run`, or Redis, Kubernetes, S3 or a database URL with scope=lease"),
             _ if self.spec.target.primitive != Primitive::Mutex => Error::unsupported("only a mutex can be detached"),
-            Some(duration) if !(shortest..=LONGEST_LEASE).contains(&duration) => Error::misconfigured(format!(
-                "a lease of {duration:?} is outside the allowed range of {shortest:?} to seven days"
-            )),
+            Some(duration) if !(shortest..=LONGEST_LEASE).contains(&duration) => {
+                let [lease, min, max] = [duration, shortest, LONGEST_LEASE].map(spell_duration);
+                Error::misconfigured(format!("a lease of {lease} is outside the allowed range of {min} to {max}"))
+            }
             Some(duration) if self.spec.options.hold_at_most.is_some_and(|limit| limit < duration) => {
-                Error::misconfigured(format!("a lease of {duration:?} is longer than hold-at-most"))
+                Error::misconfigured(format!("a lease of {} is longer than hold-at-most", spell_duration(duration)))
             }
             _ => return Ok(()),
         }))

@@ -167,12 +167,9 @@ impl Redlock {
         }
         let bounds = crate::RedisBackend::SHORTEST_LEASE..=crate::RedisBackend::LONGEST_LEASE;
         if !bounds.contains(&self.longest_lease) {
-            return Err(Error::misconfigured(format!(
-                "the longest lease, {:?}, is outside {:?} … {:?}",
-                self.longest_lease,
-                bounds.start(),
-                bounds.end()
-            )));
+            let [lease, min, max] =
+                [self.longest_lease, *bounds.start(), *bounds.end()].map(pilotman_core::address::spell_duration);
+            return Err(Error::misconfigured(format!("the longest lease, {lease}, is outside {min} … {max}")));
         }
         if self
             .name

@@ -235,21 +235,22 @@ impl Quorum {
             "absent" => Membership::Absent,
             "changed" => Membership::Changed,
             "longer" => {
+                let [longest, own] = [longest, self.options.longest_lease].map(pilotman_core::address::spell_duration);
                 return Err(Error::misconfigured(format!(
-                    "the recorded longest lease is {longest:?}, but this program sets {:?}",
-                    self.options.longest_lease
+                    "the recorded longest lease is {longest}, but this program sets {own}"
                 ))
                 .with_advice(format!(
-                    "set longest-lease to the recorded value, or stop all programs that use these nodes for {longest:?} first"
+                    "set longest-lease to the recorded value, or stop all programs that use these nodes for {longest} first"
                 )));
             }
             _ => {
+                let time_left = pilotman_core::address::spell_duration(time_left);
                 return Err(Error::misconfigured(
                     "it is in use by another set of nodes: clients with different lists could each have a majority",
                 )
                 .with_advice(format!(
                     "give all programs the same list, or the same quorum name if it is only written differently; a new list \
-                     can be used {time_left:?} after the last use of the old one"
+                     can be used {time_left} after the last use of the old one"
                 )));
             }
         };
