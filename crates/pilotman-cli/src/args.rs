@@ -41,15 +41,17 @@ impl Cli {
     pub(crate) fn read(line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
         let mut cli = Self::parse_words(line.clone())?;
-        if let Command::Run(run) = &mut cli.command {
-            run.find_command(&line).map_err(|message| {
-                let mut command = Self::command();
-                command.build();
-                let run = command.find_subcommand_mut("run").map(std::mem::take).unwrap_or(command);
-                clap::Error::raw(ErrorKind::MissingRequiredArgument, format!("{message}\n")).with_cmd(&run)
-            })?;
-        }
-        Ok(cli)
+        let (name, found) = match &mut cli.command {
+            Command::Run(run) => ("run", run.find_command(&line)),
+            Command::Elect(elect) => ("elect", elect.find_command(&line)),
+            _ => return Ok(cli),
+        };
+        found.map(|()| cli).map_err(|message| {
+            let mut command = Self::command();
+            command.build();
+            let mut subcommand = command.find_subcommand_mut(name).map(std::mem::take).unwrap_or(command);
+            subcommand.error(ErrorKind::MissingRequiredArgument, message)
+        })
     }
 
     fn parse_words(mut line: Vec<OsString>) -> Result<Self, clap::Error> {
@@ -110,8 +112,8 @@ pub(crate) enum Command {
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
-    /// With scope=lease, it creates a missing lock table. It exits with 78 if it finds a problem or the backend refuses
-    /// access, and with 69 if the backend is unreachable. Otherwise it exits with 0, even after warnings and notes.
+    /// It exits with 78 if it finds a problem or the backend refuses access, and with 69 if the backend is
+    /// unreachable. Otherwise it exits with 0, even after warnings and notes.
     Doctor(Doctor),
     /// List the backends in this build and their capabilities
     Backends(Backends),
@@ -284,6 +286,23 @@ pub(crate) struct Run {
 
     #[command(flatten)]
     pub(crate) label_options: LabelOptions,
+
+    /// Whether NAME came after `--`. That is valid, but the user has probably left the name out.
+    #[arg(skip)]
+    pub(crate) has_name_after_dashes: bool,
+}
+
+fn words_after_dashes(line: &[OsString]) -> Option<&[OsString]> {
+    line.iter().position(|word| word == "--").map(|dashes| &line[dashes + 1..])
+}
+
+/// Fails if there is no command. Otherwise returns whether NAME came after `--`.
+fn check_command(command: &[OsString], line: &[OsString]) -> Result<bool, &'static str> {
+    match (command, words_after_dashes(line).is_some_and(|words| words.len() > command.len())) {
+        ([], true) => Err("the name is missing; put one before --, as in `nightly -- ./backup.sh`"),
+        ([], false) => Err("give both a name and a command, as in `nightly -- ./backup.sh`"),
+        (_, has_name_after_dashes) => Ok(has_name_after_dashes),
+    }
 }
 
 fn parse_tick(tick: &str) -> pilotman::Result<String> {
@@ -308,12 +327,15 @@ impl Run {
             && let Some(program) = self.name.take()
         {
             self.command.insert(0, program);
-            let after_dashes = line.iter().position(|word| word == "--").map(|dashes| &line[dashes + 1..]);
-            if after_dashes != Some(&self.command[..]) {
+            if words_after_dashes(line) != Some(&self.command[..]) {
                 return Err("--all replaces NAME; put -- before the command");
             }
         }
-        if self.command.is_empty() { Err("no command was given") } else { Ok(()) }
+        if self.all.is_some() && self.command.is_empty() {
+            return Err("no command was given");
+        }
+        self.has_name_after_dashes = check_command(&self.command, line)?;
+        Ok(())
     }
 }
 
@@ -331,12 +353,16 @@ pub(crate) struct Elect {
     #[arg(long)]
     pub(crate) value: Option<String>,
 
-    /// Campaign again after COMMAND ends, until a signal ends pilotman
+    /// Keep waiting while the backend is unreachable, instead of exiting with 69
+    #[arg(long)]
+    pub(crate) retry_unreachable: bool,
+
+    /// Campaign again after COMMAND ends, until a signal ends pilotman. Implies --retry-unreachable
     #[arg(long)]
     pub(crate) restart: bool,
 
     /// Print each leader change instead of campaigning
-    #[arg(long, conflicts_with_all = ["value", "restart", "command"])]
+    #[arg(long, conflicts_with_all = ["value", "retry_unreachable", "restart", "command"])]
     pub(crate) observe: bool,
 
     /// The leader's lease, on backends with leases. A dead leader is replaced within this time
@@ -354,17 +380,28 @@ pub(crate) struct Elect {
     pub(crate) verbosity: Verbosity,
 
     /// The program and its arguments. They are passed unchanged, without a shell
-    #[arg(trailing_var_arg = true, value_name = "COMMAND", required_unless_present = "observe")]
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
+
+    #[arg(skip)]
+    has_name_after_dashes: bool,
 }
 
 impl Elect {
+    fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
+        self.has_name_after_dashes = !self.observe && check_command(&self.command, line)?;
+        Ok(())
+    }
+
     /// Returns the equivalent `run` options. Background processes that outlive the command don't inherit the lock.
     pub(crate) fn as_run(&self) -> Run {
         Run {
             name: Some(self.name.clone().into()),
             all: None,
-            wait_options: WaitOptions { retry_unreachable: self.restart, ..WaitOptions::default() },
+            wait_options: WaitOptions {
+                retry_unreachable: self.retry_unreachable || self.restart,
+                ..WaitOptions::default()
+            },
             kind: Kind::default(),
             lease: self.lease,
             hold_at_least: None,
@@ -384,6 +421,7 @@ impl Elect {
             label_options: self.label_options.clone(),
             verbosity: self.verbosity,
             command: self.command.clone(),
+            has_name_after_dashes: self.has_name_after_dashes,
         }
     }
 }

@@ -153,7 +153,9 @@ pub(crate) fn describe_first_holders(holders: &[Holder], max_shown: usize) -> St
     let mut text = String::from("held by ");
     for (index, holder) in holders.iter().take(max_shown).enumerate() {
         let separator = if index == 0 { "" } else { ", " };
-        let _ = write!(text, "{separator}{}", printable(&owner(holder)));
+        // Some backends append the owner id. `status` shows it, but in a sentence it would only puzzle.
+        let id = holder.owner_id.as_ref().map(|id| format!(" ({id})")).unwrap_or_default();
+        let _ = write!(text, "{separator}{}", printable(&owner(holder).replacen(&id, "", 1)));
         if let Some(age) = age(holder) {
             let _ = write!(text, " for {}", format_duration(age));
         }
@@ -188,7 +190,7 @@ fn is_invisible(c: char) -> bool {
 /// Prints a message on standard error. This can block, so don't call it while holding a lock.
 pub(crate) fn say(message: &str) {
     // There is nowhere else to report a failed write.
-    let _ = writeln!(std::io::stderr().lock(), "pilotman: {message}");
+    let _ = std::io::stderr().write_all(crate::layout::message(message).as_bytes());
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ statuses! {
     Usage = 64: "usage: an option or a name is wrong; nothing was locked",
     Unavailable = 69: "the backend can't be reached, or there is no quorum",
     Internal = 70: "internal error",
-    NotAcquired = 75: "not acquired: others hold the lock (changed by -E)",
+    NotAcquired = 75: "not acquired: others hold the lock (changed by run -E)",
     Lost = 76: "the lock was lost or reached its time limit while COMMAND ran",
     Misconfigured = 78: "misconfigured: URL, permissions, an unsupported option, or a problem that doctor found",
     NotExecutable = 126: "COMMAND can't be executed",
@@ -35,7 +35,7 @@ statuses! {
 }
 
 /// The note printed below the exit status table.
-pub(crate) const NOTE: &str = "COMMAND may use the same numbers; use --status-fd to tell them apart.";
+pub(crate) const NOTE: &str = "COMMAND may use the same numbers; the exit event of --json tells them apart.";
 
 /// Returns the table of exit statuses for `--help`. A test compares this table with the manual pages and the README.
 pub(crate) fn table() -> String {
@@ -96,8 +96,19 @@ impl Failure {
     }
 }
 
+/// The library's advice names its methods. Each pair is such a phrase, and what a user of the command needs instead.
+const ADVICE: [(&str, &str); 2] = [
+    ("the lease, or limit the hold time with hold_at_most", "--lease; `run --at-most` limits how long a job may take"),
+    ("Redlock::semaphores or semaphores=true", "semaphores=true in the URL"),
+];
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        let reword = |advice: &str| ADVICE.iter().fold(advice.to_owned(), |text, (old, new)| text.replace(old, new));
+        let error = match error.advice().map(reword) {
+            Some(advice) => error.with_advice(advice),
+            None => error,
+        };
         Self { code: Code::of(error.kind()), message: error.to_string(), cause: Some(error) }
     }
 }

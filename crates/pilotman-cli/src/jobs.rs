@@ -29,7 +29,8 @@ struct Checked {
 }
 
 pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_and_warn(backend)?.connect()?;
+    let backend = Backend::choose_and_warn(backend)?;
+    let locks = backend.connect()?;
     if let Some(name) = &args.forget {
         return forget(&locks, name, args.quiet);
     }
@@ -49,7 +50,8 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
         print(&text::render_jobs(&Vec::from_iter(jobs.iter().map(|checked| &checked.job))))?;
     }
     if jobs.is_empty() {
-        say("no job has run on this backend with --schedule, --once-per, --tick or --at-least, or all are retired");
+        let what = "no job has run with --schedule, --once-per, --tick or --at-least, or all are retired";
+        say(&format!("{what}; this call read the URL {}", backend.shown()));
     }
     let mut is_alert = rule.is_some() && jobs.is_empty();
     for Checked { job, problem } in &jobs {

@@ -8,6 +8,12 @@ pub(crate) fn columns() -> usize {
     size.map_or(usize::MAX, |(width, _)| usize::from(width.0))
 }
 
+/// Formats a message for standard error. A terminal would break its lines in the middle of a word. A log gets one line.
+pub(crate) fn message(text: &str) -> String {
+    let size = terminal_size::terminal_size_of(std::io::stderr());
+    wrap("pilotman: ", text, 2, size.map_or(usize::MAX, |(width, _)| usize::from(width.0)))
+}
+
 /// Breaks `text` at spaces into lines of at most `columns`. The first line starts with `first`, and the others are
 /// indented by `indent`. A long word stays whole, so that it can be copied.
 pub(crate) fn wrap(first: &str, text: &str, indent: usize, columns: usize) -> String {

@@ -1,5 +1,7 @@
 //! Tests the parsing of command lines.
 
+mod manual;
+
 use super::*;
 
 #[test]

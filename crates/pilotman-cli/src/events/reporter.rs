@@ -130,7 +130,7 @@ impl Reporter {
     }
 
     fn say(&self, message: &str) {
-        self.stderr_sink.send(format!("pilotman: {message}\n"));
+        self.stderr_sink.send(crate::layout::message(message));
     }
 
     fn message_of(&self, event: &Event<'_>) -> Option<String> {
@@ -143,7 +143,7 @@ impl Reporter {
             Event::Unreachable(failure) if !quiet => Some(format!("trying again: {}", failure.message)),
             Event::Acquired { waited, token, owner, .. } if verbose => {
                 let token = token.map(|token| format!(", token {token}")).unwrap_or_default();
-                Some(format!("acquired '{name}' after {} as {owner}{token}", format_duration(*waited)))
+                Some(format!("acquired '{name}' after {}, owner id {owner}{token}", format_duration(*waited)))
             }
             Event::AtRisk { remaining } if !quiet => {
                 let left = remaining.map(|left| format!(", {} left", format_duration(left))).unwrap_or_default();

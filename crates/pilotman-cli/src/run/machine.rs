@@ -107,7 +107,7 @@ impl<'a> Setup<'a> {
         slips.extend(crate::backend::tick_warning(args.tick.as_deref(), args.once_per));
         backend.warning().iter().chain(&slips).for_each(|warning| reporter.warn(warning));
         nested::check_size(&plan.request)?;
-        let file = program::resolve(name)?;
+        let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
         let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;

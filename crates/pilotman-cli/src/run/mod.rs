@@ -19,6 +19,10 @@
 //! reader of the output, and every time limit is a [`within`](main_loop::MainLoop::within). Processes, signals and the
 //! terminal are behind [`platform`](crate::platform).
 //!
+//! The deadlines have exceptions. A job gives the server 1 s to read its tick or record its start, even if `-w` ends
+//! sooner. A distant server gets four round trips for the release. On a store, a shared or contended lock gets an
+//! operation timeout for each try. A nested call has 100 ms to release its lock when the outer job is ended.
+//!
 //! Only three things get a thread, because they can hang in a system call: reading the URL's secret files, a query that
 //! the backend says may block, and the watch on a held lock.
 

@@ -206,3 +206,24 @@ fn restart_outlasts_a_program_that_is_missing_after_its_first_start() {
     scratch.write_script("service", "#!/bin/sh\necho new\n");
     assert_eq!(candidate.next_line().as_deref(), Some("new"));
 }
+
+#[cfg(feature = "redis")]
+#[test]
+fn retry_unreachable_waits_for_the_backend_but_does_not_restart_the_command() {
+    use pilotman_testkit::Process;
+    use pilotman_testkit::proxy::Proxy;
+
+    let (scratch, node) = (Scratch::new(), pilotman_testkit::servers::redis::Node::start(&[]).unwrap());
+    let proxy = Proxy::in_front_of(node.port()).unwrap();
+    proxy.refuse();
+    let elect = |option| {
+        let mut command = scratch.pilotman(&["elect", option, "x", "--", "sh", "-c", "exit 7"]);
+        command.env("PILOTMAN_BACKEND", format!("redis://127.0.0.1:{}", proxy.port()));
+        Process::spawn("pilotman", command, &scratch.path(option)).unwrap()
+    };
+    assert_eq!(elect("--quiet").wait_exit(TEST_TIMEOUT).unwrap().code(), Some(69));
+    let mut candidate = elect("--retry-unreachable");
+    candidate.wait_ready(TEST_TIMEOUT, || scratch.read("--retry-unreachable").contains("trying again")).unwrap();
+    proxy.accept_again().unwrap();
+    assert_eq!(candidate.wait_exit(TEST_TIMEOUT).unwrap().code(), Some(7));
+}

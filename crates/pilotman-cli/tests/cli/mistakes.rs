@@ -62,10 +62,66 @@ fn too_many_names_are_refused_before_any_is_locked() {
     }
 }
 
+#[test]
+fn everyday_mistakes_are_explained_in_the_terms_of_the_command() {
+    let scratch = Scratch::new();
+    let [typo, no_time] = ["leese=10s", "hold-at-most=0"].map(|option| with_option(&scratch.url(), option));
+    for (line, status, expected) in [
+        (&["run", "--", "./backup.sh"][..], 64, "the name is missing"),
+        (&["elect", "--", "./backup.sh"], 64, "the name is missing"),
+        (&["run", "--", "./backup.sh", "--full"], 127, "if './backup.sh' is the command, the name is missing"),
+        (&["run", "x", "--", "--full"], 127, "was not found\n"),
+        (&["run", "./backup.sh"], 64, "give both a name and a command"),
+        (&["elect", "x", "--"], 64, "give both a name and a command"),
+        (&["run", "--", "-x", "echo"], 0, ""),
+        (&["run", "--lease", "5s", "x", "true"], 78, "; remove --lease; `run --at-most` limits"),
+        (&["elect", "--lease", "5s", "x", "true"], 78, "; remove --lease; `run --at-most` limits"),
+        (&["--backend", &no_time, "run", "x", "true"], 78, "hold-at-most is zero"),
+        (&["--backend", &typo, "list"], 78, "'leese' is unknown; did you mean 'lease'?\n"),
+        (&["--backend", "/var/lock/x", "list"], 78, "as in file:///var/lock/jobs\n"),
+        #[cfg(feature = "memory")]
+        (&["--backend", "memory://", "acquire", "--for", "8d", "x"], 78, "8 days is outside"),
+        #[cfg(feature = "memory")]
+        (&["--backend", "memory://?hold-at-most=1h", "acquire", "--for", "90m", "x"], 78, "1 hour 30 minutes is"),
+    ] {
+        let output = scratch.run(line);
+        assert!(code(&output) == status && err(&output).contains(expected), "{line:?}: {output:?}");
+    }
+}
+
+#[test]
+fn message_breaks_between_words_only_on_a_terminal() {
+    use std::io::Read;
+
+    // `list` prints its message itself, and `run` through a thread.
+    for line in [&["--backend", "/x", "list"][..], &["--backend", "/x", "run", "x", "true"]] {
+        let logged = err(&pilotman_command(line).output().unwrap());
+        assert_eq!(logged.lines().count(), 1, "{logged}");
+        let (mut child, mut terminal) = on_terminal(pilotman_command(line), Some((24, 80)));
+        let mut shown = Vec::new();
+        // The read ends with an error when the command has closed the terminal.
+        let _ = terminal.read_to_end(&mut shown);
+        child.wait().unwrap();
+        let shown = String::from_utf8(shown).unwrap();
+        assert!(logged.len() > 80 && shown.lines().all(|line| line.len() <= 80), "{shown}");
+        assert!(shown.split_whitespace().eq(logged.split_whitespace()), "{shown}");
+    }
+}
+
+#[test]
+fn help_of_elect_names_only_its_own_options() {
+    let help = out(&pilotman_command(&["elect", "--help"]).output().unwrap());
+    let (options, statuses) = help.split_once("Exit status:").unwrap();
+    let named: Vec<_> = statuses.split_whitespace().filter(|word| word.starts_with("--")).collect();
+    assert!(!named.is_empty() && named.iter().all(|option| options.contains(option)), "{help}");
+}
+
 #[cfg(feature = "redis")]
 mod redis {
     use std::io::{Read, Write};
     use std::net::TcpListener;
+
+    use pilotman_testkit::servers::redis::Node;
 
     use super::*;
 
@@ -86,6 +142,40 @@ mod redis {
     }
 
     #[test]
+    fn empty_list_of_jobs_names_its_backend_without_the_password() {
+        let node = Node::start(&[]).unwrap();
+        node.connect().unwrap().call(&["CONFIG", "SET", "requirepass", "hunter2"]).unwrap();
+        let url = format!("redis://:hunter2@127.0.0.1:{}", node.port());
+        let output = pilotman_command(&["jobs"]).env("PILOTMAN_BACKEND", &url).output().unwrap();
+        let expected = format!("{} from PILOTMAN_BACKEND\n", url.replace("hunter2", "***"));
+        assert!(code(&output) == 0 && err(&output).ends_with(&expected), "{output:?}");
+    }
+
+    #[test]
+    fn waiter_is_told_the_process_and_status_the_owner_id_too() {
+        let (scratch, node) = (Scratch::new(), Node::start(&[]).unwrap());
+        let job = r#"echo "$PILOTMAN_OWNER"; "$0" status x; env -u PILOTMAN_HELD "$0" run -v -w 1s x true"#;
+        let mut holder = scratch.pilotman(&["run", "x", "--", "sh", "-c", job, env!("CARGO_BIN_EXE_pilotman")]);
+        holder.env("PILOTMAN_BACKEND", node.url());
+        // On a busy machine, the waiter may give up asking for the holder.
+        until("the waiter names the holder", || {
+            let output = holder.output().unwrap();
+            let printed = out(&output);
+            let (id, status) = printed.split_once('\n').unwrap();
+            assert!(status.contains(id) && !err(&output).contains(id), "{output:?}");
+            err(&output).contains("waiting for 'x', held by pid ")
+        });
+    }
+
+    #[test]
+    fn semaphore_on_a_quorum_is_refused_without_rust_names() {
+        let nodes = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let hosts = nodes.each_ref().map(|node| node.local_addr().unwrap().to_string()).join(",");
+        let (status, message) = run_on(&format!("redlock://{hosts}"), &["--permits", "2", "x"]);
+        assert!(status == 78 && message.contains("allow it with semaphores=true in the URL"), "{message}");
+    }
+
+    #[test]
     fn long_secret_file_is_refused_with_its_limit() {
         let scratch = Scratch::new();
         let file = scratch.write("password", &"x".repeat(70_000));
@@ -95,7 +185,7 @@ mod redis {
 
     #[test]
     fn missing_password_is_named() {
-        let node = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+        let node = Node::start(&[]).unwrap();
         node.connect().unwrap().call(&["CONFIG", "SET", "requirepass", "hunter2"]).unwrap();
         let (status, message) = run_on(&format!("redis://127.0.0.1:{}", node.port()), &["x"]);
         assert!(status == 78 && message.contains("requires a password, but none is set"), "{message}");
