@@ -56,9 +56,12 @@ fn from_root(source: &Path) -> PathBuf {
 }
 
 /// Returns a page's file name in the book. The book has no subdirectories, so a `README.md` is named after its crate.
+/// So is a crate's page that has a namesake in `docs`.
 fn page_name(source: &Path) -> String {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let has_namesake = source.starts_with("..") && crate::workspace::root().join("docs").join(name(source)).exists();
     match (name(source).as_str(), source.parent()) {
+        (_, Some(directory)) if has_namesake => format!("{}.md", name(directory)),
         ("readme.md", Some(directory)) => format!("{}.md", name(directory)),
         (name, _) => name.to_owned(),
     }
@@ -162,6 +165,7 @@ mod tests {
             "See `c` [1] or [d](https://d.org)."
         );
         assert_eq!(relinked("a.md", "[x](https://docs.rs/x), [b](https://docs.rs/pilotman-b)"), "[x](x.md), [b](b.md)");
+        assert_ne!(page("kubernetes.md").1, page("../crates/pilotman-kubernetes/kubernetes.md").1);
         assert_eq!(relinked("a.md", "![x](x.svg)"), "![x](x.svg)");
         assert_eq!(relinked("a.md", "[b](https://docs.rs/x/latest/x/b)"), "[b](b.md)");
         assert_eq!(relinked("a.md", "`[x](y)`\n```\n[x](y)\n```\n"), "`[x](y)`\n```\n[x](y)\n```\n");

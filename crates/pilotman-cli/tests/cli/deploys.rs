@@ -1,4 +1,4 @@
-//! Runs the recipes for CI steps and for a freeze, as `docs/deployment.md` has them.
+//! Runs the recipes for CI steps and for a freeze, as the guide has them.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -8,16 +8,15 @@ use pilotman_testkit::unique;
 
 use crate::common::*;
 
-const GUIDE: &str = include_str!("../../../../docs/deployment.md");
+const CI_STEPS: &str = include_str!("../../../../docs/ci-steps.md");
+const FREEZE: &str = include_str!("../../../../docs/freeze.md");
 
 /// Without and with `set -e`.
 const SHELLS: [[&str; 2]; 2] = [["sh", "-c"], ["bash", "-euc"]];
 
-/// Returns the shell blocks of a section.
-fn recipe(heading: &str) -> Vec<&'static str> {
-    let (_, rest) = GUIDE.split_once(&format!("\n## {heading}\n")).expect("the guide has this section");
-    let section = rest.split("\n## ").next().unwrap();
-    section.split("```sh,no_run,tested\n").skip(1).map(|block| block.split_once("```").unwrap().0).collect()
+/// Returns the shell blocks of a page.
+fn recipe(page: &str) -> Vec<&str> {
+    page.split("```sh,no_run,tested\n").skip(1).map(|block| block.split_once("```").unwrap().0).collect()
 }
 
 /// A directory with `migrate.sh`, and a table of its own, because the recipes have fixed lock names.
@@ -77,7 +76,7 @@ impl Project {
 
 #[test]
 fn pipeline_reports_a_failure_and_releases_its_lock() {
-    let script = recipe("Lock across CI steps").concat();
+    let script = recipe(CI_STEPS).concat();
     for project in SHELLS.map(Project::new) {
         project.expect(&script, "exit 3", 3, 1);
         project.expect("pilotman wait -n deploy", "", 0, 0);
@@ -89,7 +88,7 @@ fn pipeline_reports_a_failure_and_releases_its_lock() {
 
 #[test]
 fn repeated_step_does_not_run_without_its_lock() {
-    let script = recipe("Lock across CI steps").concat();
+    let script = recipe(CI_STEPS).concat();
     let (first, rest) = script.split_once("# Each further step").unwrap();
     let script = format!("{first}pilotman release --lease-id \"$lease\" deploy\n#{rest}");
     SHELLS.map(Project::new).iter().for_each(|project| project.expect(&script, "", 76, 0));
@@ -97,7 +96,7 @@ fn repeated_step_does_not_run_without_its_lock() {
 
 #[test]
 fn deploy_reports_a_failure_and_waits_for_another_deploy() {
-    let script = recipe("Freeze deploys").concat();
+    let script = recipe(FREEZE).concat();
     for project in SHELLS.map(Project::new) {
         // Not even a migration's own 75 passes for a freeze.
         project.expect(&script, "exit 75", 75, 1);
@@ -108,7 +107,7 @@ fn deploy_reports_a_failure_and_waits_for_another_deploy() {
 
 #[test]
 fn deploys_are_skipped_until_the_freeze_ends() {
-    let [deploy, operator] = recipe("Freeze deploys")[..] else { panic!("the section should have two scripts") };
+    let [deploy, operator] = recipe(FREEZE)[..] else { panic!("the page should have two scripts") };
     let [freeze, extend, end] = operator.split("\n\n").collect::<Vec<_>>()[..] else { panic!("{operator}") };
     let project = Project::new(SHELLS[1]);
     for (step, runs) in [(freeze, 0), (extend, 0), (end, 1)] {

@@ -1,4 +1,4 @@
-//! Tests jobs under a service manager, and the recipes in `docs/deployment.md`.
+//! Tests jobs under a service manager, and the recipes in `docs/deployment.md` and `docs/kubernetes.md`.
 
 use std::collections::HashMap;
 use std::process::{Command, Stdio};
@@ -7,6 +7,7 @@ use crate::common::*;
 use nix::sys::signal::Signal;
 
 const GUIDE: &str = include_str!("../../../../docs/deployment.md");
+const KUBERNETES: &str = include_str!("../../../../docs/kubernetes.md");
 
 /// Returns the settings of the guide's unit.
 fn unit() -> HashMap<&'static str, &'static str> {
@@ -84,7 +85,7 @@ fn systemd_accepts_the_unit() {
 
 /// Runs the pods of one of the guide's CronJobs, whose job exits with these statuses. Returns the pods' statuses.
 fn run_cron_job(retries: u32, statuses: &[i32]) -> Vec<i32> {
-    let (_, recipe) = GUIDE.split_once(&format!("backoffLimit: {retries}\n")).expect("the guide has the recipe");
+    let (_, recipe) = KUBERNETES.split_once(&format!("backoffLimit: {retries}\n")).expect("the guide has the recipe");
     let (_, command) = recipe.split_once("command: [pilotman, ").unwrap();
     let arguments = command.split_once(", backup.sh]").unwrap().0.split(", ");
     let arguments: Vec<&str> = arguments.map(|word| word.trim_matches('"')).collect();

@@ -15,7 +15,7 @@ use crate::common::*;
 
 /// Applies the page's manifests, and returns the locks of their service account.
 fn deploy(namespace: &Namespace, change: impl Fn(&str) -> String) -> Locks {
-    let page = include_str!("../../kubernetes.md");
+    let page = include_str!("../../../../docs/kubernetes.md").split_once("## One leader").unwrap().1;
     let manifests = change(page.split_once("```yaml,tested\n").unwrap().1.split_once("```").unwrap().0);
     let post = |group: &str, resource: &str, body: &str| {
         let path = format!("/{group}/v1/namespaces/{}/{resource}?fieldValidation=Strict", namespace.name);

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use pilotman_testkit::Process;
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Cluster};
 use serde_json::{Value, json};
 
@@ -76,6 +77,53 @@ impl Namespace {
     fn admin_config(&self) -> String {
         fs::read_to_string(self.cluster.kubeconfig()).unwrap()
     }
+}
+
+/// The cluster has no nodes, so the test starts the pods' commands itself, with the token of their service account.
+#[test]
+fn pods_of_the_guide_lead_in_turn_and_outlast_an_outage() {
+    let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
+    let (_, page) = include_str!("../../../../../docs/kubernetes.md").split_once("## One leader").unwrap();
+    let manifests = page.split_once("```yaml,tested\n").unwrap().1.split_once("```").unwrap().0;
+    let places = [("api", "serviceaccounts"), (RBAC, "roles"), (RBAC, "rolebindings"), ("apis/apps", "deployments")];
+    let post = |(manifest, (group, resource))| namespace.request("POST", group, resource, manifest);
+    let objects: Vec<_> = manifests.split("---\n").zip(places).map(post).collect();
+    let pod = &objects[3]["spec"]["template"]["spec"];
+    let (account, container) = (pod["serviceAccountName"].as_str().unwrap(), &pod["containers"][0]);
+    let token = namespace.request("POST", "api", &format!("serviceaccounts/{account}/token"), "{spec: {}}");
+    let proxy = Proxy::in_front_of(namespace.cluster.port()).unwrap();
+    let config = namespace.cluster.write_kubeconfig(proxy.port(), token["status"]["token"].as_str().unwrap()).unwrap();
+    // A pod would find its namespace in a mounted file.
+    let context = format!("user: test, namespace: {}}}", namespace.name);
+    fs::write(&config, fs::read_to_string(&config).unwrap().replace("user: test}", &context)).unwrap();
+    let in_pod = |line: &Value| {
+        let words: Vec<_> = line.as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
+        let [name, value] = ["name", "value"].map(|field| container["env"][0][field].as_str().unwrap());
+        let mut command = scratch.pilotman(&words[1..]);
+        command.env(name, value).env("KUBECONFIG", &config);
+        command
+    };
+    let is_ready = || in_pod(&container["readinessProbe"]["exec"]["command"]).output().unwrap().status.success();
+    until("the binding takes effect", is_ready);
+
+    scratch.write_script("scheduler", "#!/bin/sh\necho $PILOTMAN_TOKEN >>terms\nexec sleep 600\n");
+    proxy.refuse();
+    // `-v` makes the standby's wait visible.
+    let mut line = container["command"].clone();
+    line.as_array_mut().unwrap().insert(2, "-v".into());
+    let start = |log| Process::spawn("pilotman", in_pod(&line), &scratch.path(log)).unwrap();
+    let mut first = start("first");
+    first.wait_ready(TEST_TIMEOUT, || scratch.read("first").contains("trying again")).unwrap();
+    proxy.accept_again().unwrap();
+    first.wait_ready(TEST_TIMEOUT, || scratch.read("terms").lines().count() == 1).unwrap();
+
+    let mut second = start("second");
+    second.wait_ready(TEST_TIMEOUT, || scratch.read("second").contains("waiting for")).unwrap();
+    assert!(is_ready());
+    assert_eq!(scratch.read("terms").lines().count(), 1, "the standby has started the program");
+    first.terminate().unwrap();
+    second.wait_ready(TEST_TIMEOUT, || scratch.read("terms").lines().count() == 2).unwrap();
+    second.terminate().unwrap();
 }
 
 #[test]
