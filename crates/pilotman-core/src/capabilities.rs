@@ -212,7 +212,7 @@ impl Capabilities {
             (None, Some(_)) => Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
                 .with_advice("remove the lease, or limit the hold time with hold_at_most")),
             (Some(bounds), Some(lease)) if lease < bounds.min || lease > bounds.max => {
-                let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::address::spell_duration);
+                let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::error::spell_duration);
                 Err(Error::misconfigured(format!("a lease of {lease} is outside the allowed range of {min} to {max}")))
             }
             _ if options.hold_at_most.is_some_and(|limit| limit.is_zero()) => {

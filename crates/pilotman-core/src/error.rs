@@ -336,6 +336,21 @@ fn is_out_of_descriptors(error: &(dyn std::error::Error + 'static)) -> bool {
     cfg!(unix) && matches!(code, Some(23 | 24)) || error.source().is_some_and(is_out_of_descriptors)
 }
 
+/// Formats a duration for a message, exactly: `500ms`, `90s`, `1 hour 30 minutes`, `8 days`.
+#[doc(hidden)]
+#[cfg_attr(not(feature = "url"), expect(unreachable_pub, reason = "the module `address` exports it"))]
+pub fn spell_duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    if seconds < 120 {
+        return format!("{duration:?}");
+    }
+    let rest = Duration::new(seconds % 60, duration.subsec_nanos()).as_secs_f64();
+    let whole = [(seconds / 86_400, "day"), (seconds / 3_600 % 24, "hour"), (seconds / 60 % 60, "minute")];
+    let parts = whole.map(|(count, unit)| (count.to_string(), unit)).into_iter().chain([(rest.to_string(), "second")]);
+    let spell = |(count, unit): (String, &str)| format!("{count} {unit}{}", if count == "1" { "" } else { "s" });
+    parts.filter(|(count, _)| count != "0").map(spell).collect::<Vec<_>>().join(" ")
+}
+
 /// Returns the first 80 characters of a name, with control characters escaped.
 pub(crate) fn printable_name(name: &str) -> String {
     let mut shown: String = name.chars().take(80).flat_map(char::escape_debug).collect();

@@ -69,23 +69,10 @@ pub fn show_duration(duration: Duration) -> String {
     }
 }
 
-/// Formats a duration for a message, exactly: `500ms`, `90s`, `1 hour 30 minutes`, `8 days`.
-#[doc(hidden)]
-pub fn spell_duration(duration: Duration) -> String {
-    let seconds = duration.as_secs();
-    if seconds < 120 {
-        return format!("{duration:?}");
-    }
-    let rest = Duration::new(seconds % 60, duration.subsec_nanos()).as_secs_f64();
-    let whole = [(seconds / 86_400, "day"), (seconds / 3_600 % 24, "hour"), (seconds / 60 % 60, "minute")];
-    let parts = whole.map(|(count, unit)| (count.to_string(), unit)).into_iter().chain([(rest.to_string(), "second")]);
-    let spell = |(count, unit): (String, &str)| format!("{count} {unit}{}", if count == "1" { "" } else { "s" });
-    parts.filter(|(count, _)| count != "0").map(spell).collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::spell_duration;
 
     #[test]
     fn spelled_durations_can_be_read_back() {

@@ -19,8 +19,6 @@ use std::fmt;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-#[doc(hidden)]
-pub use self::duration::spell_duration;
 pub use self::duration::{parse_duration, show_duration};
 pub use self::endpoints::EndpointList;
 pub use self::format::{UrlFormat, UrlOption};
@@ -29,6 +27,8 @@ pub use self::pem::normalize_pem;
 pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
 pub use self::text::unquote;
+#[doc(hidden)]
+pub use crate::error::spell_duration;
 use crate::{Error, Result};
 
 /// A parsed backend address. Its accessors percent-decode what they return, and fail with `Misconfigured` if the result

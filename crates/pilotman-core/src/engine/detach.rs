@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use super::wait_group::Pending;
 use super::{Engine, ExitDelay, LockQueue, Ownership};
-use crate::address::spell_duration;
 use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
 use crate::clock::Sleep;
+use crate::error::spell_duration;
 use crate::{Error, LossReason, Primitive, Release, Result};
 
 const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);

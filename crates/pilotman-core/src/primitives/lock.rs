@@ -192,7 +192,7 @@ impl Lock {
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {
         let message = match limit {
-            Some(limit) => format!("others held it for {}", crate::address::spell_duration(limit)),
+            Some(limit) => format!("others held it for {}", crate::error::spell_duration(limit)),
             None => "not acquired".into(),
         };
         let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.name()).with_backend(self.engine.kind);
